@@ -1,4 +1,4 @@
-"""Training loops of your own with any strategy, by names of PaddlePaddle Fleet and Horovod.
+"""Distribute a custom training loop with any strategy, using the API names of PaddlePaddle Fleet.
 
     from mpidl import fleet
 
@@ -11,9 +11,9 @@
         optimizer.step(0.01, loss=result.total, count=len(x))
     optimizer.save("runs/mine")
 
-`docs/how-to/loops` has the guides, including in situ training. One strategy a
-process; every rank that takes part calls the same functions in the same order. Where the loop need
-not be yours, `mpidl.train.step.engine.TrainingStep` takes whole steps.
+A process uses one strategy at a time. All participating ranks must call the same functions in the
+same order. To run a complete step in one call, use `mpidl.train.step.engine.TrainingStep`. The
+guides in `docs/how-to/loops` also cover in situ training.
 """
 
 from mpidl.errors import STOPPED

@@ -1,4 +1,4 @@
-"""The optimizer of a loop of one's own, with a strategy around it."""
+"""The distributed optimizer of a custom loop: gradient accumulation, synchronization and update."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ from mpidl.train.step.shared_state import SharedState
 
 
 class BackwardPasses:
-    """Adds up the gradients of the backward passes before a step; the last one sends their sum.
+    """Accumulates the gradients of a step's backward passes and sends the sum during the last pass.
 
-    A rank divides its gradients by its own samples times the ranks, which it knows without asking.
-    Where all have as many, their sum is the mean over all samples. Else each rank multiplies by
-    its share first: the ranks tell each other their samples once a step, before the first gradient
-    leaves.
+    Each rank divides its gradients by its local sample count times the number of ranks, which needs
+    no communication. If all ranks have the same count, the sum over ranks is the global mean. To
+    correct for uneven counts, the ranks all-reduce their counts once per step, before the first
+    gradient is sent, and rescale their gradients.
 
     Args:
-        micro_batches: Passes of all ranks.
+        micro_batches: Number of backward passes per step, summed over all ranks.
 
     Attributes:
-        count: Passes of this rank before a step.
-        done: How many of these have run.
-        samples: Samples of this rank in the step that it has divided by; None: it did so by itself.
-        is_idle: No rank that this one is combined with has samples in this step.
+        count: Number of backward passes per step on this rank.
+        done: Number of passes completed in the current step.
+        samples: The local sample count given to `loss_divisor`; None if the loop scales the loss.
+        is_idle: Whether none of the ranks whose gradients are combined has samples in this step.
     """
 
     def __init__(self, model: Model, strategy: AnyStrategy, micro_batches: int) -> None:
@@ -54,18 +54,19 @@ class BackwardPasses:
         leaves = 1 if strategy.reduces_micro_batches else self.count
         if leaves & (leaves - 1):
             raise ConfigError(
-                f"micro_batches is {micro_batches}: {leaves} backward passes of each rank",
+                f"the number of backward passes per rank must be a power of two, got {leaves} "
+                f"(micro_batches={micro_batches})",
                 where="mpidl.fleet",
-                remedy="choose a power of two for each rank, or the strategy zero",
+                remedy="change micro_batches, or use the strategy 'zero'",
             )
         self._tree = TreeSum(strategy.parameters, leaves)
-        self._share: float | None = None  # of this rank in the step, times the ranks
+        self._share: float | None = None  # local samples relative to an even split
         self.done = 0
         self.samples: int | None = None
         self.is_idle = False
 
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        """The gradients [start, stop) of a pass are computed."""
+        """Accumulate the gradients [start, stop); send them in the last pass."""
         if self.done == self.count:
             raise self._miscounted(self.done + 1)
         self._weigh(self.samples)
@@ -78,29 +79,29 @@ class BackwardPasses:
             self.done += 1
 
     def finish(self, count: int) -> None:
-        """A step follows.
+        """Complete the gradients before a step.
 
         Args:
-            count: Samples of this rank in it. Without any it need not have run a pass.
+            count: The local sample count. A rank without samples need not have run a pass.
         """
         if not count and not self.done:
             self._stand_in()
         elif self.done < self.count > 1:
             raise self._miscounted(self.done)
-        elif not self.done:  # `backward` was not told whom to tell: nothing has left yet
+        elif not self.done:  # `backward` had no callback, so nothing has been sent yet
             self._weigh(self.samples)
             self._scale(0, self.strategy.parameters.length)
         self.done = 0
         self._share = None
 
     def _stand_in(self) -> None:
-        """Send gradients of no samples, which the others wait for."""
+        """Send zero gradients, because the other ranks wait for this rank."""
         if self.model.needs_collective or self.model.parameters.gathers_in_passes:
             raise ConfigError(
-                "this rank has run no pass, but the others wait for it in the middle of theirs: "
-                "the ranks share parameters or batch statistics",
+                "every rank must run the forward and backward pass if parameters are sharded or "
+                "batch statistics are synchronized, but this rank has run none",
                 where="mpidl.fleet",
-                remedy="give forward, loss and backward the empty batch (x[:0], y[:0])",
+                remedy="call forward, loss and backward with an empty batch (x[:0], y[:0])",
             )
         self._weigh(0)
         for _ in range(self.count):
@@ -108,49 +109,42 @@ class BackwardPasses:
             self.on_gradients_ready(0, self.strategy.parameters.length)
 
     def _weigh(self, samples: int | None) -> None:
-        """Once a step: learn what part of all samples this rank has. Collective."""
+        """Compute this rank's gradient weight, once per step. Collective."""
         if self._share is not None:
             return
         self._share, self.is_idle = 1.0, samples == 0
         size = self.strategy.context.size
         if self.strategy.averages_locally or size == 1:
             return
-        told = np.array([samples or 0, samples is None], np.float64)
-        all_reduce(told, comm=self.strategy.group, name="samples")
-        total, unknown = told.tolist()
+        counts = np.array([samples or 0, samples is None], np.float64)
+        all_reduce(counts, comm=self.strategy.group, name="samples")
+        total, unknown = counts.tolist()
         self.is_idle = not total and not unknown
         if samples is not None and total and not unknown:
             self._share = samples * size / total
 
     def _scale(self, start: int, stop: int) -> None:
-        """Give gradients the weight of this rank."""
+        """Multiply the gradients [start, stop) by this rank's weight."""
         if self._share == 1:
             return
         for part in self.strategy.parameters.storage.gradient_range(start, stop):
             if self._share:
                 part *= part.dtype.type(self._share)
             else:
-                part[...] = 0  # whatever a mean over no samples is
+                part[...] = 0  # a mean over no samples may be NaN
 
     def _miscounted(self, passes: int) -> ConfigError:
         return ConfigError(
-            f"backward passes of a rank before a step: {passes} instead of {self.count}",
+            f"expected {self.count} backward passes per rank before a step, got {passes}",
             where="mpidl.fleet",
-            remedy="set micro_batches of DistributedOptimizer to the passes of all ranks before a "
-            "step, and give on_gradients_ready to each; a rank with fewer samples gives the rest "
-            "empty batches (x[:0])",
+            remedy="set micro_batches of DistributedOptimizer to the number of passes per step "
+            "over all ranks, and pass on_gradients_ready to each; if a rank runs out of samples, "
+            "use empty batches (x[:0])",
         )
 
 
 class _UnlessIdle(OptimizerStep):
-    """Changes nothing in a step without samples: momentum and decay would.
-
-    Args:
-        passes: Know whether there are any.
-        strategy: See `OptimizerStep`.
-        optimizer: See `OptimizerStep`.
-        dynamic: See `OptimizerStep`.
-    """
+    """Skips the update in a step without samples, so that momentum and decay change nothing."""
 
     def __init__(
         self, passes: BackwardPasses, optimizer: Optimizer, dynamic: DynamicParameters
@@ -160,29 +154,46 @@ class _UnlessIdle(OptimizerStep):
 
     def _update(self, lr: float) -> None:
         gradients: Any = self.strategy.shard.gradients
-        # the strategy may have put the mean of other ranks there
+        # The strategy may have stored the mean gradient of other ranks here.
         if not self._passes.is_idle or bool(gradients.any()):
             super()._update(lr)
 
 
 @with_former_names
 class DistributedOptimizer:
-    """An optimizer whose steps the ranks take as their strategy says; Horovod's name for it.
+    """Wraps an optimizer so that the ranks train together with the strategy chosen in `init`.
 
     Args:
-        optimizer: Bound anew to the shard of the parameters that the strategy leaves to this rank.
-        model: Rank 0's parameters and running statistics reach all ranks. One that nobody has
-            initialized is, from `seed`.
-        loss: What the model is trained with. With it and a ready-made model (`build_layers`)
-            `mpidl evaluate`, `mpidl predict` and `Predictor` can use what `save` writes.
-        epoch_steps: Steps of an epoch, for strategies that count epochs.
-        micro_batches: Backward passes before each `step`, over all ranks: a power of two for each
-            rank. Their gradients are added up.
-        seed: The seed of random choices of the strategy and of random layers.
+        optimizer: The optimizer. It is rebound to the parameter shard that the strategy assigns to
+            this rank.
+        model: The model. Rank 0's parameters and running statistics are broadcast to all ranks. An
+            uninitialized model is initialized from `seed`.
+        loss: The training loss. If it is given and the model comes from `build_layers`, then `mpidl
+            evaluate`, `mpidl predict` and `Predictor` can load the files that `save` writes.
+        epoch_steps: Steps per epoch, for strategies that count epochs.
+        micro_batches: Gradient accumulation: the number of backward passes per `step`, summed over
+            all ranks. The number per rank must be a power of two.
+        seed: Seed for the strategy's random choices and for random layers such as dropout.
 
     Raises:
-        ConfigError: There is no strategy, or it cannot work with this model, optimizer or number
-            of ranks; on all ranks.
+        ConfigError: On all ranks, if `init` has not been called, or if the strategy does not
+            support this model, optimizer or number of ranks.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl import fleet
+        >>> from mpidl.models import build_layers
+        >>> from mpidl.nn import CrossEntropy, Model
+        >>> from mpidl.optim import Adam
+        >>> fleet.init()
+        >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
+        >>> optimizer = fleet.DistributedOptimizer(Adam(model.parameters, model.ops), model)
+        >>> x, y = np.eye(4, dtype=np.float32), np.array([0, 1, 0, 1])
+        >>> outputs, backward = model.forward(x, train=True)
+        >>> result = CrossEntropy(model.ops)(outputs, y, optimizer.loss_divisor(len(x)))
+        >>> _ = backward(result.gradient, optimizer.on_gradients_ready)
+        >>> int(optimizer.step(0.01, loss=result.total, count=len(x)).count)
+        4
     """
 
     def __init__(
@@ -229,24 +240,23 @@ class DistributedOptimizer:
         self.strategy.start()
 
     def _begin(self, step: int) -> None:
-        """Random layers draw anew in each pass of each step."""
+        """Start a pass of a step, so that random layers draw new numbers."""
         self._step = step
         self._shared.begin(step, self._passes.done, self._passes.count)
 
     @property
     def state(self) -> dict[str, Array]:
-        """The state of this rank's optimizer."""
+        """Return the optimizer state of this rank."""
         return self.optimizer.state
 
     def loss_divisor(self, own: int) -> int:
-        """What the loss divides its gradient by, so that each sample of all ranks counts alike.
+        """Return the divisor for the loss gradient that weights all samples of all ranks equally.
+
+        Uneven sample counts are corrected when the gradients are synchronized.
 
         Args:
-            own: Samples of this rank in the step, of all its passes; other ranks may have more or
-                fewer, or none.
-
-        Returns:
-            For the loss; the ranks make up for what is unlike between them when they exchange.
+            own: The number of samples on this rank in this step, over all its micro-batches. It may
+                differ between ranks, and may be 0.
         """
         self._passes.samples = own
         divisor = own if self.strategy.averages_locally else own * self.context.size
@@ -254,10 +264,10 @@ class DistributedOptimizer:
         return divisor
 
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        """For `backward`: the gradients [start, stop) of this pass are computed.
+        """Report that the gradients [start, stop) are computed. Pass this method to `backward`.
 
         Raises:
-            ConfigError: The step has had all its `micro_batches`.
+            ConfigError: The step already has all its `micro_batches`.
         """
         self._passes.on_gradients_ready(start, stop)
         if start == 0 and self._passes.done < self._passes.count:
@@ -266,49 +276,52 @@ class DistributedOptimizer:
     def step(
         self, lr: float, *, count: int, loss: float = 0.0, correct: float = 0.0
     ) -> StepScalars:
-        """Exchange, and update.
+        """Synchronize the gradients and update the parameters.
 
         Args:
-            count: Number of samples of this rank: its weight, where the strategy averages. A rank
-                without any need not run forward and backward first.
-            loss: Sum over this rank's samples.
-            correct: Number of correct samples of this rank.
+            lr: The learning rate.
+            count: The number of samples on this rank, which is its weight in averages. A rank
+                without samples need not run forward and backward first.
+            loss: The loss summed over this rank's samples.
+            correct: The number of correct predictions on this rank.
 
         Returns:
-            Sums over the ranks, where they meet in this step; else this rank's own. Divided by
-            their `count`, loss and correct are means over all samples.
+            The sums over all ranks if the ranks synchronize in this step, else the local values.
+            Divide `loss` and `correct` by `count` to get means.
 
         Raises:
-            ConfigError: Some of the `micro_batches` are missing.
+            ConfigError: Fewer backward passes have run than `micro_batches` requires.
         """
         if "_checkpoints" in vars(self):  # created by `resume`
             self._checkpoints.lock.before_step()
         self._passes.finish(count)
         if not self._step and self.context.is_root:
-            self._say_uncounted()
-        own = StepScalars(loss, correct, count=count, stop=float(stops.requested))
-        sums = self._finish.run(own, lr)
+            self._warn_if_count_missing()
+        local = StepScalars(loss, correct, count=count, stop=float(stops.requested))
+        sums = self._finish.run(local, lr)
         self._dynamic.end_step()
         if isinstance(self.strategy, SynchronousStrategy):
             stops.record(sums.stop)
         self._begin(self._step + 1)
         return sums
 
-    def _say_uncounted(self) -> None:
-        """Before the first step: moments that somebody has filled need their steps too."""
+    def _warn_if_count_missing(self) -> None:
+        """Warn if moments were loaded without their step count."""
         optimizer = self.optimizer
         fresh = optimizer.count or not any(optimizer.decay_rates)
-        if not fresh and any(bool(self.model.ops.xp.any(one)) for one in optimizer.state.values()):
+        if not fresh and any(
+            bool(self.model.ops.xp.any(moment)) for moment in optimizer.state.values()
+        ):
             logger.notice(
-                "the optimizer has moments of earlier steps, but counts from 0, and corrects them "
-                "as if they were new: set optimizer.optimizer.count, or use its save and resume"
+                "the optimizer has nonzero moments but a step count of 0, so its bias correction "
+                "is wrong: set optimizer.optimizer.count, or use its save and resume"
             )
 
     def iterate_steps(self, steps: int) -> Iterator[int]:
-        """Number the steps until the ranks together have done `steps` each. Collective.
+        """Yield step numbers until the workers have run `steps` steps each on average. Collective.
 
-        Where ranks train asynchronously a fast one gets more of them; servers serve meanwhile and
-        get none. A loop may be left by `break`.
+        With an asynchronous strategy, faster ranks get more steps. Parameter server ranks serve
+        during the loop and get none. The loop may be left with `break`.
         """
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
@@ -324,9 +337,9 @@ class DistributedOptimizer:
             self.strategy.end_epoch()
 
     def synchronize(self) -> None:
-        """Give all ranks the same parameters: before evaluating. Collective.
+        """Make the parameters identical on all ranks, for example before evaluation. Collective.
 
-        Ranks that train asynchronously also learn here whether one of them is asked to stop.
+        With an asynchronous strategy, this also propagates stop requests to all ranks.
         """
         self._shared.synchronize()
         sums = self.strategy.synchronize()
@@ -336,11 +349,11 @@ class DistributedOptimizer:
         stops.agreed |= bool(asked)
 
     def values(self) -> Array:
-        """The parameters of the whole model. Collective."""
+        """Return the flat parameters of the whole model. Collective."""
         return self.strategy.values()
 
     def report(self) -> dict[str, Any]:
-        """Bytes, staleness, memory. Collective."""
+        """Return the strategy's statistics: bytes sent, staleness, memory. Collective."""
         return self.strategy.report()
 
     # --- checkpoints ---
@@ -354,66 +367,67 @@ class DistributedOptimizer:
     def save(
         self, path: str | Path, step: int | None = None, *, keep: int = 0, **values: Any
     ) -> Path:
-        """Write all that the loop needs to go on to the bit, in the format of `mpidl train`.
+        """Write a checkpoint for bit-exact resuming, in the format of `mpidl train`. Collective.
 
-        Collective. The file is there whole, with checksums, or not at all; what was there before
-        stays until then. The training goes on as if nothing had been saved.
+        The file has checksums and is written atomically. Saving does not affect the training.
 
         Args:
-            path: A folder, which gets a file for each step; or one file, "NAME.h5", which is
-                replaced.
-            step: Where the loop is, for `resume`; None: steps that rank 0 has taken so far.
-            keep: How many of the newest files stay in the folder; 0: all.
-            values: What else the loop needs, of each rank: numbers, texts, arrays, lists and
-                dictionaries of them.
+            path: A directory, which gets one file per saved step, or a single file "NAME.h5", which
+                is replaced.
+            step: The step that `resume` will report. Defaults to rank 0's step count.
+            keep: Number of newest files to keep in the directory; 0 keeps all.
+            values: Additional per-rank values: numbers, strings, arrays, and lists and dictionaries
+                of them.
 
         Returns:
-            The file.
+            The path of the file.
 
         Raises:
-            CheckpointError: It could not be written; on all ranks, as the next.
-            NumericsError: A parameter is not finite.
-            ConfigError: One of the values is of no such kind; or ranks are in the middle of steps
-                that they do not take together.
+            CheckpointError: On all ranks, if the file cannot be written.
+            NumericsError: On all ranks, if a parameter is not finite.
+            ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
+                in progress.
         """
-        self._refuse_apart("save")
-        made, strategy = self._checkpoints, self.strategy
+        self._require_synchronous("save")
+        checkpoints, strategy = self._checkpoints, self.strategy
         differ = self._shared.replicas_differ
         differ |= isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
-        state = made.state()
+        state = checkpoints.state()
         self.synchronize()
         at = self.context.bcast_object(self._step if step is None else step, int)
-        file = made.write(Path(path), at, state, self._step, values, keep)
+        file = checkpoints.write(Path(path), at, state, self._step, values, keep)
         if differ:
-            made.load_state(state)
+            checkpoints.load_state(state)
         return file
 
     def resume(self, path: str | Path) -> Resumed | None:
-        """Go on from what `save` has written, also on another number of ranks. Collective.
+        """Load a checkpoint written by `save`, on any number of ranks. Collective.
 
         Args:
-            path: What `save` was given; of a folder the newest intact file is taken.
+            path: The path given to `save`. From a directory, the newest intact file is loaded.
 
         Returns:
-            Step and values as they were saved; None: there is nothing yet, as in a first job.
+            The saved step and values, or None if there is no checkpoint yet.
 
         Raises:
-            CheckpointError: It is damaged, or belongs to another model or optimizer; on all ranks.
+            CheckpointError: On all ranks, if the file is corrupt or belongs to another model or
+                optimizer.
         """
-        self._refuse_apart("resume")
-        found = self._checkpoints.read(Path(path))
-        if found is None:
+        self._require_synchronous("resume")
+        loaded = self._checkpoints.read(Path(path))
+        if loaded is None:
             return None
-        resumed, taken = found
+        resumed, taken = loaded
         self._begin(taken)
         return resumed
 
-    def _refuse_apart(self, what: str) -> None:
+    def _require_synchronous(self, what: str) -> None:
         if stops.apart:
             raise ConfigError(
-                f"{what} needs all ranks, which take their steps without waiting for each other",
+                f"{what} needs all ranks and cannot be called while they train asynchronously",
                 where="mpidl.fleet",
-                remedy="call it after the loop over iterate_steps; let that have fewer steps",
+                remedy="call it after the loop over iterate_steps; use shorter loops to save more "
+                "often",
             )
 
 
@@ -421,11 +435,22 @@ class DistributedOptimizer:
 def distributed_optimizer(
     optimizer: Optimizer, model: Model, *, loss: Loss | None = None
 ) -> DistributedOptimizer:
-    """The optimizer with the chosen strategy around it; Fleet's name for it. Collective.
+    """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
 
     Args:
-        optimizer: See `DistributedOptimizer`.
-        model: See `DistributedOptimizer`.
-        loss: See `DistributedOptimizer`.
+        optimizer: The optimizer to wrap.
+        model: The model, which starts from rank 0's parameters on all ranks.
+        loss: The training loss; needed to use saved checkpoints for evaluation and prediction.
+
+    Example:
+        >>> from mpidl import fleet
+        >>> from mpidl.models import build_layers
+        >>> from mpidl.nn import Model
+        >>> from mpidl.optim import Adam
+        >>> fleet.init()
+        >>> model = Model(build_layers("mlp", (4,), 2, {}), (4,), fleet.create_ops("numpy"))
+        >>> optimizer = fleet.distributed_optimizer(Adam(model.parameters, model.ops), model)
+        >>> list(optimizer.iterate_steps(3))
+        [0, 1, 2]
     """
     return DistributedOptimizer(optimizer, model, loss=loss)

@@ -1,4 +1,4 @@
-"""Which ranks train, and with which strategy."""
+"""Select the strategy and the ranks of a custom loop, and query the role of this rank."""
 
 from __future__ import annotations
 
@@ -24,22 +24,24 @@ from mpidl.sync import STRATEGIES
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-CHOOSING = {"mode", "transport"}  # they chose among several strategies of one name
+CHOOSING = {"mode", "transport"}  # legacy options that selected a variant of a strategy
 
 
 def rename_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """The section [sync] of a strategy and its options, by their names of now."""
+    """Return the [sync] section for a strategy, translating deprecated option names."""
     given = {"strategy": name, **options}
-    own = {key: given.pop(key) for key in CHOOSING & options.keys()}
-    found: dict[str, Any] = settings_1.rename({"sync": {**given, **({name: own} if own else {})}})
-    if own or found["sync"] != given:
-        new = ", ".join(f"{key}={value!r}" for key, value in found["sync"].items())
+    variant = {key: given.pop(key) for key in CHOOSING & options.keys()}
+    renamed: dict[str, Any] = settings_1.rename(
+        {"sync": {**given, **({name: variant} if variant else {})}}
+    )
+    if variant or renamed["sync"] != given:
+        new = ", ".join(f"{key}={value!r}" for key, value in renamed["sync"].items())
         old = ", ".join(options)
         warn(f"options of {name} ({old}) are outdated since mpidl 0.2.0: use {new}")
-    return dict(found["sync"])
+    return dict(renamed["sync"])
 
 
-# the only state of the process: what later optimizers are made with
+# Process-wide state, set by `init` and used by optimizers that are created later
 _settings: SyncConfig | None = None
 _context: Context | None = None
 
@@ -47,20 +49,21 @@ _context: Context | None = None
 @with_former_names
 @dataclass
 class DistributedStrategy:
-    """What Fleet calls its strategy object.
+    """A strategy and its options, like the class of this name in PaddlePaddle Fleet.
 
     Attributes:
-        options: Its options, as in the section [sync] of a configuration.
+        name: The name of the strategy.
+        options: The strategy's options, as in the [sync] section of a configuration.
     """
 
     name: str = "allreduce"
     options: dict[str, Any] | None = None
 
     def settings(self) -> SyncConfig:
-        """The section [sync].
+        """Return the validated [sync] section.
 
         Raises:
-            ConfigError: There is no such strategy or option, or a value is impossible.
+            ConfigError: The strategy or an option is unknown, or a value is invalid.
         """
         tree = rename_options(self.name, self.options or {})
         remedy = "check the options (docs/reference/strategies.md)"
@@ -74,25 +77,33 @@ def init(
     is_collective: bool = True,
     **options: Any,
 ) -> None:
-    """Start MPI and choose the strategy of optimizers that are made from now on. Collective.
+    """Initialize MPI and select the strategy for optimizers that are created later. Collective.
 
-    A rank that others wait for ends the job: the first call says after how long, by `watchdog`.
+    The job is aborted if ranks wait too long for another rank. The `watchdog` option of the first
+    call sets that timeout.
 
     Args:
-        strategy: Its name, or an object with name and options; or `comm`, for "allreduce".
-        comm: The ranks that train; by default all, or those of an earlier `init`. Only they call
-            the functions of this package, and they wait for nobody else.
-        is_collective: PaddlePaddle has this argument; not needed.
-        options: The strategy's options, as in the section [sync]; they replace those
-            of the object.
+        strategy: A strategy name or a `DistributedStrategy`. A communicator is accepted too, and
+            means "allreduce" with that `comm`.
+        comm: The ranks that train. Defaults to the ranks of an earlier `init`, or to all ranks.
+            Only these ranks call this package, and they never wait for other ranks.
+        is_collective: Accepted for compatibility with PaddlePaddle; must be True.
+        options: The strategy's options, as in the [sync] section. They override the options of a
+            `DistributedStrategy`.
 
     Raises:
-        ConfigError: There is no such strategy or option; on all ranks.
+        ConfigError: On all ranks, if the strategy or an option is unknown.
+
+    Example:
+        >>> from mpidl import fleet
+        >>> fleet.init("local_sgd", steps=8)
+        >>> fleet.worker_index(), fleet.worker_num()
+        (0, 1)
     """
     global _settings, _context
     if not is_collective:
         raise ConfigError(
-            "is_collective=False does not say which strategy",
+            "is_collective=False is not supported: the strategy must be named",
             where="fleet.init",
             remedy='use fleet.init("parameter_server")',
         )
@@ -107,7 +118,7 @@ def init(
     context = _context
     if context is None or comm is not None:
         given = options.get("watchdog")
-        usable = isinstance(given, int | float) and given >= 0  # else refused below
+        usable = isinstance(given, int | float) and given >= 0  # else rejected below
         context = ranks.init(comm, patience=given if usable else None)
     with context.fail_together("fleet.init"):
         _settings = DistributedStrategy(name, options).settings()
@@ -117,7 +128,7 @@ def init(
 
 
 def chosen() -> SyncConfig:
-    """The settings of the last `init`."""
+    """Return the [sync] settings of the last `init`."""
     if _settings is None:
         raise ConfigError(
             "no strategy has been chosen",
@@ -128,57 +139,60 @@ def chosen() -> SyncConfig:
 
 
 def members() -> Context:
-    """The ranks of the last `init`; without one, those that MPI has started."""
+    """Return the context of the last `init`, or of all ranks if there was none."""
     return _context or ranks.init()
 
 
 def create_ops(name: str = "auto") -> Ops:
-    """The backend for the models of this rank: with a GPU, or a share of the cores, of its own.
-
-    Collective.
+    """Create this rank's compute backend, with a dedicated GPU or share of the cores. Collective.
 
     Args:
-        name: "auto" (a GPU where there is one), "numpy" or "cupy".
+        name: "numpy", "cupy", or "auto" to use a GPU if there is one.
 
     Raises:
-        BackendError: "cupy" was asked for and a rank cannot have it; on all ranks.
+        BackendError: On all ranks, if "cupy" is requested but unavailable on any rank.
+
+    Example:
+        >>> from mpidl import fleet
+        >>> fleet.create_ops("numpy").name
+        'numpy'
     """
     return create_ops_together(name, members())
 
 
 def worker_index() -> int:
-    """This rank's number among those that train."""
+    """Return this rank's index among the ranks given to `init`."""
     return members().rank
 
 
 def worker_num() -> int:
-    """Number of ranks that train."""
+    """Return the number of ranks that train, excluding parameter servers."""
     sync = chosen()
     count: int = sync.chosen.training_ranks(sync.options, members().size)
     return count
 
 
 def is_worker() -> bool:
-    """Whether this rank trains."""
+    """Return whether this rank trains."""
     return members().rank < worker_num()
 
 
 def is_server() -> bool:
-    """Whether this rank only holds parameters."""
+    """Return whether this rank is a parameter server."""
     return not is_worker()
 
 
 def is_first_worker() -> bool:
-    """Whether this is rank 0."""
+    """Return whether this is rank 0."""
     return members().is_root
 
 
 def barrier_worker() -> None:
-    """Return once all ranks that train have called it."""
+    """Block until all ranks given to `init` have called this function."""
     members().barrier()
 
 
 def distributed_model(model: Model) -> Model:
-    """The model as it is: `distributed_optimizer` gives all ranks the same parameters."""
+    """Return the model unchanged, for compatibility with Fleet; the optimizer broadcasts it."""
     GIVEN[:] = [model]
     return model

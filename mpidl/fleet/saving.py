@@ -1,4 +1,4 @@
-"""Checkpoints of loops of one's own: the files that `mpidl train` writes, by the same code."""
+"""Save and restore the checkpoints of custom loops, in the format of `mpidl train`."""
 
 from __future__ import annotations
 
@@ -38,20 +38,16 @@ from mpidl.sync import AnyStrategy
 from mpidl.task import InputSpec
 from mpidl.train.step.shared_state import SharedState
 
-INPUTS, TARGETS = "x", "y"  # what fields of a data set are called that the loop has no names for
+INPUTS, TARGETS = "x", "y"  # default field names
 Tree = dict[str, Any]
 
 
 def describe_loop(
     model: Model, loss: Loss | None, optimizer: Optimizer, sync: SyncConfig
 ) -> tuple[Tree, Tree]:
-    """Configuration and inputs, as checkpoints of `mpidl train` have them.
+    """Return the configuration and input specification to store in a checkpoint.
 
-    Args:
-        loss: What it is trained with, if the loop has said so.
-
-    Returns:
-        Both; the inputs are empty where model or loss are not known by name.
+    The input specification is empty unless the model and the loss are both built in.
     """
     name = next((name for name in OPTIMIZERS if OPTIMIZERS[name] is type(optimizer)), None)
     optim = {"name": name, **msgspec.to_builtins(optimizer.options)} if name else {}
@@ -60,25 +56,25 @@ def describe_loop(
         optim=OptimConfig.read(optim, Place(("optim",))),
         sync=sync,
     )
-    known = next((name for name in LOSSES if loss and LOSSES[name] is type(loss)), None)
-    if model.description is None or known is None or loss is None:
+    loss_name = next((name for name in LOSSES if loss and LOSSES[name] is type(loss)), None)
+    if model.description is None or loss_name is None or loss is None:
         return config.to_tree(), {}
-    made = {"name": model.description.name, **model.description.options}
-    trained = {"name": known, **msgspec.to_builtins(loss.options)}
+    model_section = {"name": model.description.name, **model.description.options}
+    loss_section = {"name": loss_name, **msgspec.to_builtins(loss.options)}
     config = msgspec.structs.replace(
         config,
-        model=ModelConfig.read(made, Place(("model",))),
-        loss=LossConfig.read(trained, Place(("loss",))),
+        model=ModelConfig.read(model_section, Place(("model",))),
+        loss=LossConfig.read(loss_section, Place(("loss",))),
     )
     try:
         spec = _spec(model, loss, config)
-    except MpidlError:  # outputs or targets of a kind that no task has
+    except MpidlError:  # no task supports these outputs or targets
         return config.to_tree(), {}
     return config.to_tree(), msgspec.to_builtins(spec)
 
 
 def _spec(model: Model, loss: Loss, config: Config) -> InputSpec:
-    """What `mpidl train` would make of a data set with inputs and targets of these shapes."""
+    """Return the input specification that `mpidl train` would infer for this model and loss."""
     shape, classes = model.output_shape, model.output_shape[-1]
     tokens = classes if model.takes_ids else None
     fields = {
@@ -99,12 +95,13 @@ SUFFIX = ".h5"
 
 @dataclass(frozen=True)
 class Resumed:
-    """Where a loop goes on.
+    """The result of `DistributedOptimizer.resume`.
 
     Attributes:
-        step: The step that `save` was given.
-        values: What else was given to it, by name. What differed between ranks has each of them
-            back as it had it, and is missing where there are more or fewer ranks now.
+        step: The step that was given to `save`.
+        values: The additional values given to `save`, by name. Each rank gets its own values back.
+            Values that differed between ranks are missing if the number of ranks has changed.
+        path: The file that was loaded.
     """
 
     step: int
@@ -116,7 +113,7 @@ class LoopCheckpoints:
     """Saves and restores a model, its optimizer and its strategy. Its methods are collective.
 
     Args:
-        loss: What it is trained with, if that is known.
+        loss: The training loss, if known.
         optimizer: The optimizer on the shard of this rank.
         stateful: Further parts whose state is saved, by section name.
     """
@@ -141,11 +138,11 @@ class LoopCheckpoints:
 
     # --- saving ---
     def state(self) -> RunState:
-        """All but the buffers over the whole model; asked for before the ranks synchronize."""
+        """Return all state except the model-sized buffers. Call it before synchronizing."""
         return collect_state(self.stateful)
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned."""
+        """Restore the result of `state`."""
         for name, part in self.stateful.items():
             part.load_state(state.take_section(name))
 
@@ -158,18 +155,15 @@ class LoopCheckpoints:
         values: dict[str, Any],
         keep: int,
     ) -> Path:
-        """Write a checkpoint; all ranks hold the same parameters now.
+        """Write a checkpoint and return its path. The parameters must be identical on all ranks.
 
         Args:
-            target: A folder, or a file whose name ends in ".h5".
-            step: For the name of the file in a folder, and for who resumes.
-            state: What `state` has returned, with what differed between the ranks.
-            taken: Steps of the optimizer.
-            values: What else belongs to this rank.
-            keep: How many of the newest ones stay in the folder; 0: all.
-
-        Returns:
-            The file.
+            target: A directory, or a file whose name ends in ".h5".
+            step: The step to store, which also names the file in a directory.
+            state: The result of `state`, including per-rank entries.
+            taken: The optimizer's step count.
+            values: Additional values of this rank.
+            keep: Number of newest files to keep in the directory; 0 keeps all.
         """
         state.set_numbers(own=True, **{STEPS: taken})
         state.add(VALUES, self._pack(values))
@@ -178,24 +172,24 @@ class LoopCheckpoints:
                 state = part.complete(state)
         selected = self.arrays.select(self._meta(step), state)
         on_host = self.model.ops.name == "numpy"
-        held = selected if on_host else selected.copy(self.model.ops.to_host)
+        snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
         single = target.suffix == SUFFIX
         path = target if single else ckpt.checkpoint_path(_home(target), step)
         if not single:
             self.lock.before_save(path.parent, self.context)
         finish = (lambda: None) if single else partial(_tidy, path, step, keep)
-        ckpt.begin_writing(path, held, self.context, finish).finish()
+        ckpt.begin_writing(path, snapshot, self.context, finish).finish()
         return path
 
     def _pack(self, values: dict[str, Any]) -> RunState:
-        """Values as arrays of bytes: shared where all ranks have the same."""
+        """Encode values as byte arrays; values equal on all ranks are stored once."""
         with self.context.fail_together("saving the values of the loop"):
             packed = {name: _encode(name, value) for name, value in values.items()}
         digests = {name: hashlib.sha256(raw).digest() for name, raw in packed.items()}
         everywhere = self.context.allgather_object(digests, dict[str, bytes])
         state = RunState()
         for name, raw in packed.items():
-            same = all(one.get(name) == digests[name] for one in everywhere)
+            same = all(other.get(name) == digests[name] for other in everywhere)
             (state.shared if same else state.own)[name] = np.frombuffer(raw, np.uint8)
         return state
 
@@ -212,14 +206,13 @@ class LoopCheckpoints:
 
     # --- resuming ---
     def read(self, source: Path) -> tuple[Resumed, int] | None:
-        """Fill model, optimizer and strategy from a checkpoint.
+        """Restore the model, optimizer and strategy from a checkpoint.
 
         Args:
-            source: The file; or a folder, whose newest intact one is taken.
+            source: A file, or a directory whose newest intact file is loaded.
 
         Returns:
-            Where the loop goes on, and the steps that the optimizer has taken; None: there is no
-            checkpoint yet.
+            The resume point and the optimizer's step count, or None if there is no checkpoint yet.
         """
         self.context.on_root(lambda: current_operation().require("train"), "asking the policy")
         place = self.context.on_root(lambda: _find(source), f"looking into {source}", str)
@@ -229,47 +222,51 @@ class LoopCheckpoints:
         if not place:
             return None
         self.context.on_root(lambda: current_operation().require("resume"), "asking the policy")
-        gate = Admission.of_site()
+        admission = Admission.of_site()
         with route_messages(logger.notice if self.context.is_root else None):
             if Path(place).suffix == SUFFIX:
-                path, held = Path(place), ckpt.load_snapshot(Path(place), self.context, gate.file)
+                path, snapshot = (
+                    Path(place),
+                    ckpt.load_snapshot(Path(place), self.context, admission.file),
+                )
             else:
-                path, held = ckpt.load_newest(Path(place), self.context, gate.file)
-            self._check(held.meta, set(held.datasets), str(path))
-            for text in _normalized(held.meta, str(path)):
+                path, snapshot = ckpt.load_newest(Path(place), self.context, admission.file)
+            self._check(snapshot.meta, set(snapshot.datasets), str(path))
+            for text in _normalized(snapshot.meta, str(path)):
                 logger.status(text)
-            state = self.arrays.fill([held])
-            state = keep_usable(state, held.meta, self.sync, self.arrays)
-            taken = int(state.take_number(STEPS, held.meta.step))
+            state = self.arrays.fill([snapshot])
+            state = keep_usable(state, snapshot.meta, self.sync, self.arrays)
+            taken = int(state.take_number(STEPS, snapshot.meta.step))
             values = state.take_section(VALUES)
             self.arrays.optimizer.count = taken
             self.strategy.start()
             self.load_state(state)
-            ours = [name for name in state.names() if name.startswith("strategy.")]
-            say_dropped(ours, "the loop has other settings now")
-        found = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
-        return Resumed(held.meta.step, found, path), taken
+            unused = [name for name in state.names() if name.startswith("strategy.")]
+            say_dropped(unused, "the loop has other settings now")
+        decoded = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
+        return Resumed(snapshot.meta.step, decoded, path), taken
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
-        """Refuse a checkpoint of another model or optimizer. All ranks come to the same result."""
-        own = self.arrays.layout()
-        if meta.parameters != own:
-            names = dict.fromkeys((*own, *meta.parameters))
-            name = next(name for name in names if own.get(name) != meta.parameters.get(name))
+        """Reject a checkpoint of another model or optimizer, on all ranks."""
+        expected = self.arrays.layout()
+        if meta.parameters != expected:
+            names = dict.fromkeys((*expected, *meta.parameters))
+            name = next(name for name in names if expected.get(name) != meta.parameters.get(name))
             shapes = [
-                f"of shape {tuple(one[name][1])}" if name in one else "missing"
-                for one in (own, meta.parameters)
+                f"of shape {tuple(layout[name][1])}" if name in layout else "missing"
+                for layout in (expected, meta.parameters)
             ]
             raise CheckpointError(
-                f"belongs to another model: {name} is {shapes[0]} here, and {shapes[1]} there",
+                f"belongs to another model: {name} is {shapes[0]} in the model, but "
+                f"{shapes[1]} in the file",
                 file=file,
-                remedy="make the model that it was saved from, or save to another folder",
+                remedy="build the model that was saved, or save to another directory",
                 agreed=True,
             )
         buffers = {name for name in datasets if not name.startswith((ckpt.OWN, ckpt.SHARED))}
         if self.arrays.names() != buffers - {"parameters"}:
             raise CheckpointError(
-                f"was saved with another optimizer than {type(self.arrays.optimizer).__name__}",
+                f"was saved with an optimizer other than {type(self.arrays.optimizer).__name__}",
                 file=file,
                 remedy="resume with the optimizer that it was saved with",
                 agreed=True,
@@ -277,13 +274,13 @@ class LoopCheckpoints:
 
 
 def _home(folder: Path) -> Path:
-    """Where a folder has its checkpoints: those of `mpidl train` in one of their own."""
+    """Return the checkpoint directory; runs of `mpidl train` use a subdirectory."""
     inner = folder / "checkpoints"
     return inner if inner.is_dir() else folder
 
 
 def _find(source: Path) -> str:
-    """A file, or a folder with checkpoints; "": nothing is there yet."""
+    """Return the checkpoint file or directory, or "" if there is no checkpoint yet."""
     if source.is_file():
         return str(source)
     home = _home(source)
@@ -291,19 +288,21 @@ def _find(source: Path) -> str:
 
 
 def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
-    """What the loop has to do with its samples, which `mpidl train` did by itself."""
+    """Yield a note for each field that `mpidl train` normalized and the loop must normalize too."""
     spec = ckpt.read_input_spec(meta, file) if meta.inputs else None
     for field in (*spec.features, *spec.target.fields) if spec else ():
         if {*field.mean} != {0.0} or {*field.std} != {1.0}:
-            mean, std = (", ".join(f"{x:g}" for x in one[:4]) for one in (field.mean, field.std))
+            mean, std = (
+                ", ".join(f"{x:g}" for x in values[:4]) for values in (field.mean, field.std)
+            )
             yield (
                 f"the model was trained on {field.name!r} as (value - mean) / std, with mean "
-                f"{mean} and std {std}: give it such values"
+                f"{mean} and std {std}: normalize it in the same way"
             )
 
 
 def _tidy(path: Path, step: int, keep: int) -> None:
-    """What is newer belongs to another course of the loop; what is older may be too much."""
+    """Set aside checkpoints of later steps, which are from an abandoned run, and prune old ones."""
     with route_messages(logger.notice):
         ckpt.set_aside_later(path.parent, path, step)
     if keep:
@@ -317,8 +316,8 @@ def _encode(name: str, value: Any) -> bytes:
         raise ConfigError(
             f"{name} cannot be saved: {error}",
             where="save",
-            remedy="give numbers, texts, bytes, arrays, and lists and dictionaries of them; of a "
-            "random generator its bit_generator.state",
+            remedy="pass numbers, strings, bytes, arrays, or lists and dictionaries of them; for a "
+            "random generator, pass its bit_generator.state",
         ) from error
 
 

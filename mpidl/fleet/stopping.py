@@ -1,4 +1,4 @@
-"""When a loop should save and end: a signal of the batch system, or its time is over."""
+"""Stop a custom loop gracefully on a signal from the batch system or after a time limit."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _begun = time.monotonic()
 
 
 class Stops:
-    """What this process knows of requests to stop.
+    """Tracks the stop requests known to this process.
 
     Attributes:
-        agreed: The ranks have told each other of one, in a step.
-        apart: Ranks take steps without meeting: each listens to its own signals.
+        agreed: Whether all ranks have learned of a stop request.
+        apart: Whether the ranks train asynchronously, so that each acts on its local signals.
         carried: A training step has carried the requests of all ranks.
         poll: Returns whether any rank passes True. Collective. PyTorch loops use it until a step
             carries the requests, which never happens if mpidl does not average their gradients.
@@ -32,7 +32,7 @@ class Stops:
 
     @property
     def requested(self) -> bool:
-        """Whether this rank is asked to stop."""
+        """Return whether this rank has received a signal or passed its time limit."""
         late = self._until is not None and time.monotonic() > self._until
         return late or (self._signals is not None and self._signals.stop_requested)
 
@@ -42,27 +42,32 @@ class Stops:
         self.agreed |= bool(requests)
 
     def listen(self, seconds: float | None) -> None:
-        """From now on signals only ask for a stop. For the main thread, as all handlers."""
+        """Set the time limit and, in the main thread, install the signal handlers."""
         self._until = None if seconds is None else _begun + seconds
         if self._signals is None and threading.current_thread() is threading.main_thread():
             self._signals = StopRequest()
             self._signals.install()
 
 
-# one per process, as its signals are
+# Signal handlers are process-wide, so this object is too.
 stops = Stops()
 
 
 def should_stop(*, after: float | None = None) -> bool:
-    """Whether the loop should save and end now: the same on all ranks, after each step.
+    """Return whether the loop should save a checkpoint and exit. Call it after each step.
 
-    From the first call on SIGUSR1 and SIGTERM, which batch systems send before the time limit of a
-    job, do not end the process any more. They travel with the next step, and all ranks learn of
-    them together. Ranks that take steps without waiting for each other stop each by itself.
-    In a loop of `mpidl.torch`, call it on all ranks.
+    After the first call, SIGUSR1 and SIGTERM no longer terminate the process. Batch systems send
+    these signals before a job's time limit. The request is communicated in the next step, so all
+    ranks return True at the same step. With an asynchronous strategy, each rank stops on its own
+    signal. In an `mpidl.torch` loop, call this function on all ranks.
 
     Args:
-        after: Also so many seconds after this program has begun; None: never for that.
+        after: Also stop this many seconds after the program started; None for no time limit.
+
+    Example:
+        >>> from mpidl import fleet
+        >>> fleet.should_stop(after=3600)
+        False
     """
     stops.listen(after)
     if stops.poll is not None and not (stops.carried or stops.apart):

@@ -1,1 +1,1 @@
-"""What a run shows: progress, metrics and plots."""
+"""Output of a run: progress display, metrics, traces and plots."""

@@ -1,6 +1,7 @@
-"""Metrics of a run: one JSON object a line in metrics.jsonl, and TensorBoard events.
+"""Write and read the metrics of a run: metrics.jsonl (one JSON object per line) and TensorBoard
+events.
 
-Rank 0 only; files are appended to.
+Only rank 0 writes, and a resumed job appends to the existing files.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from mpidl.extras import hidden, load_extra
 from mpidl.log import logger
 from mpidl.messages import MessageText, Phrase
 
-MOST_WAITING = 1000  # records of steps: the run waits at its end until they are written
+MOST_WAITING = 1000  # limit of queued step records; the run waits for the queue when it ends
 
 
 class MetricsLog:
-    """Writes `folder`/metrics.jsonl, and `folder`/tensorboard where tensorboardX is installed.
+    """Writes `folder`/metrics.jsonl, and `folder`/tensorboard if tensorboardX is installed.
 
     Args:
-        folder: Folder of the run; made if it is missing.
-        wait: For the import of tensorboardX, which slows down what runs beside it.
+        folder: The run directory, which is created if it is missing.
+        wait: Block until tensorboardX is imported, so that the import does not slow down training.
     """
 
     def __init__(self, folder: Path, *, wait: bool = True) -> None:
@@ -36,7 +37,7 @@ class MetricsLog:
         path = folder / "metrics.jsonl"
         cut = path.exists() and path.read_bytes()[-1:] not in (b"", b"\n")
         self._file = open(path, "a", buffering=1)
-        if cut:  # by the end of a killed job, or by a full disk
+        if cut:  # a killed job or a full disk left an incomplete line
             self._file.write("\n")
         self._broken = False
         self._board = _Board(folder / "tensorboard")
@@ -44,9 +45,9 @@ class MetricsLog:
             self._board.ready.wait()
 
     def add(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        """Write one record; numbers also go to TensorBoard under kind/name.
+        """Write one record. Numeric values also go to TensorBoard as kind/name.
 
-        A full disk is reported once, and nothing more is written: metrics must not end the
+        A write error, such as a full disk, is logged once and disables the log. It does not stop
         training.
 
         Args:
@@ -70,7 +71,7 @@ class MetricsLog:
 
 
 class _Board(threading.Thread):
-    """Writes TensorBoard events where tensorboardX is installed, in a thread.
+    """A thread that writes TensorBoard events if tensorboardX is installed.
 
     Attributes:
         ready: Set once the package is imported, or known to be missing.
@@ -81,17 +82,17 @@ class _Board(threading.Thread):
         self.records: queue.SimpleQueue[tuple[str, int, dict[str, Any]] | None]
         self.records = queue.SimpleQueue()
         self._folder = folder
-        self._context = copy_context()  # notes go where those of the creating thread go
+        self._context = copy_context()  # log to the same destination as the creating thread
         self.ready = threading.Event()
         self.start()
 
     def add(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        """Write a record soon; one of a step is left out while too many wait, as of quick steps."""
+        """Queue a record. Step records are dropped while the queue is full."""
         if kind != "step" or self.records.qsize() < MOST_WAITING:
             self.records.put((kind, step, values))
 
     def run(self) -> None:
-        """Write what comes, until `close`; a full disk ends it, and metrics.jsonl says so."""
+        """Write queued records until `close` is called or a write fails."""
         try:
             with hidden("torch"):
                 tensorboard = load_extra("tensorboardX", "writing TensorBoard events")
@@ -111,20 +112,20 @@ class _Board(threading.Thread):
             writer.close()
 
     def close(self) -> None:
-        """Wait until all is written."""
+        """Wait until all queued records are written."""
         self.records.put(None)
         self.join()
 
 
 @dataclass(frozen=True)
 class Repeat:
-    """Steps that a later job of a run has taken again.
+    """The work that was lost when a run resumed from a checkpoint.
 
     Attributes:
-        step: The last one that counts of the job before.
-        steps: Taken in vain behind it, as far as they were written.
-        seconds: That these have taken.
-        ranks: With which the later job began; 0: not known.
+        step: The step at which the run resumed.
+        steps: Number of logged steps after `step` that had to be repeated.
+        seconds: The time that the lost steps had taken.
+        ranks: Number of ranks of the resumed job, or 0 if unknown.
     """
 
     step: int
@@ -135,12 +136,12 @@ class Repeat:
 
 @dataclass(frozen=True)
 class History:
-    """What a run has written of itself.
+    """The content of a metrics.jsonl file.
 
     Attributes:
-        records: In order; steps that were taken again count once, with their later records.
-        repeats: One for each time that the run was taken up.
-        damaged: Lines that cannot be read, as the last one of a killed job.
+        records: The records in order. For a repeated step, only the latest record is kept.
+        repeats: One entry for each resume.
+        damaged: Number of unreadable lines, such as the last line of a killed job.
     """
 
     records: list[dict[str, Any]]
@@ -158,11 +159,7 @@ def parse_record(line: str) -> dict[str, Any] | None:
 
 
 def read_history(path: Path) -> History:
-    """What the jobs of a run have written.
-
-    Args:
-        path: A metrics.jsonl.
-    """
+    """Read a metrics.jsonl file, discarding the records of steps that were repeated later."""
     records: list[dict[str, Any]] = []
     repeats, damaged = [], 0
     for line in path.read_text(errors="replace").splitlines():
@@ -180,7 +177,7 @@ def read_history(path: Path) -> History:
 
 
 def _repeat(records: list[dict[str, Any]], resume: dict[str, Any]) -> Repeat:
-    """What the job before `resume` has done behind the step at which the run goes on."""
+    """Return the work that was logged after the step at which the run resumed."""
     start, newest = resume["step"], records[-1] if records else resume
     timed = [record for record in records if type(record.get("seconds")) in (int, float)]
     until = [record["seconds"] for record in timed if record["step"] <= start]
@@ -204,12 +201,8 @@ def find_final_test(records: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """The records of a run in order.
-
-    Steps that a resumed job has run again count once, with their later records.
-
-    Args:
-        path: A metrics.jsonl.
+    """Return the records of a metrics.jsonl file in order, with the latest record of repeated
+    steps.
     """
     return read_history(path).records
 

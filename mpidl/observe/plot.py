@@ -1,7 +1,7 @@
-"""Plots as image files (PNG, PDF and others), which need matplotlib.
+"""Write plots as image files (PNG, PDF and others). Requires matplotlib.
 
-The charts of report.html are drawn by `mpidl.report.charts` instead: every run writes a report,
-also where matplotlib is not installed.
+The charts of report.html are drawn by `mpidl.report.charts` instead, because every run writes a
+report even if matplotlib is not installed.
 """
 
 from __future__ import annotations
@@ -20,23 +20,19 @@ from mpidl.files import check_folder
 from mpidl.observe.metrics import metric_series, name_split
 from mpidl.storage import open_output
 
-NUMBERED = 20  # classes up to which each cell shows its number
-NAMED = 60  # classes up to which each has its name
+NUMBERED = 20  # maximum number of classes for which cells show their counts
+NAMED = 60  # maximum number of classes for which the axes show class names
 
 
 def plot_confusion(
     counts: NDArray[np.int64], names: Sequence[str] | None, path: Path, title: str
 ) -> None:
-    """Draw how often each class was taken for which; colors are shares of the true class.
+    """Plot a confusion matrix, with colors normalized by row.
 
     Args:
-        counts: (classes, classes), of the true class (row) and of the predicted one.
-        names: Names of the classes; None: their numbers.
-        path: The file; its suffix chooses the format.
-
-    Raises:
-        PlatformError: matplotlib is missing.
-        OSError: The file cannot be written.
+        counts: Shape (classes, classes); rows are true classes and columns are predictions.
+        names: The class names, or None to show indices.
+        path: The output file; its suffix selects the format.
     """
     classes = len(counts)
     shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
@@ -61,7 +57,7 @@ def plot_confusion(
     finish(figure, path, textwrap.fill(title, int(10 * (side + 1))))
 
 
-MOST_LABELS = 10  # lines with a label of their own
+MOST_LABELS = 10  # maximum number of labeled lines
 
 
 def plot_run(
@@ -72,13 +68,13 @@ def plot_run(
     *,
     percent: bool = True,
 ) -> None:
-    """Draw loss and a metric over steps, of training batches and of the validation set.
+    """Plot the training and validation loss and one metric over steps.
 
     Args:
-        records: From `read_metrics`.
-        path: The file; its suffix chooses the format.
-        metric: Its name in the records; "loss": only that.
-        percent: Whether the metric is a share.
+        records: The result of `read_metrics`.
+        path: The output file; its suffix selects the format.
+        metric: The name of the metric, or "loss" to plot only the loss.
+        percent: Whether to show the metric as a percentage.
 
     Raises:
         PlatformError: matplotlib is missing.
@@ -109,13 +105,13 @@ def plot_run(
 def plot_runs(
     runs: Mapping[str, Sequence[dict[str, Any]]], path: Path, metric: str, *, percent: bool
 ) -> None:
-    """Draw loss and a metric on the validation set over steps, a line for each run.
+    """Plot the validation loss and one metric over steps, with one line per run.
 
     Args:
-        runs: The records of each, from `read_metrics`, by what to write beside its line. Only the
-            first `MOST_LABELS` have a color and a label.
-        metric: Its name in the records; "loss": only that.
-        percent: Whether the metric is a share.
+        runs: The records of each run, by legend label. Only the first `MOST_LABELS` runs get a
+            color and a label.
+        metric: The name of the metric, or "loss" to plot only the loss.
+        percent: Whether to show the metric as a percentage.
     """
     names = dict.fromkeys(("loss", metric))
     split = name_split(record for records in runs.values() for record in records)
@@ -141,11 +137,7 @@ def plot_runs(
 
 
 def plot_collectives(results: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Draw time and bus bandwidth over message size, a line for each algorithm.
-
-    Args:
-        results: The rows of `mpidl bench collectives`.
-    """
+    """Plot time and bus bandwidth over message size, from the rows of `mpidl bench collectives`."""
     figure, (axes,) = subplots(2)
     for name in dict.fromkeys(row["algorithm"] for row in results):
         rows = [row for row in results if row["algorithm"] == name]
@@ -166,11 +158,7 @@ def plot_collectives(results: Sequence[dict[str, Any]], path: Path, title: str) 
 
 
 def plot_plan(steps: Sequence[Any], path: Path, title: str) -> None:
-    """Draw efficiency over ranks, and the time of one bucket's all-reduce by algorithm.
-
-    Args:
-        steps: Steps of `mpidl plan`.
-    """
+    """Plot the scaling efficiency and per-bucket all-reduce times that `mpidl plan` predicts."""
     figure, ((left, right),) = subplots(2)
     ranks = [step.ranks for step in steps]
     left.plot(ranks, [100 * step.efficiency for step in steps], "o-", color="black")
@@ -180,7 +168,7 @@ def plot_plan(steps: Sequence[Any], path: Path, title: str) -> None:
     )
     for name in sorted({name for step in steps for name in step.algorithms}):
         rows = [(s.ranks, 1e3 * s.algorithms[name]) for s in steps if s.algorithms.get(name)]
-        if rows:  # one rank has nothing to exchange
+        if rows:  # a single rank has no all-reduce
             right.plot(*zip(*rows, strict=True), "o-", ms=3, label=name)
     right.set(xlabel="ranks", ylabel="all-reduce of one bucket (ms)", xscale="log", yscale="log")
     if right.has_data():
@@ -194,10 +182,10 @@ def plot_plan(steps: Sequence[Any], path: Path, title: str) -> None:
 def plot_load(
     measured: Sequence[tuple[dict[str, Any], Sequence[float]]], path: Path, title: str
 ) -> None:
-    """Draw the latency of a server by percentile, and against its throughput.
+    """Plot the latency of a server by percentile and against throughput.
 
     Args:
-        measured: Row of `mpidl bench serve`, and seconds of each answered request.
+        measured: Pairs of a row of `mpidl bench serve` and its request latencies in seconds.
     """
     figure, ((left, right),) = subplots(2)
     for row, seconds in measured:
@@ -206,7 +194,7 @@ def plot_load(
         shares = [1 - (k + 0.5) / len(seconds) for k in range(len(seconds))]
         times = [1e3 * t for t in sorted(seconds, reverse=True)]
         left.plot(shares, times, "-" if closed else "--", label=label)
-    left.set(xlabel="share of requests that are faster", ylabel="latency (ms)")
+    left.set(xlabel="percentile", ylabel="latency (ms)")
     left.set_xscale("function", functions=(_nines, lambda x: 1 - 10.0**-x))
     left.set_xlim(0, 0.9995)
     left.set_xticks([0, 0.5, 0.9, 0.95, 0.99, 0.999], ["0", "50 %", "90", "95", "99", "99.9"])
@@ -217,7 +205,7 @@ def plot_load(
             if pairs:
                 x, y = zip(*pairs, strict=True)
                 right.plot(x, y, style, ms=4, color=f"C{number}", label=f"{name}, {loop} loop")
-    right.set(xlabel="answered samples per second", ylabel="latency (ms)")
+    right.set(xlabel="throughput (samples/s)", ylabel="latency (ms)")
     for axis in (left, right):
         axis.grid(alpha=0.3)
         set_log(axis.yaxis)
@@ -227,18 +215,14 @@ def plot_load(
 
 
 def _nines(share: Any) -> Any:
-    """A scale on which 90 %, 99 % and 99.9 % are equally far apart."""
+    """Map percentiles to a scale on which 90 %, 99 % and 99.9 % are equally spaced."""
     import numpy as np
 
     return -np.log10(np.maximum(1 - share, 1e-9))
 
 
 def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Draw validation and training loss over time, samples and bytes; and the staleness of updates.
-
-    Args:
-        rows: The outcomes of `mpidl compare`.
-    """
+    """Plot the results of `mpidl compare`: loss over time, samples and bytes, and update staleness."""
     figure, axes = subplots(2, 2, size=(12, 8))
     *by_cost, staleness = axes.flat
     split = name_split(record for row in rows for record in row["records"])
@@ -252,7 +236,7 @@ def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> N
     for number, row in enumerate(rows):
         _draw_staleness(staleness, row, f"C{number}")
     staleness.set(
-        xlabel="staleness (updates of others between reading and updating)",
+        xlabel="staleness (updates by other ranks between read and write)",
         ylabel="share of updates",
     )
     for axis in axes.flat:
@@ -281,7 +265,7 @@ def _draw_loss(axis: Any, row: dict[str, Any], key: str, color: str) -> None:
 
 
 def _marker(points: Sequence[Any]) -> str:
-    """One point makes no line, and would not be seen."""
+    """Return a marker for a single point, which would be invisible as a line."""
     return "." if len(points) == 1 else ""
 
 
@@ -299,25 +283,20 @@ def _running_mean(values: list[float], width: int = 9) -> list[float]:
 
 
 def subplots(columns: int, rows: int = 1, size: tuple[float, float] = (12, 5)) -> tuple[Any, Any]:
-    """A figure for a file, and its (rows, columns) axes.
-
-    Args:
-        columns: Number of plots beside each other.
-        rows: Number of plots below each other.
-        size: Inches.
+    """Return a figure of `size` inches and its (rows, columns) array of axes.
 
     Raises:
         PlatformError: matplotlib is missing.
     """
-    matplotlib = load_extra("matplotlib.figure", "drawing plots")  # pyplot takes longer
+    matplotlib = load_extra("matplotlib.figure", "drawing plots")  # imports faster than pyplot
     figure = matplotlib.Figure(figsize=size, layout="constrained")
     return figure, figure.subplots(rows, columns, squeeze=False)
 
 
 def set_log(axis: Any) -> None:
-    """A logarithmic scale with few ticks: matplotlib takes milliseconds for each.
+    """Use a logarithmic y scale, unless there are non-positive values.
 
-    The scale stays linear where there are values that a logarithmic one would leave out.
+    The scale has few ticks, because matplotlib needs milliseconds for each.
     """
     ticker = load_extra("matplotlib.ticker", "drawing plots")
     low, high = axis.get_data_interval()
@@ -331,18 +310,18 @@ def set_log(axis: Any) -> None:
 
 
 def check_plot(path: Path) -> None:
-    """Refuse a file that no plot can be written to, before any work.
+    """Check that a plot can be written to `path`, before any work is done.
 
     Raises:
         PlatformError: matplotlib is missing.
-        ConfigError: Its suffix is unknown, or its folder does not exist.
+        ConfigError: The suffix is unknown, or the directory does not exist.
     """
     bases = load_extra("matplotlib.backend_bases", "drawing plots")
     kinds = bases.FigureCanvasBase.get_supported_filetypes()
     if path.suffix[1:].lower() not in kinds:
         known = ", ".join(f".{kind}" for kind in sorted(kinds))
         raise ConfigError(
-            f"unknown kind of plot {path.suffix!r}",
+            f"unknown plot format {path.suffix!r}",
             file=path,
             remedy=f"use one of {known}",
         )
@@ -350,7 +329,7 @@ def check_plot(path: Path) -> None:
 
 
 def finish(figure: Any, path: Path, title: str) -> None:
-    """Write a figure.
+    """Add the title and save the figure.
 
     Raises:
         OSError: The file cannot be written.

@@ -1,4 +1,4 @@
-"""Progress on stderr, on rank 0: a live bar on a terminal, plain lines elsewhere."""
+"""Show progress on stderr: a live bar on a terminal, or periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ LINE_SECONDS = 10.0
 
 
 def find_terminal() -> TextIO | None:
-    """The terminal that shows stderr, open for writing, or None.
+    """Return the terminal that displays stderr, open for writing, or None.
 
-    Under mpirun a rank's stderr is a pipe to its parent, the launcher, which forwards whole lines
-    only and would swallow a live bar. On the launcher's node its terminal is opened directly; that
-    of a notebook's server is not, since nobody looks there.
+    Under mpirun, a rank's stderr is a pipe to the launcher, which forwards only complete lines and
+    would hide a live bar. The launcher's terminal is therefore opened directly if it is on this
+    node. The terminal of a Jupyter server is not used.
     """
     if sys.stderr.isatty():
         return sys.stderr
@@ -35,18 +35,18 @@ def find_terminal() -> TextIO | None:
 
 
 def write_rate(rate: float) -> str:
-    """Units per second for people: 8,235, or 0.43 where there are few."""
+    """Format a rate for display: 8,235 or 0.43."""
     return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
 
 
 class Progress:
-    """Counts units: a live bar on a terminal where tqdm is installed, else a line now and then.
+    """A progress display: a tqdm bar on a terminal if tqdm is installed, else periodic lines.
 
     Args:
-        total: Units when all is done.
-        unit: Their name in the plural.
-        label: In front of the numbers.
-        initial: Units that were done before.
+        total: Total number of units.
+        unit: Plural name of the unit.
+        label: Prefix of the display.
+        initial: Number of units already done.
     """
 
     def __init__(
@@ -79,12 +79,7 @@ class Progress:
         )
 
     def advance(self, count: int, note: str = "") -> None:
-        """Count units that are done.
-
-        Args:
-            count: How many more.
-            note: Shown behind the numbers.
-        """
+        """Add `count` finished units, and show `note` after the numbers."""
         self.done += count
         self._note = note or self._note
         if self._bar is not None:

@@ -1,4 +1,4 @@
-"""A picture of samples: images, fields with color bars, series as lines, bytes as text."""
+"""Plot dataset samples: images, 2D fields with color bars, time series, and bytes as text."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from mpidl.extras import load_extra
 from mpidl.observe.plot import subplots
 from mpidl.storage import open_output
 
-PIXELS = 256  # along an axis; larger samples are thinned out
-POINTS = 2000  # of a line
-CHANNELS = 3  # that are shown, each in a row of its own
+PIXELS = 256  # maximum per axis; larger samples are subsampled
+POINTS = 2000  # maximum per line
+CHANNELS = 3  # maximum number of channels shown, one per row
 ROWS = 8
 FEW = 8  # axes up to this length are channels, longer ones are space or time
 TEXT = 240  # characters
-COLORS = 20  # of classes that are told apart, and named
-LARGEST = 1e100  # number that is drawn
+COLORS = 20  # maximum number of class labels on a color bar
+LARGEST = 1e100  # larger magnitudes are masked
 
 
 def plot_samples(fields: Mapping[str, Field], arrays: Arrays, path: Path, title: str) -> None:
-    """Draw samples, a column for each; numbers stand above them.
+    """Plot one column per sample, with its scalar fields as the title.
 
     Args:
-        fields: What the arrays are.
-        arrays: Field -> (n, *shape).
-        path: The file; its suffix chooses the format.
+        fields: The schema of each field.
+        arrays: An array of shape (n, *shape) for each field.
+        path: The output file; its suffix selects the format.
 
     Raises:
         PlatformError: matplotlib is missing.
@@ -52,18 +52,18 @@ def plot_samples(fields: Mapping[str, Field], arrays: Arrays, path: Path, title:
             axis.axis("off")
     figure.suptitle(_plain(title, 100), fontsize=10, parse_math=False)
     with open_output(path) as file, warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # letters that the font does not have
+        warnings.simplefilter("ignore")  # glyphs missing from the font
         figure.savefig(file, dpi=110, format=path.suffix[1:].lower())
 
 
 def _plain(text: str, most: int = 40) -> str:
-    """A text of others, short and without control characters."""
+    """Truncate an untrusted string and replace its control characters."""
     shown = "".join(letter if letter.isprintable() else "?" for letter in text)
     return shown if len(shown) <= most else shown[: most - 3] + "..."
 
 
 def _numbers(fields: Mapping[str, Field], arrays: Arrays, index: int) -> str:
-    """The fields of one number, such as the label, in lines."""
+    """Format the scalar fields of a sample, such as its label, one per line."""
     lines = []
     for name, field in fields.items():
         if name not in arrays or arrays[name][index].size != 1:
@@ -77,7 +77,7 @@ def _numbers(fields: Mapping[str, Field], arrays: Arrays, index: int) -> str:
 
 
 def _rows(name: str, field: Field, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any]]:
-    """The rows of a field: what to write beside, the values, and the function that draws them."""
+    """Return the plot rows of a field as (label, values, drawing function)."""
     while array.ndim > 2 and array.shape[-1] == 1:
         array = array[..., 0]
     if array.ndim == 1 or array[0].size == 1:
@@ -97,7 +97,7 @@ def _rows(name: str, field: Field, array: NDArray[Any]) -> list[tuple[str, NDArr
 
 
 def _slices(name: str, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any]]:
-    """Maps of the first channels; of volumes the slice in the middle."""
+    """Return rows for the first channels, using the middle slice of a volume."""
     channels = array.shape[-1] <= FEW
     while array.ndim > (4 if channels else 3):
         middle = array.shape[1] // 2
@@ -110,7 +110,7 @@ def _slices(name: str, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any
 
 
 def _is_color(array: NDArray[Any]) -> bool:
-    """Whether images (n, h, w, c) can be shown in colors: bytes, or numbers from 0 to 1."""
+    """Return whether (n, h, w, c) images are RGB or RGBA, as uint8 or floats in [0, 1]."""
     if array.shape[-1] not in (3, 4):
         return False
     floats = array.dtype.kind == "f"
@@ -118,7 +118,7 @@ def _is_color(array: NDArray[Any]) -> bool:
 
 
 def _is_text(array: NDArray[Any]) -> bool:
-    """Whether these are bytes, and mostly letters and blanks of ASCII."""
+    """Return whether the values are bytes of mostly printable ASCII."""
     if array.shape[1] < 16 or array.max() > 255:
         return False
     letters = ((array >= 32) & (array < 127)) | np.isin(array, [9, 10, 13])
@@ -126,12 +126,12 @@ def _is_text(array: NDArray[Any]) -> bool:
 
 
 def _thin(array: NDArray[Any]) -> NDArray[Any]:
-    """An image of at most `PIXELS` pixels along its axes."""
+    """Subsample an image to at most `PIXELS` pixels per axis."""
     return array[:: -(-array.shape[0] // PIXELS), :: -(-array.shape[1] // PIXELS)]
 
 
 def _drawable(array: NDArray[Any]) -> Any:
-    """As float64, without what has no place on an axis: NaN, infinities, numbers near them."""
+    """Convert to float64 and mask NaN, infinite and extremely large values."""
     exact = array.astype(np.float64)
     with np.errstate(invalid="ignore"):
         return np.ma.masked_where(~(np.abs(exact) < LARGEST), exact)
@@ -147,21 +147,21 @@ def _draw_images(axes: Any, values: NDArray[Any]) -> None:
 
 def _draw_masks(axes: Any, values: NDArray[Any]) -> None:
     shown = [_thin(value) for value in values]
-    found = np.unique(np.concatenate([value.ravel() for value in shown]))
-    # a color for each class that is there: numbers may be far apart, as 0, 1 and 255
-    colors = load_extra("matplotlib", "drawing plots").colormaps["tab20"].resampled(len(found))
-    limits = {"vmin": -0.5, "vmax": len(found) - 0.5}
+    classes = np.unique(np.concatenate([value.ravel() for value in shown]))
+    # One color per class that occurs; class ids may be far apart, such as 0, 1 and 255.
+    colors = load_extra("matplotlib", "drawing plots").colormaps["tab20"].resampled(len(classes))
+    limits = {"vmin": -0.5, "vmax": len(classes) - 0.5}
     for axis, value in zip(axes, shown, strict=True):
-        places = np.searchsorted(found, value)
+        places = np.searchsorted(classes, value)
         image = axis.imshow(places, colors, interpolation="nearest", **limits)
         axis.set(xticks=[], yticks=[])
     bar = axes[0].figure.colorbar(image, ax=list(axes), shrink=0.9, pad=0.01)
-    ticks = range(0, len(found), -(-len(found) // COLORS))
-    bar.set_ticks(ticks, labels=[str(found[tick]) for tick in ticks])
+    ticks = range(0, len(classes), -(-len(classes) // COLORS))
+    bar.set_ticks(ticks, labels=[str(classes[tick]) for tick in ticks])
 
 
 def _draw_maps(axes: Any, values: NDArray[Any]) -> None:
-    """All in the same colors; red and blue where there are negative and positive numbers."""
+    """Draw heat maps on a common color scale, which is diverging if signs are mixed."""
     shown = [_drawable(_thin(value)) for value in values]
     finite = [value.compressed() for value in shown if value.count()]
     low = min((float(value.min()) for value in finite), default=0.0)
@@ -177,7 +177,7 @@ def _draw_maps(axes: Any, values: NDArray[Any]) -> None:
 
 
 def _draw_lines(axes: Any, values: NDArray[Any]) -> None:
-    """Over the steps of a series, or the elements of a vector; a line for each channel."""
+    """Draw a series or vector with one line per channel."""
     for axis, value in zip(axes, values, strict=True):
         step = -(-len(value) // POINTS)
         shown = _drawable(value[::step])

@@ -1,4 +1,4 @@
-"""Tables in Markdown, which are read as well in a terminal."""
+"""Format Markdown tables that are also readable in a terminal."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 
 def markdown_table(rows: Sequence[Mapping[str, object]]) -> str:
-    """A Markdown table, its columns as wide as their longest cell.
+    """Return a Markdown table with aligned columns.
 
     Args:
-        rows: One mapping from titles to cells for each row. The titles of all rows are columns, in
-            the order of their first use; numbers are written with three digits.
+        rows: A mapping from column titles to cells for each row. Columns appear in order of first
+            use. Floats below 1,000 have three significant digits.
     """
     head = list(dict.fromkeys(title for row in rows for title in row))
     cells = [head, *([_cell(row.get(title, "-")) for title in head] for row in rows)]

@@ -1,5 +1,5 @@
-"""What runs have done, from what they have written: read, compared, drawn, explained."""
+"""Read the output of runs and present it: HTML reports, advice and the `mpidl top` screen."""
 
 from pathlib import Path
 
-BASE = Path(__file__).with_name("base.css")  # the look that all pages of mpidl share
+BASE = Path(__file__).with_name("base.css")  # style sheet shared by all pages of mpidl

@@ -1,6 +1,7 @@
-"""Charts as SVG within a page: lines over steps, and bars of time. They need no other package.
+"""Draw the charts of the report as inline SVG and HTML, without a plotting library.
 
-They can be told apart without colors: by width, marks and dashes, and by the words within bars.
+The charts are readable without color: lines differ in width, markers and dashes, and bars have
+labels.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from mpidl.report.facts import Record, RunFacts, is_plain_number, training_speed
 from mpidl.task import format_metric, is_share
 
 STYLES = "abcdefgh"
-FAR = 100.0  # times the least value in the middle of all lines: what is above is left out
-MOST_RUNS = 8  # that have a color of their own; others are drawn quietly
-LONGEST, SHORT = 28, 16  # characters of a name in a legend of few names, and of several
+FAR = 100.0  # values above this multiple of the median of the lines' minima are not drawn
+MOST_RUNS = 8  # runs with a distinct color; the others are gray
+LONGEST, SHORT = 28, 16  # maximum length of a legend label, with up to 4 runs and with more
 DASHES = ("", "7 3", "2 3", "9 3 2 3")
 
 
@@ -43,9 +44,9 @@ def draw_run(facts: RunFacts) -> Iterator[str]:
     rates = facts.of_kind("step", "lr")
     yield draw_lines([_line("", rates, "lr", "c")], "learning rate")
     speeds = training_speeds(facts.records)
-    places = np.array([one.step for one in speeds], np.float64)
-    line = Line("", places, np.array([one.value for one in speeds], np.float64), "d")
-    yield draw_lines([line], "speed", unit="samples a second")
+    positions = np.array([speed.step for speed in speeds], np.float64)
+    line = Line("", positions, np.array([speed.value for speed in speeds], np.float64), "d")
+    yield draw_lines([line], "throughput", unit="samples/s")
 
 
 def _line(
@@ -56,7 +57,7 @@ def _line(
 
 
 def _best(facts: RunFacts, name: str) -> Mark | None:
-    """The best evaluation, where this chart has it."""
+    """Return the mark of the best evaluation, if that evaluation has the metric `name`."""
     if facts.best is None or not is_plain_number(facts.best.get(name)):
         return None
     value = facts.best[name] * (100 if is_share(name) else 1)
@@ -66,18 +67,18 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
 
 
 def draw_comparison(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
-    """Draw validation loss and metric of several runs; without any, the training loss.
+    """Draw the validation loss and metric of several runs, or training values if there are none.
 
     Args:
-        runs: The best first: only the first ones can be told apart.
-        names: What the legend calls each.
+        runs: The runs, best first. Only the first `MOST_RUNS` get a color.
+        names: The legend label of each run.
     """
-    metric = next((one.metric for one in runs if one.best is not None), "loss")
+    metric = next((run.metric for run in runs if run.best is not None), "loss")
     for name in dict.fromkeys(("loss", metric)):
         lines = []
-        for number, (one, label) in enumerate(zip(runs, names, strict=True)):
-            tests = one.of_kind("evaluation", name)
-            records = tests or one.of_kind("step", name)
+        for number, (run, label) in enumerate(zip(runs, names, strict=True)):
+            tests = run.of_kind("evaluation", name)
+            records = tests or run.of_kind("step", name)
             style = STYLES[number] if number < MOST_RUNS else "quiet"
             label = label[: LONGEST if len(runs) <= 4 else SHORT] + ("" if tests else " (training)")
             line = _line(label, records, name, style, marked=bool(tests) and style != "quiet")
@@ -91,7 +92,7 @@ def draw_comparison(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[
 
 
 def _cut(lines: Sequence[Line]) -> list[Line]:
-    """Lines on one scale: of a run that has diverged only the beginning can be shown."""
+    """Drop extreme values, so that a diverged run does not flatten the other lines."""
     ends = [np.abs(line.values).min() for line in lines if len(line.values)]
     most = FAR * max(float(np.median(ends)), 1e-9) if ends else 0.0
     return [
@@ -103,20 +104,20 @@ def _cut(lines: Sequence[Line]) -> list[Line]:
 
 WIDTH, HEIGHT = 480, 250
 LEFT, RIGHT, TOP, BOTTOM = 54, 10, 8, 34
-MOST_POINTS = 240  # more are drawn as the mean of neighbors, in a band from least to most
-ROOM = 20  # for the word of a mark, above or below it
+MOST_POINTS = 240  # longer series are averaged in bins and drawn with a min-max band
+ROOM = 20  # vertical space for the label of a mark
 
 
 @dataclass(frozen=True)
 class Line:
-    """Values over steps.
+    """A series of values over steps.
 
     Attributes:
-        name: What stands in the legend; "": nothing.
-        steps: (n,), ascending.
-        values: (n,), finite.
-        style: The class of the page's style sheet: "a" to "h", or "quiet".
-        marked: Whether each point has a mark, as of few measurements.
+        name: Legend label, or "" for none.
+        steps: Ascending step numbers, shape (n,).
+        values: Finite values, shape (n,).
+        style: CSS class: "a" to "h", or "quiet".
+        marked: Whether to draw a marker at each point.
     """
 
     name: str
@@ -129,7 +130,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Mark:
-    """A point with a word above or below it, where its line is not."""
+    """A highlighted point with a label above or below it."""
 
     step: float
     value: float
@@ -138,14 +139,14 @@ class Mark:
 
 
 class _Scale:
-    """Places of numbers along one axis of a chart.
+    """Maps data values to coordinates along one axis.
 
     Args:
-        low: The least number.
-        high: The largest one.
-        start: Where the least is, in units of the chart.
-        stop: Where the largest is.
-        log: Whether equal ratios are equally far apart.
+        low: Smallest value.
+        high: Largest value.
+        start: Coordinate of `low`.
+        stop: Coordinate of `high`.
+        log: Whether the scale is logarithmic.
     """
 
     def __init__(
@@ -158,7 +159,6 @@ class _Scale:
         self.low, self.high, self._start, self._stop = low, high, start, stop
 
     def __call__(self, values: NDArray[np.float64] | float) -> NDArray[np.float64]:
-        """The places of numbers."""
         numbers = np.asarray(values, dtype=np.float64)
         low, high = self.low, self.high
         if self.log:
@@ -166,7 +166,7 @@ class _Scale:
         return self._start + (numbers - low) / (high - low) * (self._stop - self._start)
 
     def ticks(self, wanted: int = 5) -> list[float]:
-        """Round numbers between both ends."""
+        """Return about `wanted` round tick values within the range."""
         if self.log and self.high > 8 * self.low:
             first, last = math.floor(math.log10(self.low)), math.ceil(math.log10(self.high))
             factors = (1, 2, 5) if last - first <= 2 else (1,)
@@ -190,14 +190,12 @@ def draw_lines(
     log: bool = False,
     mark: Mark | None = None,
 ) -> str:
-    """A figure of lines over steps; "" where there are less than two of them.
+    """Return a line chart as an HTML figure, or "" if the lines span fewer than two steps.
 
     Args:
-        lines: In the order of the legend.
-        title: What is drawn.
-        unit: Unit of the values.
-        log: Whether a logarithmic scale suits them.
-        mark: A point to be named.
+        lines: The series, in legend order.
+        log: Use a logarithmic scale if the values are positive and span a wide range.
+        mark: A point to highlight.
     """
     lines = [line for line in lines if len(line.steps)]
     if not lines:
@@ -264,7 +262,7 @@ def _dashes(line: Line) -> str:
 
 def _draw_mark(mark: Mark, across: _Scale, up: _Scale) -> str:
     x, y = float(across(mark.step)), float(up(mark.value))
-    half = 3.6 * len(mark.word)  # about, in units of the chart
+    half = 3.6 * len(mark.word)  # estimated half width of the label
     place = min(max(x, LEFT + half), WIDTH - RIGHT - half)
     return (
         f'<circle class="best" cx="{x:.1f}" cy="{y:.1f}" r="6"/><text class="word" '
@@ -283,7 +281,7 @@ def _legend(line: Line) -> str:
 def thin(
     steps: NDArray[np.float64], values: NDArray[np.float64], most: int = MOST_POINTS
 ) -> tuple[NDArray[np.float64], NDArray[np.float64], NDArray[np.float64], NDArray[np.float64]]:
-    """At most `most` points: steps, means, least and largest values of neighbors."""
+    """Downsample to at most `most` bins; return the mean step and mean, min and max value of each."""
     if len(steps) <= most:
         return steps, values, values, values
     starts = np.unique(np.linspace(0, len(steps), most + 1).astype(int)[:-1])
@@ -298,27 +296,29 @@ def _path(points: Sequence[tuple[float, float]]) -> str:
 
 
 def draw_bars(rows: Sequence[tuple[str, Mapping[str, float]]], parts: Sequence[str]) -> str:
-    """Bars of parts that lie behind each other, on one scale; words stand in those with room.
+    """Return stacked horizontal bars on a common scale. Segments that are wide enough are labeled.
 
     Args:
-        rows: The name of each bar, and its parts by name.
-        parts: Their order, at most eight.
+        rows: The name of each bar and the lengths of its segments.
+        parts: The segment names in drawing order, at most eight.
     """
-    longest = max((sum(own.values()) for _, own in rows), default=0.0)
+    longest = max((sum(lengths.values()) for _, lengths in rows), default=0.0)
     if not longest:
         return ""
     text = []
-    for name, own in rows:
-        pieces = []
+    for name, lengths in rows:
+        segments = []
         for number, part in enumerate(parts):
-            percent = 100 * own.get(part, 0.0) / longest
+            percent = 100 * lengths.get(part, 0.0) / longest
             if percent < 0.1:
                 continue
-            word = escape(part) if percent > 1.6 * len(part) + 2 else ""
+            label = escape(part) if percent > 1.6 * len(part) + 2 else ""
             style = f"width:{percent:.2f}%"
-            pieces.append(f'<i class="p{number}" style="{style}" title="{escape(part)}">{word}</i>')
+            segments.append(
+                f'<i class="p{number}" style="{style}" title="{escape(part)}">{label}</i>'
+            )
         text.append(
-            f'<div class="bar"><span>{escape(name)}</span><div>{"".join(pieces)}</div></div>'
+            f'<div class="bar"><span>{escape(name)}</span><div>{"".join(segments)}</div></div>'
         )
     keys = "".join(
         f'<span><i class="p{n}"></i>{escape(part)}</span>' for n, part in enumerate(parts)
@@ -327,7 +327,7 @@ def draw_bars(rows: Sequence[tuple[str, Mapping[str, float]]], parts: Sequence[s
 
 
 def shorten(number: float) -> str:
-    """A number of a scale in few characters: 1.5M, 20k, 0.002."""
+    """Format a tick label compactly: 1.5M, 20k, 0.002."""
     if abs(number) >= 1e12:
         return f"{number:.0e}"
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):

@@ -1,4 +1,4 @@
-"""What is known of a run from its folder: also of one that was killed, resumed, or never tested."""
+"""Read the settings, metrics, throughput and timings of a run, even if it is running or was killed."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from mpidl.options import full_names
 from mpidl.task import TASKS, is_larger_better
 
 Record = dict[str, Any]
-# What evaluations have besides metrics
+# Keys of an evaluation record that are not task metrics
 OTHERS = {"kind", "step", "epoch", "loss", "samples", "seconds", "seen", "sent_bytes", "epsilon"}
-OWN = "train.output"  # the setting that differs always
+OUTPUT = "train.output"  # differs between any two runs
 
 
 @dataclass(frozen=True)
 class TrainingRun:
-    """A run that trains, or has trained.
+    """A running or finished run with at least one evaluation.
 
     Attributes:
-        folder: Its output folder.
-        settings: By their names, as "optim.lr".
-        metric: What its task chooses the best by, or "loss".
-        best: The evaluation that is best by it.
+        folder: The run directory.
+        settings: The settings by dotted name, such as "optim.lr".
+        metric: The metric that selects the best checkpoint, or "loss".
+        best: The best evaluation record by that metric.
     """
 
     folder: Path
@@ -51,38 +51,38 @@ class TrainingRun:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """Those of the best evaluation, without the ones of single channels, and its loss."""
-        own = (name for name in self.best if name not in OTHERS and "[" not in name)
-        return {name: self.best[name] for name in (*own, "loss")}
+        """Return the metrics and loss of the best evaluation, without per-channel metrics."""
+        names = (name for name in self.best if name not in OTHERS and "[" not in name)
+        return {name: self.best[name] for name in (*names, "loss")}
 
     @property
     def seconds(self) -> float:
-        """Time of training."""
+        """Return the total training time."""
         return total_seconds(self.records)
 
 
 def total_seconds(records: Sequence[Record]) -> float:
-    """The time of all jobs of a run; each one's clock begins anew."""
+    """Return the training time summed over all jobs of a run; each job's clock starts at 0."""
     times = [record["seconds"] for record in records if type(record.get("seconds")) in (int, float)]
     pairs = zip(times, [*times[1:], 0.0], strict=False)
     return float(sum(time for time, later in pairs if later < time))
 
 
 def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
-    """The settings of a run by their names, as "optim.lr".
+    """Return the settings of a run by dotted name, such as "optim.lr".
 
     Args:
-        folder: Its output folder.
-        locate: Replace the paths of inputs that are no longer valid, see `locate_inputs`.
+        folder: The run directory.
+        locate: Replace input paths that are no longer valid; see `locate_inputs`.
     """
     try:
         raw = (folder / "config.json").read_bytes()
         config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
-    except (OSError, ValueError, RecursionError) as error:  # also those of msgspec
+    except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
         raise DataError(
-            f"is not the folder of a run: {error}",
+            f"is not a run directory: {error}",
             file=folder,
-            remedy="name the folder train.output of a run that has begun",
+            remedy="pass the train.output directory of a run that has started",
         ) from error
     if "options" in config.get("model", {}):
         from mpidl.migrations import settings_1  # for runs of 0.1.0
@@ -94,66 +94,63 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
 def choose_best(
     settings: Mapping[str, Any], records: Sequence[Record]
 ) -> tuple[str, Record | None]:
-    """The metric that the best checkpoint is chosen by, and the best evaluation by it."""
+    """Return the metric that selects the best checkpoint, and the best evaluation record."""
     evaluations = [record for record in records if record["kind"] == "evaluation"]
     numbered = [{"epoch": epoch, **record} for epoch, record in enumerate(evaluations, 1)]
     # A custom step may return no loss, but a loss that is not finite disqualifies an evaluation.
-    found = [
+    usable = [
         _numbers(r)
         for r in numbered
         if "loss" in _numbers(r) or ("loss" not in r and "samples" in r)
     ]
-    if not found:
+    if not usable:
         return "loss", None
-    metric, sign = _aim(settings, found[0])
-    fitting = (record for record in found if metric in record)
+    metric, sign = _selection_metric(settings, usable[0])
+    candidates = (record for record in usable if metric in record)
     ties = 1 if settings.get("data.validation") else 0  # the lower loss wins, as for best.h5
     return metric, max(
-        fitting, key=lambda record: (sign * record[metric], -ties * record.get("loss", 0))
+        candidates, key=lambda record: (sign * record[metric], -ties * record.get("loss", 0))
     )
 
 
 def read_run(folder: Path) -> TrainingRun:
-    """What a run has written.
-
-    Args:
-        folder: Its output folder.
+    """Read the settings and metrics in a run directory.
 
     Raises:
-        DataError: It is none, or has not evaluated anything yet.
+        DataError: The directory is not a run directory, or the run has no evaluation yet.
     """
     settings = read_run_settings(folder)
     try:
         records = read_metrics(folder / "metrics.jsonl")
     except OSError as error:
         raise DataError(
-            f"is not the folder of a run: {error}",
+            f"is not a run directory: {error}",
             file=folder,
-            remedy="name the folder train.output of a run that has begun",
+            remedy="pass the train.output directory of a run that has started",
         ) from error
     metric, best = choose_best(settings, records)
     if best is None:
         raise DataError(
             "has no evaluation on validation or test data",
             file=folder,
-            remedy="wait for the end of its first epoch; a run without data.validation has none",
+            remedy="wait until the first epoch ends; a run needs data.validation to be evaluated",
         )
     return TrainingRun(folder, settings, records, metric, best)
 
 
 def _numbers(record: Record) -> Record:
-    """What of a record is a finite number."""
+    """Return the entries of a record that are finite numbers."""
     return {k: v for k, v in record.items() if type(v) in (int, float) and math.isfinite(v)}
 
 
-def _aim(settings: Mapping[str, Any], record: Record) -> tuple[str, int]:
-    """The metric that chooses the best, and 1 where the largest is the best, else -1."""
+def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str, int]:
+    """Return the selection metric and its sign: 1 if larger is better, else -1."""
     if (wanted := settings.get(f"{WRITER}.best")) in record:
         larger = settings.get("task.maximize")
         is_larger = is_larger_better(str(wanted)) if larger is None else wanted in larger
         return str(wanted), 1 if is_larger else -1
     task = str(settings.get("task.name"))
-    # the label has decided, if the settings name none: only these two have a metric for the best
+    # If the task was inferred from the label, only these two can have a selection metric.
     names = [task] if task in TASKS else ["classification", "segmentation"]
     for kind in (TASKS[name] for name in names):
         if kind.best in record:
@@ -162,61 +159,60 @@ def _aim(settings: Mapping[str, Any], record: Record) -> tuple[str, int]:
 
 
 class HasSettings(Protocol):
-    """A run, as far as its settings go."""
+    """Any run object that has settings."""
 
     @property
     def settings(self) -> Mapping[str, Any]:
-        """By their names."""
+        """Return the settings by dotted name."""
 
 
 def differences(runs: Sequence[HasSettings]) -> list[dict[str, Any]]:
-    """For each run the settings in which not all are alike."""
-    names = dict.fromkeys(name for run in runs for name in run.settings if name != OWN)
-    unlike = [
+    """Return, for each run, the settings whose values are not equal in all runs."""
+    names = dict.fromkeys(name for run in runs for name in run.settings if name != OUTPUT)
+    differing = [
         name
         for name in names
         if any(run.settings.get(name) != runs[0].settings.get(name) for run in runs)
     ]
-    return [{name: run.settings[name] for name in unlike if name in run.settings} for run in runs]
+    return [
+        {name: run.settings[name] for name in differing if name in run.settings} for run in runs
+    ]
 
 
-NEWEST = 50  # intervals between records that the speed now is the middle of
+NEWEST = 50  # the current throughput is the median over this many record intervals
 
 
 class Speed(NamedTuple):
-    """Samples a second from the record before to that of a step."""
+    """Throughput (samples/s) between a step's record and the previous record."""
 
     step: int
     value: float
 
 
 def training_speeds(records: Sequence[Record]) -> list[Speed]:
-    """Samples a second while steps are taken: the time of evaluations does not count."""
+    """Return the throughput at each logged step, excluding evaluation time."""
     return [
         Speed(record["step"], speed)
-        for job in _divide(records)
+        for job in _split_by_job(records)
         for before, record in pairwise(job)
         if record["kind"] == "step" and (speed := _speed(before, record))
     ]
 
 
 def newest_speed(records: Sequence[Record]) -> float:
-    """The training speed now, in the middle of the last records; 0: not known."""
-    speeds = [one.value for one in training_speeds(records[-4 * NEWEST :])[-NEWEST:]]
+    """Return the median throughput (samples/s) of the latest steps, or 0 if there are none."""
+    speeds = [speed.value for speed in training_speeds(records[-4 * NEWEST :])[-NEWEST:]]
     return statistics.median(speeds) if speeds else 0.0
 
 
 def overall_speed(records: Sequence[Record]) -> float:
-    """Samples a second of the newest job with all that comes between steps; 0: not known.
-
-    The rest of a run takes as long.
-    """
-    newest = _divide(records)[-1]
+    """Return the latest job's throughput including evaluations and checkpoints, or 0 if unknown."""
+    newest = _split_by_job(records)[-1]
     return _speed(newest[0], newest[-1]) if newest else 0.0
 
 
-def _divide(records: Sequence[Record]) -> list[list[Record]]:
-    """The records with a time, by job: each one's clock begins anew."""
+def _split_by_job(records: Sequence[Record]) -> list[list[Record]]:
+    """Group the timed records by job, because each job's clock starts at 0."""
     jobs: list[list[Record]] = [[]]
     for record in records:
         if record["kind"] in ("resume", "recovery"):
@@ -231,7 +227,7 @@ def _speed(before: Record, record: Record) -> float:
     return float(samples / seconds) if seconds > 0 and samples > 0 else 0.0
 
 
-# What a rank does, in the order of a step, then what comes between steps
+# Display names of the phases: first the phases of a step in order, then those between steps
 PARTS: Mapping[str, str] = {
     "read": "read",
     "forward": "forward",
@@ -241,28 +237,28 @@ PARTS: Mapping[str, str] = {
     "evaluate": "evaluate",
     "checkpoint": "checkpoint",
 }
-STEP = tuple(PARTS)[:5]  # those of a step
+STEP = tuple(PARTS)[:5]  # the phases of a step
 
 
 def pass_seconds(seconds: Mapping[str, float]) -> float:
-    """The time in the passes of a model, of a rank's times by phase."""
+    """Return the forward plus backward time, given a rank's times by phase."""
     return seconds.get("forward", 0.0) + seconds.get("backward", 0.0)
 
 
 def worst_end(flights: Sequence[Flight]) -> str:
-    """How a job ended whose ranks have all ended."""
-    ends = [one.end for one in flights]
+    """Return the end state of a job whose ranks have all ended; a failure takes precedence."""
+    ends = [record.end for record in flights]
     return next((end for end in ends if end in ("error", "watchdog")), ends[0])
 
 
 @dataclass(frozen=True)
 class Rank:
-    """The time of one rank, in its newest job.
+    """The timings of one rank in the latest job.
 
     Attributes:
         node: Host name.
-        seconds: In each of `PARTS`, by name.
-        memory: The most bytes in use; 0: not known.
+        seconds: Total time in each phase of `PARTS`.
+        memory: Peak memory in bytes, or 0 if unknown.
     """
 
     number: int
@@ -272,30 +268,30 @@ class Rank:
 
     @property
     def computing(self) -> float:
-        """Seconds in the passes, which no other rank can slow down."""
+        """Return the forward plus backward time, which excludes waiting for other ranks."""
         return pass_seconds(self.seconds)
 
 
 @dataclass(frozen=True)
 class RunFacts:
-    """A run.
+    """Everything that the report shows about a run.
 
     Attributes:
-        folder: Its output folder.
-        settings: By their names, as "optim.lr".
-        records: Its metrics, in order; steps that were taken again count once.
-        repeats: One for each time that it was taken up.
-        damaged: Lines of its metrics that cannot be read.
-        metric: What the best checkpoint is chosen by, or "loss".
-        best: The best evaluation by it; None: there is none.
-        ranks: Ranks of the newest job, in order; those whose records can be read.
-        steps: That the newest job has taken.
-        how: How the newest job ended: a word of `flight.ENDS`, "running", "" where ranks were
-            killed, or "unknown" without records of them.
-        reason: Reason of an error.
-        exchanges: The last collectives of rank 0.
-        meta: What the newest checkpoint says of the run; None: there is none that can be read.
-        data: The manifests of its data sets that are there, by setting.
+        folder: The run directory.
+        settings: The settings by dotted name, such as "optim.lr".
+        records: The metric records in order. Steps repeated after a resume appear once.
+        repeats: One entry for each resume.
+        damaged: Number of unreadable lines in metrics.jsonl.
+        metric: The metric that selects the best checkpoint, or "loss".
+        best: The best evaluation record by that metric, or None.
+        ranks: The ranks of the latest job whose flight records are readable, in order.
+        steps: Number of steps that the latest job has run.
+        how: End state of the latest job: one of `flight.ENDS`, "running", "" if ranks were killed,
+            or "unknown" if there are no flight records.
+        reason: The error message, if the job failed.
+        exchanges: The most recent collectives of rank 0.
+        meta: Metadata of the newest readable checkpoint, or None.
+        data: Manifests of the accessible datasets, by setting name.
     """
 
     folder: Path
@@ -314,17 +310,17 @@ class RunFacts:
     data: Mapping[str, Manifest] = field(default_factory=dict)
 
     def of_kind(self, kind: str, *names: str) -> list[Record]:
-        """The records of a kind that have finite numbers of these names."""
-        if (kind, names) not in self._chosen:
-            found = [record for record in self.records if record["kind"] == kind]
+        """Return the records of a kind that have a finite value for each of `names`."""
+        if (kind, names) not in self._cache:
+            matching = [record for record in self.records if record["kind"] == kind]
             for name in names:
-                found = [record for record in found if is_plain_number(record.get(name))]
-            self._chosen[kind, names] = found
-        return self._chosen[kind, names]
+                matching = [record for record in matching if is_plain_number(record.get(name))]
+            self._cache[kind, names] = matching
+        return self._cache[kind, names]
 
     @cached_property
-    def _chosen(self) -> dict[tuple[str, tuple[str, ...]], list[Record]]:
-        """What `of_kind` has found: there may be 100,000 records."""
+    def _cache(self) -> dict[tuple[str, tuple[str, ...]], list[Record]]:
+        """Return the cache of `of_kind`; a run may have 100,000 records."""
         return {}
 
     @property
@@ -362,17 +358,17 @@ class RunFacts:
 
     @property
     def last_step(self) -> int:
-        """The newest one that was written."""
+        """Return the highest logged step."""
         return max((record["step"] for record in self.records), default=0)
 
     def share(self, part: str) -> float:
-        """The part of their time that ranks spend so, on average: 0 to 1."""
+        """Return the fraction of all ranks' time that was spent in a phase."""
         total = sum(sum(rank.seconds.values()) for rank in self.ranks)
         return sum(rank.seconds.get(part, 0.0) for rank in self.ranks) / total if total else 0.0
 
     @property
     def parameters(self) -> int:
-        """Numbers that the model has learned; 0: not known."""
+        """Return the number of model parameters, or 0 if unknown."""
         if self.meta is None:
             return 0
         sizes = [start + math.prod(shape) for start, shape in self.meta.parameters.values()]
@@ -380,14 +376,14 @@ class RunFacts:
 
     @property
     def classes(self) -> int:
-        """Classes of a label that is one for each sample; 0: it is something else, or not known."""
+        """Return the number of classes for single-label classification, else 0."""
         manifest = self.data.get("data.train")
         fields = manifest.fields.values() if manifest else ()
-        labels = [one for one in fields if one.role == "label" and one.shape in ((), (1,))]
+        labels = [spec for spec in fields if spec.role == "label" and spec.shape in ((), (1,))]
         return labels[0].classes or 0 if len(labels) == 1 else 0
 
     def step_seconds(self) -> float:
-        """Of a step of the newest job, in the middle of all ranks; 0: not known."""
+        """Return the latest job's step time, as the median over ranks, or 0 if unknown."""
         if not self.steps or not self.ranks:
             return 0.0
         times = [sum(rank.seconds.get(part, 0.0) for part in STEP) for rank in self.ranks]
@@ -395,27 +391,27 @@ class RunFacts:
 
 
 def is_plain_number(value: Any) -> bool:
-    """Whether it can be drawn: finite, and no truth value."""
+    """Return whether a value is a finite int or float, and not a bool."""
     return type(value) in (int, float) and abs(value) < 1e300
 
 
 def read_facts(folder: Path, how: str = "") -> RunFacts:
-    """What a run has written so far.
+    """Read everything that a run has written so far.
 
     Args:
-        folder: Its output folder.
-        how: How it ends, where that is known and not yet written.
+        folder: The run directory.
+        how: The end state of the job, if the caller knows it before it is recorded.
 
     Raises:
-        DataError: It is no folder of a run.
+        DataError: The directory is not a run directory.
     """
     settings = read_run_settings(folder, locate=True)
     history = _read_history(folder)
     metric, best = choose_best(settings, history.records)
-    flights, found = _read_flights(folder, wait=not how)
+    flights, recorded_end = _read_flights(folder, wait=not how)
     newest = flights[0] if flights else None
-    begun = history.repeats[-1].step if history.repeats else 0
-    ended = next((one for one in flights if one.end == "error" and one.causes), newest)
+    first_step = history.repeats[-1].step if history.repeats else 0
+    ended = next((record for record in flights if record.end == "error" and record.causes), newest)
     return RunFacts(
         folder=folder,
         settings=settings,
@@ -424,9 +420,9 @@ def read_facts(folder: Path, how: str = "") -> RunFacts:
         damaged=history.damaged,
         metric=metric,
         best=best,
-        ranks=[_rank(one) for one in flights],
-        steps=max(0, newest.last.step - begun) if newest else 0,
-        how=how or found,
+        ranks=[_rank(record) for record in flights],
+        steps=max(0, newest.last.step - first_step) if newest else 0,
+        how=how or recorded_end,
         reason=ended.headline if ended and ended.end in ("error", "watchdog") else "",
         exchanges=newest.collectives if newest else (),
         meta=_read_meta(folder),
@@ -435,7 +431,7 @@ def read_facts(folder: Path, how: str = "") -> RunFacts:
 
 
 def _read_history(folder: Path) -> History:
-    """Nothing, where a run has just begun or was killed before its first step."""
+    """Read metrics.jsonl; return an empty history if the run has not created it yet."""
     try:
         return read_history(folder / "metrics.jsonl")
     except FileNotFoundError:
@@ -445,25 +441,25 @@ def _read_history(folder: Path) -> History:
 
 
 def _read_flights(folder: Path, *, wait: bool) -> tuple[list[Flight], str]:
-    """The newest job that has taken a step, and how it ended."""
+    """Return the flight records and end state of the latest job that has run a step."""
     for job in reversed(flight.jobs(folder)):
         flights = flight.read_all(job)
-        if not any(one.last.step for one in flights):
+        if not any(record.last.step for record in flights):
             continue
-        if all(one.end for one in flights) or not wait:
+        if all(record.end for record in flights) or not wait:
             return flights, worst_end(flights)
-        flights, runs = flight.look(job)
-        return flights, "running" if runs else ""
+        flights, is_running = flight.look(job)
+        return flights, "running" if is_running else ""
     return [], "unknown"
 
 
-def _rank(one: Flight) -> Rank:
-    seconds = {part: one.totals[part] for part in PARTS if part in one.totals}
-    return Rank(one.rank, one.node, seconds, one.memory)
+def _rank(record: Flight) -> Rank:
+    seconds = {part: record.totals[part] for part in PARTS if part in record.totals}
+    return Rank(record.rank, record.node, seconds, record.memory)
 
 
 def _read_meta(folder: Path) -> Meta | None:
-    """That of the newest checkpoint; None where there is none, or only sealed ones."""
+    """Return the metadata of the newest readable, unencrypted checkpoint, or None."""
     for path in reversed(list_checkpoints(folder / "checkpoints")):
         try:
             with open_checkpoint(path) as file:
@@ -474,15 +470,15 @@ def _read_meta(folder: Path) -> Meta | None:
 
 
 def _read_manifests(settings: Mapping[str, Any]) -> dict[str, Manifest]:
-    found = {}
+    manifests = {}
     for name in ("data.train", "data.validation", "data.test"):
         folders = settings.get(name)
         if name == "data.test" and folders == settings.get("data.validation"):
             continue
-        for number, one in enumerate(folders if isinstance(folders, list) else [folders]):
+        for number, path in enumerate(folders if isinstance(folders, list) else [folders]):
             try:
-                if isinstance(one, str) and one:
-                    found[f"{name}[{number}]" if number else name] = load_manifest(one)
-            except (MpidlError, OSError):  # moved since, elsewhere, or sealed
+                if isinstance(path, str) and path:
+                    manifests[f"{name}[{number}]" if number else name] = load_manifest(path)
+            except (MpidlError, OSError):  # moved, not accessible from here, or encrypted
                 continue
-    return found
+    return manifests

@@ -1,8 +1,11 @@
-"""How a run stands now, from small files in its folder: any node that sees them can ask."""
+"""Poll the status of a run and draw it in a terminal, for `mpidl top`.
+
+The status is read from small files in the run directory, so any node with access to them works.
+Drawing requires rich.
+"""
 
 from __future__ import annotations
 
-import json
 import select
 import sys
 import time
@@ -18,7 +21,7 @@ from mpidl.errors import MpidlError
 from mpidl.extras import load_extra
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
-from mpidl.observe.metrics import name_split
+from mpidl.observe.metrics import name_split, parse_record
 from mpidl.report.facts import (
     PARTS,
     Record,
@@ -33,19 +36,14 @@ from mpidl.task import format_metric
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 COLORS = {"running": "green", "finished": "green", "stopped": "yellow"}
-GONE = "\0"  # in place of a key: the terminal is closed
-EVERY = 1.0  # seconds between looks
-OTHERS = 9  # lines besides those of ranks
-WIDE = 64  # columns from which on nodes and memory are shown
+GONE = "\0"  # returned instead of a key if the terminal was closed
+EVERY = 1.0  # refresh interval in seconds
+OTHERS = 9  # screen lines not available to the rank table
+WIDE = 64  # minimum terminal width for the memory and node columns
 
 
 def draw(status: RunStatus, width: int, height: int) -> Any:
-    """What the screen shows.
-
-    Args:
-        width: Columns of the terminal.
-        height: Lines of the terminal.
-    """
+    """Return the screen as a rich renderable for a terminal of `width` columns and `height` lines."""
     group = load_extra("rich.console", "a live screen").Group
     text = load_extra("rich.text", "a live screen").Text
     head = text(no_wrap=True, overflow="ellipsis")
@@ -57,14 +55,14 @@ def draw(status: RunStatus, width: int, height: int) -> Any:
 
 
 def _lines(status: RunStatus, width: int) -> Iterator[str]:
-    """Progress, loss, tests and speed, each in a line."""
+    """Yield one line each for progress, throughput, loss and the latest evaluation."""
     share = min(1.0, status.seen / status.total) if status.total else 0.0
     room = max(8, min(40, width - 30))
     bar = "█" * round(share * room) + "░" * (room - round(share * room))
     left = f", {_clock(status.left)} left" if status.left and status.state == "running" else ""
     yield f"{bar} {100 * share:.0f} %{left}" if status.total else f"{status.seen:,} samples"
     yield f"step {status.step:,}" + (f"  {status.speed:,.0f} samples/s" if status.speed else "")
-    losses = [one["loss"] for one in status.steps if type(one.get("loss")) is float]
+    losses = [record["loss"] for record in status.steps if type(record.get("loss")) is float]
     if losses:
         yield f"loss {losses[-1]:.4g}  {spark(losses, min(60, width - 18))}"
     if status.tests:
@@ -77,10 +75,10 @@ def _lines(status: RunStatus, width: int) -> Iterator[str]:
 
 
 def spark(values: Sequence[float], width: int) -> str:
-    """Values as blocks of eight heights; what is not finite is a gap."""
+    """Return a sparkline of at most `width` characters; non-finite values are blank."""
     size = max(1, -(-len(values) // max(width, 1)))
-    found = [values[at : at + size] for at in range(0, len(values), size)]
-    means = [sum(part) / len(part) for part in found]
+    bins = [values[at : at + size] for at in range(0, len(values), size)]
+    means = [sum(part) / len(part) for part in bins]
     finite = [mean for mean in means if abs(mean) < 1e300]
     if not finite:
         return ""
@@ -92,18 +90,18 @@ def spark(values: Sequence[float], width: int) -> str:
 
 
 def _ranks(status: RunStatus, width: int, room: int) -> Any:
-    """The ranks that compute longest, as many as there is room for."""
+    """Return a table of the `room` ranks with the longest compute time."""
     table = load_extra("rich.table", "a live screen").Table(box=None, pad_edge=False)
     wide = width >= WIDE
-    names = ["rank", "step", "does", "computes", "memory", "node"]
+    names = ["rank", "step", "phase", "compute", "memory", "node"]
     names = names[: 6 if wide else 4 if width >= 32 else 3]
     for name in names:
-        left = name in ("does", "node")
+        left = name in ("phase", "node")
         table.add_column(name, justify="left" if left else "right", no_wrap=True, style="")
     chosen = status.slow_ranks()[:room]
     times = sorted(pass_seconds(rank.totals) for rank in status.ranks)
     middle = times[len(times) // 2] if times else 0.0
-    for rank in sorted(chosen, key=lambda one: one.rank):
+    for rank in sorted(chosen, key=lambda record: record.rank):
         time_ = pass_seconds(rank.totals)
         slow = len(status.ranks) > 1 and middle > 5 and time_ > 1.2 * middle
         cells = [str(rank.rank), f"{rank.last.step:,}", part_of(rank), _clock(time_)]
@@ -113,20 +111,17 @@ def _ranks(status: RunStatus, width: int, room: int) -> Any:
 
 
 def _clock(seconds: float) -> str:
-    """Hours, minutes and seconds: 1:02:03."""
+    """Format a duration as 1:02:03, or as 2:03 if it is under an hour."""
     minutes, rest = divmod(int(max(seconds, 0)), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
 def show(watcher: Watcher, *, once: bool = False) -> RunStatus:
-    """Show a run until it ends, or until somebody types q.
+    """Refresh the screen until the user presses q or Escape, and return the last status.
 
     Args:
-        once: Print how it stands, and no more; also where the output is no terminal.
-
-    Returns:
-        What was seen last.
+        once: Print the status once and return. Implied if stdout is not a terminal.
     """
     console = load_extra("rich.console", "a live screen").Console()
     if once or not console.is_terminal:
@@ -139,7 +134,7 @@ def show(watcher: Watcher, *, once: bool = False) -> RunStatus:
             status = watcher.look()
             screen.update(draw(status, console.width, console.height), refresh=True)
             key = pressed(EVERY)
-            if key == GONE:  # nobody sees it, and each look at the keys returns at once
+            if key == GONE:  # without a terminal, the loop would spin
                 sys.exit(1)
             if key in ("q", "\x1b"):
                 break
@@ -149,7 +144,7 @@ def show(watcher: Watcher, *, once: bool = False) -> RunStatus:
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], str]]:
-    """Gives what waits some seconds for a key; "" if none comes."""
+    """Yield a function that waits for a key press and returns it, or "" on timeout."""
     if not sys.stdin.isatty():
         yield _sleep
         return
@@ -176,30 +171,30 @@ def _keys() -> Iterator[Callable[[float], str]]:
 
 
 def _sleep(seconds: float) -> str:
-    """Where nobody can type."""
+    """Wait without reading a key, if stdin is not a terminal."""
     time.sleep(seconds)
     return ""
 
 
 SILENT = "no sign of life"
-TAIL = 256 << 10  # bytes of metrics.jsonl that are read
+TAIL = 256 << 10  # bytes read from the end of metrics.jsonl
 
 
 @dataclass(frozen=True)
 class RunStatus:
-    """A run at a moment.
+    """A snapshot of a run's progress.
 
     Attributes:
-        folder: Its output folder.
-        state: "running", `SILENT` (no rank has written anything for long) or how it ended.
-        seconds: Since the job has begun.
-        ranks: What is known of each, in order.
-        steps: The newest records of steps, in order.
-        tests: The newest evaluations.
-        speed: Samples a second while it takes steps; 0: not known.
-        overall: Samples a second with evaluations and checkpoints; 0: not known.
-        seen: Samples so far.
-        total: Samples at the end of the run; 0: not known.
+        folder: The run directory.
+        state: "running", `SILENT` (no recent heartbeat from any rank), or the job's end state.
+        seconds: Time since the job started.
+        ranks: The flight record of each rank, in order.
+        steps: The latest step records, in order.
+        tests: The latest evaluation records.
+        speed: Training throughput in samples/s, or 0 if unknown.
+        overall: Throughput including evaluations and checkpoints, or 0 if unknown.
+        seen: Number of samples processed so far.
+        total: Number of samples in the whole run, or 0 if unknown.
     """
 
     folder: Path
@@ -215,55 +210,51 @@ class RunStatus:
 
     @property
     def step(self) -> int:
-        """The newest one that any rank has begun or written."""
+        """Return the highest step that any rank has started or logged."""
         begun = max((rank.last.step for rank in self.ranks), default=0)
         return max(begun, self.steps[-1]["step"] if self.steps else 0)
 
     @property
     def left(self) -> float:
-        """Seconds until the end; 0: not known."""
+        """Return the estimated remaining seconds, or 0 if unknown."""
         return (self.total - self.seen) / self.overall if self.overall and self.total else 0.0
 
     def slow_ranks(self) -> list[Flight]:
-        """All ranks, those first that compute longest."""
+        """Return all ranks, sorted by descending compute time."""
         return sorted(self.ranks, key=lambda rank: -pass_seconds(rank.totals))
 
 
 def part_of(rank: Flight) -> str:
-    """What a rank does now, in a word."""
+    """Return the current phase of a rank, or its end state."""
     return rank.end or PARTS.get(rank.last.phase, rank.last.phase)
 
 
 class Watcher:
-    """Looks at a run again and again.
-
-    Args:
-        folder: Its output folder.
+    """Polls the status of the run in `folder`.
 
     Raises:
-        DataError: It is none.
+        DataError: The directory is not a run directory.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._total = _total_samples(read_run_settings(folder))
         self._jobs = len(flight.jobs(folder))
-        self._signs: tuple[Any, ...] = ()
+        self._heartbeats: tuple[Any, ...] = ()
         self._changed = time.monotonic()
 
     def look(self, *, once: bool = False) -> RunStatus:
-        """How it stands now.
+        """Return the current status.
 
         Args:
-            once: Wait up to some seconds for a sign of life: nobody looks again to see whether
-                there is one.
+            once: Wait a few seconds for a heartbeat, because no later call will detect one.
         """
         jobs = flight.jobs(self.folder)
-        if len(jobs) != self._jobs:  # the run goes on, maybe for longer
+        if len(jobs) != self._jobs:  # a resumed job may have more epochs
             self._jobs, self._total = len(jobs), _total_samples(read_run_settings(self.folder))
         if jobs and once:
-            ranks, runs = flight.look(jobs[-1])
-            state = self._state(ranks) if runs or _ended(ranks) else SILENT
+            ranks, is_running = flight.look(jobs[-1])
+            state = self._state(ranks) if is_running or _ended(ranks) else SILENT
         else:
             ranks = flight.read_all(jobs[-1]) if jobs else []
             state = self._state(ranks)
@@ -285,12 +276,12 @@ class Watcher:
         )
 
     def _state(self, ranks: Sequence[Flight]) -> str:
-        """Whether anybody gives signs of life: no clocks are compared."""
+        """Return the job's state from changes in heartbeats, without comparing node clocks."""
         if _ended(ranks):
             return worst_end(ranks)
         signs, now = tuple(rank.alive for rank in ranks), time.monotonic()
-        if signs != self._signs:
-            self._signs, self._changed = signs, now
+        if signs != self._heartbeats:
+            self._heartbeats, self._changed = signs, now
         nodes = len({rank.node for rank in ranks})
         late = 5 + 3 * flight.delay(len(ranks), nodes)
         return "running" if now - self._changed < late else SILENT
@@ -301,7 +292,7 @@ def _ended(ranks: Sequence[Flight]) -> bool:
 
 
 def _read_tail(path: Path) -> list[Record]:
-    """The newest records; nothing while there are none."""
+    """Return the records at the end of metrics.jsonl, or [] if it cannot be read."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, 2)
@@ -309,19 +300,13 @@ def _read_tail(path: Path) -> list[Record]:
             lines = file.read(TAIL).splitlines()
     except OSError:
         return []
-    found = []
-    for line in lines[size > TAIL :]:
-        try:
-            record = json.loads(line)
-        except (ValueError, RecursionError):  # the last one is just being written
-            continue
-        if isinstance(record, dict) and type(record.get("step")) is int and "kind" in record:
-            found.append(record)
-    return found
+    # The first line may be cut by the seek, and the last one may be incomplete.
+    records = (parse_record(line.decode(errors="replace")) for line in lines[size > TAIL :])
+    return [record for record in records if record is not None]
 
 
 def _total_samples(settings: Mapping[str, Any]) -> int:
-    """What a run will have seen at its end; 0 where its data are not here."""
+    """Return the number of samples that the whole run will process, or 0 if unknown."""
     epochs, samples = settings.get("train.epochs"), settings.get("data.epoch_samples")
     steps, batch = settings.get("train.max_steps"), settings.get("train.global_batch")
     samples = samples or settings.get(f"{WRITER}.samples")
@@ -329,10 +314,10 @@ def _total_samples(settings: Mapping[str, Any]) -> int:
         folders = settings.get("data.train")
         with suppress(MpidlError, OSError):
             each = folders if isinstance(folders, list) else [folders]
-            samples = sum(load_manifest(str(one)).samples for one in each)
+            samples = sum(load_manifest(str(path)).samples for path in each)
     totals = [
-        one * other
-        for one, other in ((samples, epochs), (steps, batch))
-        if type(one) is int and type(other) is int and one > 0
+        size * count
+        for size, count in ((samples, epochs), (steps, batch))
+        if type(size) is int and type(count) is int and size > 0
     ]
     return min(totals, default=0)

@@ -1,4 +1,4 @@
-"""Loops of PyTorch that stay as they are, with the messages and files of mpidl.
+"""Distribute an existing PyTorch training loop over MPI ranks.
 
     import mpidl.torch as hvd
 
@@ -7,10 +7,10 @@
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 
-The names are those of Horovod, with `DistributedDataParallel` as PyTorch has it. `Shards` are the
-samples of a data set, and `State` are checkpoints. `save_model` writes what `mpidl export`,
-`predict` and `serve` take. `init_process_group` is for libraries that set
-up PyTorch's DDP themselves.
+The API follows Horovod, and `DistributedDataParallel` follows PyTorch. `use_all_ranks` distributes
+a single-process loop in one call. `Shards` reads a sharded dataset, and `State` writes checkpoints.
+`save_model` saves a model for `mpidl export`, `predict` and `serve`. `init_process_group` supports
+libraries that set up PyTorch's DDP themselves.
 """
 
 from mpidl.extras import load_extra

@@ -1,4 +1,7 @@
-"""Operations on several tensors, and those whose result is taken later, by the names of Horovod."""
+"""Horovod's collectives for PyTorch tensors.
+
+The blocking, out-of-place `allreduce`, `allgather` and `broadcast` are differentiable.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +24,16 @@ _LINEAR = (Average, Sum)
 
 
 def _operation(average: bool | None, op: str | None) -> str:
-    """What is meant by the older argument `average` and by `op`."""
+    """Return the reduction selected by `op` or by the legacy argument `average`."""
     if average is not None and op is not None:
-        raise CollectiveError("both average and op are given", remedy="pass op only")
+        raise CollectiveError("average and op cannot both be given", remedy="pass op only")
     if average is not None:
         return Average if average else Sum
     return op or Average
 
 
 def _reduce(tensor: Any, op: str, name: str | None, group: Any) -> Any:
-    """In place; returns the tensor."""
+    """All-reduce a tensor in place and return it."""
     detached = tensor.detach()
     if op == Adasum:
         adasum([detached], group)
@@ -43,17 +46,15 @@ def _reduce(tensor: Any, op: str, name: str | None, group: Any) -> Any:
 
 
 class _AllReduce(torch.autograd.Function):  # type: ignore[misc]
-    """The gradient of a sum over the ranks is the sum of theirs."""
+    """Differentiable all-reduce; the backward pass all-reduces the gradients."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Any, op: str, name: str | None, group: Any) -> Any:
-        """A new tensor."""
         ctx.op, ctx.group = op, group
         return _reduce(tensor.clone(memory_format=torch.contiguous_format), op, name, group)
 
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
-        """The same operation on gradients."""
         if ctx.op not in _LINEAR:
             raise CollectiveError(f"allreduce ({ctx.op}) has no gradient", remedy="detach() first")
         batch_weights.record_collective("allreduce")
@@ -70,17 +71,17 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet | None = None,
 ) -> Any:
-    """Mean, sum or another operation over the ranks, as a new tensor.
+    """Reduce a tensor over the ranks and return the result as a new tensor.
 
     Args:
-        tensor: A tensor of equal shape and dtype on all ranks.
-        average: Older way to say op=Average or op=Sum.
-        name: For messages.
-        compression: What is sent.
+        tensor: A tensor with the same shape and dtype on all ranks.
+        average: Legacy form of op=Average (True) or op=Sum (False).
+        name: A name for error messages.
+        compression: The compressor applied before sending.
         op: Average (the default), Sum, Min, Max, Product or Adasum.
-        prescale_factor: Multiplied with before.
-        postscale_factor: Multiplied with afterwards.
-        process_set: The ranks; None: all.
+        prescale_factor: Multiplies the tensor before the reduction.
+        postscale_factor: Multiplies the result.
+        process_set: The participating ranks; None for all.
     """
     packed, context = compression.compress(torch.as_tensor(tensor))
     if prescale_factor != 1:
@@ -100,7 +101,7 @@ def allreduce_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet | None = None,
 ) -> Any:
-    """As `allreduce`, in place."""
+    """Run `allreduce` in place and return the tensor."""
     with torch.no_grad():
         if prescale_factor != 1:
             tensor.mul_(prescale_factor)
@@ -117,14 +118,12 @@ def allreduce_async_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet | None = None,
 ) -> Handle:
-    """As `allreduce_`; `synchronize(handle)` waits and returns the tensor."""
+    """Start an in-place `allreduce`; `synchronize(handle)` returns the tensor."""
     group, chosen = group_of(process_set), _operation(average, op)
     plain = prescale_factor == postscale_factor == 1 and chosen != Adasum
     if plain and tensor.is_floating_point() and not resolve_group(group).joinable:
-        own = tensor.detach()
-        return Later(
-            dist.all_reduce(own, chosen, group=group, async_op=True, name=name or ""), tensor
-        )
+        work = dist.all_reduce(tensor.detach(), chosen, group=group, async_op=True, name=name or "")
+        return Later(work, tensor)
     factors = prescale_factor, postscale_factor
     return Later(None, allreduce_(tensor, average, name, op, *factors, process_set))
 
@@ -138,18 +137,18 @@ def allreduce_async(
     postscale_factor: float = 1.0,
     process_set: ProcessSet | None = None,
 ) -> Handle:
-    """As `allreduce`; `synchronize(handle)` waits and returns the new tensor."""
-    own = tensor.detach().clone(memory_format=torch.contiguous_format)
+    """Start an `allreduce`; `synchronize(handle)` returns a new tensor."""
+    copy = tensor.detach().clone(memory_format=torch.contiguous_format)
     factors = prescale_factor, postscale_factor
-    return allreduce_async_(own, average, name, op, *factors, process_set)
+    return allreduce_async_(copy, average, name, op, *factors, process_set)
 
 
 class Later(Handle):
-    """An operation in progress that gives a tensor.
+    """The handle of an operation whose result is a tensor.
 
     Args:
-        handle: What it waits for; None: it is over.
-        tensor: What it gives.
+        handle: The pending operation, or None if it has completed.
+        tensor: The result.
     """
 
     __slots__ = ("_handle", "_tensor")
@@ -158,48 +157,45 @@ class Later(Handle):
         self._handle, self._tensor = handle, tensor
 
     def done(self) -> bool:
-        """Whether `wait` would return at once."""
         return self._handle is None or self._handle.done()
 
     def wait(self) -> Any:
-        """The tensor."""
         if self._handle is not None:
             self._handle.wait()
         return self._tensor
 
 
 def poll(handle: Handle) -> bool:
-    """Whether an operation is over."""
+    """Return whether an asynchronous operation has completed."""
     return handle.done()
 
 
 def synchronize(handle: Handle) -> Any:
-    """Wait for an operation; returns its result."""
+    """Wait for an asynchronous operation and return its result."""
     return handle.wait()
 
 
 def grouped_allreduce(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """`allreduce` of several tensors."""
+    """Run `allreduce` on each tensor and return the results."""
     return [allreduce(tensor, *args, **options) for tensor in tensors]
 
 
 def grouped_allreduce_(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """`allreduce_` of several tensors."""
+    """Run `allreduce` in place on each tensor and return the tensors."""
     return [allreduce_(tensor, *args, **options) for tensor in tensors]
 
 
 def _lengths(tensor: Any, group: Any) -> list[int]:
-    """How many rows each rank has."""
-    own = torch.tensor([tensor.shape[0] if tensor.dim() else 1])
-    return [int(one) for one in dist.all_gather(own, group=group).reshape(-1)]
+    """Return the length of the first axis on each rank."""
+    local = torch.tensor([tensor.shape[0] if tensor.dim() else 1])
+    return [int(length) for length in dist.all_gather(local, group=group).reshape(-1)]
 
 
 class _AllGather(torch.autograd.Function):  # type: ignore[misc]
-    """Rows of all ranks; each gets the gradients of its own."""
+    """Differentiable all-gather along the first axis, whose length may differ between ranks."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Any, group: Any) -> Any:
-        """Rows in the order of the ranks, which may have unlike many."""
         rows = tensor.detach().reshape(-1, *tensor.shape[1:]) if tensor.dim() else tensor.view(1)
         lengths = _lengths(rows, group)
         ctx.group, ctx.lengths = group, lengths
@@ -210,59 +206,57 @@ class _AllGather(torch.autograd.Function):  # type: ignore[misc]
 
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
-        """The sum over the ranks, of the rows that are this one's."""
+        """Sum the gradients over the ranks and return this rank's rows."""
         batch_weights.record_collective("allgather")
         summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
         return summed.split(ctx.lengths)[dist.rank(ctx.group)], None
 
 
 def allgather(tensor: Any, name: str | None = None, process_set: ProcessSet | None = None) -> Any:
-    """The tensors of all ranks joined along their first axis, which may differ in length."""
+    """Concatenate the tensors of all ranks along the first axis, whose length may differ."""
     return _AllGather.apply(torch.as_tensor(tensor), group_of(process_set))
 
 
 def grouped_allgather(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """`allgather` of several tensors."""
+    """Run `allgather` on each tensor and return the results."""
     return [allgather(tensor, *args, **options) for tensor in tensors]
 
 
 def allgather_async(
     tensor: Any, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Handle:
-    """As `allgather`; `synchronize(handle)` returns the tensor."""
+    """Run `allgather`; `synchronize(handle)` returns the result."""
     return Later(None, allgather(tensor, name, process_set))
 
 
 class _Broadcast(torch.autograd.Function):  # type: ignore[misc]
-    """One rank's tensor; that rank gets the gradients of all."""
+    """Differentiable broadcast; the root gets the summed gradients, other ranks get zeros."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Any, root: int, group: Any) -> Any:
-        """A new tensor."""
         ctx.root, ctx.group = root, group
-        made = tensor.detach().clone(memory_format=torch.contiguous_format)
-        return dist.broadcast(made, root, group=group)
+        copy = tensor.detach().clone(memory_format=torch.contiguous_format)
+        return dist.broadcast(copy, root, group=group)
 
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
-        """Zeros on other ranks."""
         batch_weights.record_collective("broadcast")
         summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
-        own = dist.rank(ctx.group) == ctx.root
-        return summed if own else torch.zeros_like(summed), None, None
+        is_root = dist.rank(ctx.group) == ctx.root
+        return summed if is_root else torch.zeros_like(summed), None, None
 
 
 def broadcast(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
-    """The tensor of one rank, as a new one on all."""
+    """Return a copy of the tensor of `root_rank` on all ranks."""
     return _Broadcast.apply(torch.as_tensor(tensor), root_rank, group_of(process_set))
 
 
 def broadcast_(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
-    """As `broadcast`, in place."""
+    """Run `broadcast` in place and return the tensor."""
     dist.broadcast(tensor.detach(), root_rank, group=group_of(process_set))
     return tensor
 
@@ -270,7 +264,7 @@ def broadcast_(
 def broadcast_async_(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Handle:
-    """As `broadcast_`; `synchronize(handle)` waits and returns the tensor."""
+    """Start an in-place `broadcast`; `synchronize(handle)` returns the tensor."""
     group = group_of(process_set)
     handle = dist.broadcast(tensor.detach(), root_rank, group=group, async_op=True)
     return Later(handle, tensor)
@@ -279,7 +273,7 @@ def broadcast_async_(
 def broadcast_async(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Handle:
-    """As `broadcast`; `synchronize(handle)` waits and returns the new tensor."""
+    """Start a `broadcast`; `synchronize(handle)` returns a new tensor."""
     return broadcast_async_(tensor.detach().clone(), root_rank, name, process_set)
 
 
@@ -289,17 +283,17 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet | None = None,
 ) -> Any:
-    """Rows for each rank, exchanged for those that the others have for this one.
+    """Send a slice of the first axis to each rank, and receive a slice from each rank.
 
     Args:
-        tensor: (n, ...), the rows for rank 0 first.
-        splits: How many rows are for each rank; None: equally many.
-        name: For messages.
-        process_set: The ranks; None: all.
+        tensor: Shape (n, ...), with the rows for rank 0 first.
+        splits: The number of rows for each rank; None for an even split.
+        name: Accepted for compatibility with Horovod.
+        process_set: The participating ranks; None for all.
 
     Returns:
-        The rows that this rank has got, in the order of the senders; with `splits` also how many
-        of each.
+        The received rows in rank order. If `splits` is given, also the number of rows from each
+        rank.
     """
     group = group_of(process_set)
     ranks = dist.size(group)
@@ -307,21 +301,21 @@ def alltoall(
         raise CollectiveError(
             f"alltoall cannot divide {len(tensor)} rows among {ranks} ranks", remedy="pass splits"
         )
-    sent = [len(tensor) // ranks] * ranks if splits is None else [int(one) for one in splits]
+    sent = [len(tensor) // ranks] * ranks if splits is None else [int(count) for count in splits]
     if len(sent) != ranks or sum(sent) != len(tensor) or min(sent) < 0:
         raise CollectiveError(
-            f"splits {sent} do not divide {len(tensor)} rows among {ranks} ranks",
+            f"splits must be {ranks} non-negative counts that sum to {len(tensor)}, got {sent}",
             remedy="give a number of rows for each rank",
         )
     table = torch.from_dlpack(dist.all_gather(torch.tensor(sent), group=group))
-    got = [int(one) for one in table[:, dist.rank(group)]]
+    counts = [int(count) for count in table[:, dist.rank(group)]]
     longest = max(int(table.max()), 1)
     rows = tensor.detach().new_zeros((ranks, longest, *tensor.shape[1:]))
     for index, part in enumerate(tensor.detach().split(sent)):
         rows[index, : len(part)] = part
     swapped = torch.from_dlpack(dist.alltoall(rows, group=group)).to(tensor.dtype)
-    received = torch.cat([part[:length] for part, length in zip(swapped, got, strict=True)])
-    return received if splits is None else (received, torch.tensor(got))
+    received = torch.cat([part[:length] for part, length in zip(swapped, counts, strict=True)])
+    return received if splits is None else (received, torch.tensor(counts))
 
 
 def reducescatter(
@@ -331,7 +325,7 @@ def reducescatter(
     op: str = Average,
     process_set: ProcessSet | None = None,
 ) -> Any:
-    """The mean or sum over the ranks, of which each gets some rows: the first ones may get more."""
+    """Reduce over the ranks and return this rank's rows; lower ranks get any extra rows."""
     group = group_of(process_set)
     packed, context = compression.compress(tensor.detach())
     summed = _reduce(packed.clone(memory_format=torch.contiguous_format), op, name, group)
@@ -342,57 +336,51 @@ def reducescatter(
 
 
 def adasum(tensors: Sequence[Any], group: Any = None) -> None:
-    """Combine each tensor with those of the other ranks, in place.
+    """Combine each tensor across the ranks with Adasum, in place.
 
     Args:
-        tensors: Equal in number and shape on all ranks.
-        group: The ranks; None: all.
+        tensors: The same number of tensors, with the same shapes, on all ranks.
+        group: The participating ranks; None for all.
 
     Raises:
-        CollectiveError: They are no power of two.
+        CollectiveError: The number of ranks is not a power of two.
     """
-    ranks, own = dist.size(group), dist.rank(group)
+    ranks, rank = dist.size(group), dist.rank(group)
     if ranks & (ranks - 1):
         raise CollectiveError(
-            f"Adasum combines pairs, but there are {ranks} ranks",
+            f"Adasum requires a number of ranks that is a power of two, got {ranks} ranks",
             remedy="use 2, 4, 8, ... ranks, or op=Average",
         )
     flat = torch.cat([tensor.detach().reshape(-1).double() for tensor in tensors])
+    sizes = [tensor.numel() for tensor in tensors]
     other, distance = torch.empty_like(flat), 1
     while distance < ranks:
-        _exchange(flat, other, own ^ distance, own, group)
-        sizes = [tensor.numel() for tensor in tensors]
-        for mine, theirs in zip(flat.split(sizes), other.split(sizes), strict=True):
-            _combine(mine, theirs)
+        _exchange(flat, other, rank ^ distance, rank, group)
+        for local, remote in zip(flat.split(sizes), other.split(sizes), strict=True):
+            _combine(local, remote)
         distance *= 2
-    for tensor, part in zip(
-        tensors, flat.split([tensor.numel() for tensor in tensors]), strict=True
-    ):
+    for tensor, part in zip(tensors, flat.split(sizes), strict=True):
         tensor.copy_(part.reshape(tensor.shape))
 
 
-def _exchange(flat: Any, other: Any, partner: int, own: int, group: Any) -> None:
-    """Get the partner's vector; one sends first, the other receives."""
-    if own < partner:
+def _exchange(flat: Any, other: Any, partner: int, rank: int, group: Any) -> None:
+    """Swap vectors with a partner. The lower rank sends first, to avoid a deadlock."""
+    if rank < partner:
         dist.send(flat, partner, group=group)
     dist.recv(other, partner, group=group)
-    if own > partner:
+    if rank > partner:
         dist.send(flat, partner, group=group)
 
 
 def _combine(a: Any, b: Any) -> None:
-    """Both ranks of a pair get the same bits."""
+    """Store the Adasum of `a` and `b` in `a`. The result is bitwise symmetric in its arguments."""
     common, ours, theirs = (float(x @ y) for x, y in ((a, b), (a, a), (b, b)))
     a.mul_(1 - common / (2 * ours) if ours else 1.0)
     a.add_(b * (1 - common / (2 * theirs) if theirs else 1.0))
 
 
 class _Several(Handle):
-    """Operations in progress that give a tensor each.
-
-    Args:
-        handles: One for each.
-    """
+    """The combined handle of several operations, whose result is a list of tensors."""
 
     __slots__ = ("_handles",)
 
@@ -400,44 +388,42 @@ class _Several(Handle):
         self._handles = handles
 
     def done(self) -> bool:
-        """Whether `wait` would return at once."""
         return all(handle.done() for handle in self._handles)
 
     def wait(self) -> list[Any]:
-        """The tensors."""
         return [handle.wait() for handle in self._handles]
 
 
 def grouped_allreduce_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """`allreduce_async` of several tensors; `synchronize(handle)` returns the new ones."""
+    """Start an `allreduce` of each tensor; `synchronize(handle)` returns a list."""
     return _Several([allreduce_async(tensor, *args, **options) for tensor in tensors])
 
 
 def grouped_allreduce_async_(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """`allreduce_async_` of several tensors; `synchronize(handle)` returns them."""
+    """Start an in-place `allreduce` of each tensor, and return one handle."""
     return _Several([allreduce_async_(tensor, *args, **options) for tensor in tensors])
 
 
 def grouped_allgather_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """`allgather_async` of several tensors; `synchronize(handle)` returns the new ones."""
+    """Run `allgather` on each tensor; `synchronize(handle)` returns a list."""
     return _Several([allgather_async(tensor, *args, **options) for tensor in tensors])
 
 
 def alltoall_async(tensor: Any, *args: Any, **options: Any) -> Handle:
-    """As `alltoall`; `synchronize(handle)` returns the result."""
+    """Run `alltoall`; `synchronize(handle)` returns the result."""
     return Later(None, alltoall(tensor, *args, **options))
 
 
 def reducescatter_async(tensor: Any, *args: Any, **options: Any) -> Handle:
-    """As `reducescatter`; `synchronize(handle)` returns the tensor."""
+    """Run `reducescatter`; `synchronize(handle)` returns the result."""
     return Later(None, reducescatter(tensor, *args, **options))
 
 
 def grouped_reducescatter(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """`reducescatter` of several tensors."""
+    """Run `reducescatter` on each tensor and return the results."""
     return [reducescatter(tensor, *args, **options) for tensor in tensors]
 
 
 def grouped_reducescatter_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """`reducescatter_async` of several tensors; `synchronize(handle)` returns the new ones."""
+    """Run `reducescatter` on each tensor; `synchronize(handle)` returns a list."""
     return _Several([reducescatter_async(tensor, *args, **options) for tensor in tensors])

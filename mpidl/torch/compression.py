@@ -8,11 +8,11 @@ import torch
 
 
 class TensorCompressor:
-    """Sends numbers as they are.
+    """The identity compressor, and the base class of the others.
 
     Attributes:
-        name: The compressor in `sync.compression`, which optimizers use.
-        dtype: What single tensors are sent as; None: as they are.
+        name: The value of `sync.compression` that optimizers use.
+        dtype: The dtype in which single tensors are sent, or None to keep theirs.
     """
 
     name = "none"
@@ -20,30 +20,30 @@ class TensorCompressor:
 
     @classmethod
     def compress(cls, tensor: Any) -> tuple[Any, Any]:
-        """What is sent, and what `decompress` needs."""
+        """Return the tensor to send and the context for `decompress`."""
         if cls.dtype is None or not tensor.is_floating_point():
             return tensor, None
         return tensor.to(cls.dtype), tensor.dtype
 
     @classmethod
     def decompress(cls, tensor: Any, context: Any) -> Any:
-        """What was sent, in its own precision."""
+        """Cast a received tensor back to its original dtype."""
         return tensor if context is None else tensor.to(context)
 
 
 class Half(TensorCompressor):
-    """Sends 16 bits of each number."""
+    """Sends floating-point tensors as fp16."""
 
     name, dtype = "fp16", torch.float16
 
 
 class Compression:
-    """The compressors that Horovod has; an optimizer also takes those of mpidl by name."""
+    """Horovod's compressors. Optimizers also accept the name of any mpidl compressor."""
 
     none = TensorCompressor
     fp16 = Half
 
 
 def settings_of(compression: Any) -> Any:
-    """What `sync.compression` is to be: a name, or a table with a name and options."""
+    """Return the value of `sync.compression`: a name, or a table with a name and options."""
     return getattr(compression, "name", compression) or "none"

@@ -1,8 +1,7 @@
-"""Horovod's `elastic`: a loop that goes on from its last commit when a job begins again.
+"""Horovod's `elastic` API: resume a loop from its last commit when the job restarts.
 
-The ranks of a job are those that it was started with. Where one is lost the job ends, the batch
-system or `mpidl submit` starts it again, perhaps with another number of ranks, and `run` restores
-what was committed.
+The ranks of a running job are fixed. If a rank fails, the job ends, and the batch system or `mpidl
+submit` restarts it, possibly with another number of ranks. `run` then restores the last commit.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from mpidl.fleet.stopping import should_stop, stops
 from mpidl.torch import ranks
 from mpidl.torch.state import State as SavedState
 
-FOLDER = "elastic"  # beside the program's other files, where none is named
+FOLDER = "elastic"  # default parent directory of the commits
 
 
 class State(SavedState):
-    """Values that a loop commits.
+    """The state of an elastic loop.
 
     Args:
-        folder: Where commits are kept; None: `elastic/NAME` for the program NAME.
-        keep: How many.
-        values: See `mpidl.torch.State`.
+        folder: Directory of the commits. Defaults to `elastic/NAME` for the program NAME.
+        keep: Number of commits to keep.
+        values: The objects and values to save, as for `mpidl.torch.State`.
     """
 
     def __init__(self, folder: str | Path | None = None, *, keep: int = 2, **values: Any) -> None:
@@ -39,26 +38,26 @@ class State(SavedState):
         self._resets: list[Callable[[], None]] = []
 
     def register_reset_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
-        """Functions to call when the loop has begun again, perhaps with other ranks."""
+        """Register functions to call after the state has been restored."""
         self._resets += callbacks
 
     def commit(self, step: int | None = None) -> Path:
-        """Keep the values; where the job is about to end, also end it, to begin again later."""
+        """Save the state, then exit if the batch system has requested a stop."""
         path = super().commit(step)
         self.check_host_updates()
         return path
 
     def save(self) -> None:
-        """As `commit`, without ending anything."""
+        """Save the state without checking for a stop request."""
         super().commit()
 
     def check_host_updates(self) -> None:
-        """End the job where the batch system has asked for that: it begins again by itself."""
+        """Exit with `STOPPED` if any rank has received a stop request. Collective."""
         if any(job.init().allgather_object(should_stop() or stops.requested, bool)):
             raise SystemExit(STOPPED)
 
     def sync(self) -> None:
-        """Restore what was committed, or give all ranks the values of the first. Collective."""
+        """Restore the last commit, or broadcast rank 0's values if there is none. Collective."""
         if self.restore():
             for callback in self._resets:
                 callback()
@@ -67,23 +66,24 @@ class State(SavedState):
 
 
 class TorchState(State):
-    """The state of a loop of PyTorch.
+    """The state of an elastic PyTorch loop.
 
     Args:
         model: The module.
-        values: See `State`.
+        optimizer: The optimizer.
+        values: Further objects and values to save, and the options of `State`.
     """
 
     def __init__(self, model: Any = None, optimizer: Any = None, **values: Any) -> None:
         parts = {"model": model, "optimizer": optimizer}
-        super().__init__(**{n: one for n, one in parts.items() if one is not None}, **values)
+        super().__init__(**{n: part for n, part in parts.items() if part is not None}, **values)
 
 
 def run(function: Callable[..., Any]) -> Callable[..., Any]:
-    """A decorator: the function gets its state as it was last committed.
+    """Decorate a training function so that its state is restored before it runs.
 
     Args:
-        function: Called with a `State` first.
+        function: A function whose first argument is a `State`.
     """
 
     @functools.wraps(function)
@@ -96,11 +96,11 @@ def run(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
-    """Shares samples among the ranks, and leaves out those of an epoch that were used already.
+    """Partitions a dataset among the ranks, skipping samples already used in this epoch.
 
     Args:
-        dataset: Has a length.
-        shuffle: In a new order in each epoch.
+        dataset: A dataset with a length.
+        shuffle: Whether to use a new random order in each epoch.
         seed: The seed of the order.
     """
 
@@ -113,7 +113,7 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
         self.epoch, self.used = epoch, 0
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """The ranks have used one more batch each."""
+        """Record that every rank has processed the batch `batch_idx`."""
         self.used = min((batch_idx + 1) * batch_size * ranks.size(), self._samples)
 
     def _left(self) -> list[int]:
@@ -125,19 +125,19 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
         return left
 
     def __iter__(self) -> Iterator[int]:
-        """This rank's samples; all ranks have as many, some twice if need be."""
+        """Yield this rank's indices, padded with repeats to the same count on all ranks."""
         left = self._left()
         missing = len(self) * ranks.size() - len(left)
         return iter((left + left[:missing])[ranks.rank() :: ranks.size()])
 
     def __len__(self) -> int:
-        """Samples of this rank that are left."""
+        """Return the number of remaining samples per rank."""
         return -(-(self._samples - self.used) // ranks.size())
 
     def state_dict(self) -> dict[str, int]:
-        """Where the epoch is."""
+        """Return the position in the epoch."""
         return {"epoch": self.epoch, "used": self.used}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Go on from there."""
+        """Restore the result of `state_dict`."""
         self.epoch, self.used = state["epoch"], state["used"]

@@ -1,7 +1,8 @@
-"""Ranks that run out of batches before others: `join`, by the name of Horovod.
+"""Horovod's `join`, for ranks that run out of batches before the others.
 
-A rank that has joined sends zeros in the steps of the others. That somebody has joined is told in
-the message of a step; from then on the ranks announce what they do, until all have joined.
+A joined rank contributes zeros to the steps of the other ranks. These detect the first join from
+the rank count in a gradient exchange. They then announce each operation until all ranks have
+joined.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class Members:
 
     def add(self, exchange: JoinableExchange) -> int:
         """Register an exchange and return its id, which is the same on all ranks."""
-        if self._world is not world():  # `shutdown` has freed the communicators of earlier ones
+        if self._world is not world():  # `shutdown` has freed the earlier communicators
             self._world = world()
             self._exchanges.clear()
             self.stepped.clear()
@@ -102,13 +103,13 @@ members = Members()
 
 
 def join(device: int = -1) -> int:
-    """This rank has no more data: wait until that is true of all.
+    """Wait until all ranks have run out of data.
 
-    Meanwhile the others may take steps and call `allreduce`. In the end all ranks have the
-    parameters and optimizer states of the last one.
+    Meanwhile, the other ranks may run steps and call `allreduce`. On return, all ranks have the
+    parameters and optimizer states of the last rank to join.
 
     Args:
-        device: Not used.
+        device: Ignored; accepted for compatibility with Horovod.
 
     Returns:
         The last rank to join.
@@ -117,7 +118,7 @@ def join(device: int = -1) -> int:
         CollectiveError: No optimizer has taken a step yet, and the world is not joinable.
     """
     if not world().joinable and not members.stand_in_next():
-        return dist.join()  # says what is missing
+        return dist.join()  # raises an error that names the missing option
     last = joining.join(members.stand_in)
     members.share(last)
     return last

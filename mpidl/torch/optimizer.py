@@ -1,4 +1,4 @@
-"""PyTorch optimizers whose steps all ranks take together."""
+"""Horovod's `DistributedOptimizer` for PyTorch optimizers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.ranks import ProcessSet, group_of, init
 from mpidl.torch.values import broadcast_parameters
 
-# Gradients travel in one buffer, as dense ones, and are added up in float32
+# Horovod options that are ignored: gradients are sent in one dense buffer and summed in float32.
 NOT_NEEDED = ("gradient_predivide_factor", "num_groups", "groups", "sparse_as_dense")
 # Set on the instance by a scheduler or by `use_all_ranks`; they would hide the mixin's methods.
 _INSTANCE_METHODS = (
@@ -35,7 +35,7 @@ class _Distributed:
     _opt_called: bool  # read by learning rate schedulers
 
     def synchronize(self) -> None:
-        """Replace the local gradients by those of all ranks, for example before clipping."""
+        """All-reduce the gradients now, for example before clipping."""
         if self._exchange.averages_locally:
             return  # each rank takes its own steps
         self._exchange.synchronize()
@@ -43,7 +43,7 @@ class _Distributed:
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Return a context in which `step` exchanges nothing, because `synchronize` has."""
+        """Return a context in which `step` skips the all-reduce; use it after `synchronize`."""
         self._skips = True
         try:
             yield
@@ -81,7 +81,7 @@ class _Distributed:
         """Return a closure that computes the loss and the gradients of all ranks."""
         if self._exchange.averages_locally:
             raise ConfigError(
-                "optimizers that compute losses themselves need the gradients of all ranks",
+                "step(closure) requires a strategy that averages the gradients of all ranks",
                 where="mpidl.torch",
                 remedy='use strategy="allreduce"',
             )
@@ -96,21 +96,21 @@ class _Distributed:
 
 
 class _Adasum:
-    """An optimizer whose changes are combined, not its gradients."""
+    """A mixin that combines the ranks' parameter updates with Adasum, instead of their gradients."""
 
     _group: Any
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Take a step of this rank, and combine it with those of the others."""
-        own: Any = self
-        own._opt_called = True
+        """Take a local step, and combine the update with the updates of the other ranks."""
+        optimizer: Any = self
+        optimizer._opt_called = True
         tensors = [
-            one for group in own.param_groups for one in group["params"] if one.requires_grad
+            p for group in optimizer.param_groups for p in group["params"] if p.requires_grad
         ]
         before = [tensor.detach().clone() for tensor in tensors]
         base: Any = super()
         result = base.step(closure)
-        changes = [one.detach() - old for one, old in zip(tensors, before, strict=True)]
+        changes = [p.detach() - old for p, old in zip(tensors, before, strict=True)]
         adasum(changes, self._group)
         with torch.no_grad():
             for tensor, old, change in zip(tensors, before, changes, strict=True):
@@ -118,17 +118,16 @@ class _Adasum:
         return result
 
     def synchronize(self) -> None:
-        """Nothing: the ranks meet after the step."""
+        """Do nothing: the ranks synchronize in `step`."""
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Nothing is skipped."""
         yield
 
 
 _KINDS: tuple[Any, ...] = _Distributed, _Adasum
 for _kind in _KINDS:
-    _kind.step._wrapped_by_lr_sched = True  # else schedulers warn, which wrap the step of one rank
+    _kind.step._wrapped_by_lr_sched = True  # else schedulers warn that `step` was overridden
     _kind.step.hooked = True  # the base class's step runs the step hooks already
 
 
@@ -143,26 +142,39 @@ def DistributedOptimizer(
     strategy: str = "allreduce",
     **options: Any,
 ) -> Any:
-    """Let an optimizer take its steps with all ranks, from rank 0's parameters. Collective.
+    """Make an optimizer all-reduce its gradients in each step. Collective.
+
+    All ranks start from rank 0's parameters.
 
     Args:
-        optimizer: Any of PyTorch; it is changed and returned, and keeps its class and state.
-        named_parameters: The module's parameters with their names, for messages.
-        compression: `Compression.fp16`, or a compressor of mpidl: "topk", or {"name": "topk",
+        optimizer: Any PyTorch optimizer. It is modified in place and returned, and keeps its state
+            and its base class.
+        named_parameters: The module's named parameters, for error messages.
+        compression: `Compression.fp16`, or an mpidl compressor such as "topk" or {"name": "topk",
             "ratio": 0.01}.
-        backward_passes_per_step: Gradients of as many passes are added up before a step.
+        backward_passes_per_step: Gradient accumulation: the number of backward passes per step.
         op: Average, Sum or Adasum.
-        process_set: The ranks; None: all.
+        process_set: The participating ranks; None for all.
         strategy: "allreduce", "local_sgd" or "gossip".
-        options: The strategy's options, as in the section [sync]. Those of Horovod
-            that choose how gradients travel have no effect.
+        options: The strategy's options, as in the [sync] section. Horovod's options for grouping
+            and predividing gradients, and `sparse_as_dense`, are ignored.
 
     Raises:
-        ConfigError: The strategy or an option is unknown, or cannot work here; on all ranks.
+        ConfigError: On all ranks, if the strategy or an option is unknown or unsupported.
+
+    Example:
+        >>> import torch
+        >>> import mpidl.torch as hvd
+        >>> weight = torch.nn.Parameter(torch.ones(2))
+        >>> optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.25))
+        >>> weight.sum().backward()
+        >>> optimizer.step()  # averages the gradients over the ranks first
+        >>> weight.tolist()
+        [0.75, 0.75]
     """
     if op not in (Average, Sum, Adasum) or backward_passes_per_step < 1:
         raise ConfigError(
-            f"op is {op!r}, backward_passes_per_step is {backward_passes_per_step}",
+            f"invalid op ({op!r}) or backward_passes_per_step ({backward_passes_per_step})",
             where="DistributedOptimizer",
             remedy="use Average, Sum or Adasum, and at least one pass",
         )

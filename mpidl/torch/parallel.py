@@ -1,4 +1,4 @@
-"""Modules that all ranks train together: as PyTorch's DDP, or with loader and optimizer at once."""
+"""Data parallelism for PyTorch modules: `DistributedDataParallel` and `use_all_ranks`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mpidl.torch.gradients.replica import replicate
 from mpidl.torch.gradients.tracking import is_lazy
 from mpidl.torch.ranks import ProcessSet, group_of, init
 
-# Arguments of PyTorch's class that choose how it does what happens here anyway
+# Tuning arguments of PyTorch's DDP, which are accepted and ignored
 NOT_NEEDED = (
     "dim",
     "bucket_cap_mb",
@@ -33,17 +33,17 @@ NOT_NEEDED = (
 
 
 class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
-    """Averages the gradients of a module over the ranks. Collective.
+    """Averages the gradients of a module over the ranks in each backward pass. Collective.
 
     Args:
-        module: Begins with rank 0's parameters and buffers everywhere.
-        device_ids: Not needed, as `output_device`: a module stays on its device.
-        output_device: See `device_ids`.
-        broadcast_buffers: Rank 0's running statistics reach all ranks after each backward pass.
-        process_group: The ranks; None: all.
-        compression: See `DistributedOptimizer`.
-        options: Options of the strategy allreduce, as in the section [sync]; what
-            PyTorch's class takes besides is not needed.
+        module: The module. Rank 0's parameters and buffers are broadcast to all ranks.
+        device_ids: Ignored; the module stays on its device.
+        output_device: Ignored.
+        broadcast_buffers: Broadcast rank 0's buffers after each backward pass.
+        process_group: The participating ranks; None for all.
+        compression: The gradient compressor, as for `DistributedOptimizer`.
+        options: Options of the allreduce strategy, as in the [sync] section. The tuning arguments
+            of PyTorch's class, such as `bucket_cap_mb`, are ignored.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ def use_all_ranks(
 
     Gradients are averaged when `backward` returns, so clipping, `GradScaler`, accumulation and
     further optimizers need no change. The loss must be a mean over the samples. Batch norms use
-    the statistics of the global batch, and ranks that were seeded alike get different random
+    the statistics of the global batch, and ranks that were seeded equally get different random
     numbers. A loop with several modules calls this function once for each.
 
     Args:
@@ -140,6 +140,20 @@ def use_all_ranks(
 
     Raises:
         ConfigError: The dataset is iterable-style, or an option is unknown.
+
+    Example:
+        >>> import torch
+        >>> from mpidl.torch import use_all_ranks
+        >>> model = torch.nn.Linear(3, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> loader = torch.utils.data.DataLoader(torch.ones(8, 3), batch_size=4)
+        >>> for x in use_all_ranks(model, optimizer, loader):
+        ...     optimizer.zero_grad()
+        ...     model(x).square().mean().backward()
+        ...     optimizer.step()
+        ...     print(len(x))  # 2 on each of two ranks
+        4
+        4
     """
     shared = share_batches(loader)
     if "compression" in options:

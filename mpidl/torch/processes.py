@@ -1,11 +1,11 @@
-"""`torch.distributed` with the messages of mpidl, for libraries that set up DDP themselves.
+"""A `torch.distributed` backend on top of mpidl, for libraries that set up DDP themselves.
 
     import mpidl.torch
 
-    mpidl.torch.init_process_group()  # before the trainer, which finds it and uses it
+    mpidl.torch.init_process_group()  # before creating the library's trainer
 
-PyTorch asks a process group for its collectives; this one hands them to `mpidl.distributed`.
-All-reduces go on while the backward pass does; the others are over when they return.
+The process group forwards collectives to `mpidl.distributed`. All-reduces overlap with the backward
+pass; all other collectives are blocking.
 """
 
 from __future__ import annotations
@@ -34,36 +34,36 @@ _OPERATIONS = {"SUM": "sum", "AVG": "mean", "PRODUCT": "product", "MIN": "min", 
 
 
 def _operation(options: Options) -> str:
-    """What `mpidl.distributed` calls a reduction."""
-    for name, own in _OPERATIONS.items():
+    """Return the name of a `ReduceOp` in `mpidl.distributed`."""
+    for name, op in _OPERATIONS.items():
         if options.reduceOp == getattr(theirs.ReduceOp, name):
-            return own
+            return op
     raise CollectiveError(
-        "mpidl has no such reduction", remedy=f"use {', '.join(_OPERATIONS)} of ReduceOp"
+        "unsupported reduction", remedy=f"use {', '.join(_OPERATIONS)} of ReduceOp"
     )
 
 
 def _sendable(tensor: Any) -> Any:
-    """A tensor to be moved, not added: dtypes that MPI does not know as bytes."""
+    """Detach a tensor for a non-reducing collective; view dtypes that MPI lacks as bytes."""
     detached = tensor.detach()
     known = detached.dtype != torch.bool and not str(detached.dtype).startswith("torch.float8")
     return detached if known else detached.view(torch.uint8)
 
 
 def _done(result: Any = None) -> Any:
-    """An operation that is over."""
+    """Return a completed `Work` object."""
     future = torch.futures.Future()
     future.set_result(result)
     return torch._C._distributed_c10d._create_work_from_future(future)
 
 
 class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
-    """The ranks of a process group, by the methods that `torch.distributed` calls.
+    """A `torch.distributed` process group that communicates through `mpidl.distributed`.
 
     Args:
-        rank: The number of this process among them.
+        rank: The rank of this process in the group.
         size: Number of ranks.
-        group: What `mpidl.distributed` calls them; None: all.
+        group: The `mpidl.distributed` group; None for all ranks.
     """
 
     def __init__(self, rank: int, size: int, group: Any) -> None:
@@ -71,26 +71,25 @@ class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
         self._ranks = group
 
     def getBackendName(self) -> str:
-        """Its name in messages of PyTorch."""
         return BACKEND
 
     def allreduce(self, tensors: Sequence[Any], opts: Options = None) -> Any:
-        """Reduce each tensor in place; a step's gradients come here while autograd goes on."""
+        """All-reduce each tensor in place, in the background if the call is asynchronous."""
         opts = opts or theirs.AllreduceOptions()
         op, given = _operation(opts), list(tensors)
         taken = [Taken(tensor.detach(), "all_reduce") for tensor in given]
 
         def reduce(members: Any) -> None:
-            for one in taken:
-                collectives.all_reduce(one.flat, comm=members, op=op)
-                one.store()
+            for array in taken:
+                collectives.all_reduce(array.flat, comm=members, op=op)
+                array.store()
 
         return self._start(reduce, given, getattr(opts, "asyncOp", True))
 
     allreduce_coalesced = allreduce
 
     def _start(self, operate: Callable[[Any], None], result: Any, later: bool) -> Any:
-        """Run an operation, or hand it to the thread of the group."""
+        """Run an operation now, or on the group's communication thread if `later` is set."""
         group = resolve_group(self._ranks)
         if not later:
             operate(group.group())
@@ -100,7 +99,7 @@ class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
         def run(members: Any) -> None:
             try:
                 operate(members)
-            except Exception as error:  # who waits for the future gets it
+            except Exception as error:  # raised again when the future is awaited
                 future.set_exception(error)
             else:
                 future.set_result(result)
@@ -109,19 +108,17 @@ class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
         return torch._C._distributed_c10d._create_work_from_future(future)
 
     def broadcast(self, tensors: Sequence[Any], opts: Options = None) -> Any:
-        """One rank's tensors, in place."""
         for tensor in tensors:
             dist.broadcast(_sendable(tensor), opts.rootRank if opts else 0, group=self._ranks)
         return _done(list(tensors))
 
     def allgather(self, outputs: Any, inputs: Sequence[Any], opts: Options = None) -> Any:
-        """Each rank's tensor into a list of them."""
         for into, tensor in zip(outputs, inputs, strict=True):
             self._fill(into, dist.all_gather(_sendable(tensor), group=self._ranks))
         return _done(outputs)
 
     def all_gather_single(self, output: Any, tensor: Any, opts: Options = None) -> Any:
-        """Each rank's tensor into one, along the first axis."""
+        """Concatenate the ranks' tensors along the first axis into `output`."""
         self._fill([output], dist.all_gather(_sendable(tensor), group=self._ranks)[None])
         return _done([output])
 
@@ -129,38 +126,33 @@ class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
 
     @staticmethod
     def _fill(outputs: Sequence[Any], arrays: Any) -> None:
-        """Copy what has come into tensors of as many elements."""
+        """Copy received arrays into tensors with the same number of elements."""
         for output, array in zip(outputs, arrays, strict=True):
-            own = _sendable(output)
-            own.copy_(torch.from_dlpack(array).view(own.dtype).reshape(own.shape))
+            target = _sendable(output)
+            target.copy_(torch.from_dlpack(array).view(target.dtype).reshape(target.shape))
 
     def gather(self, outputs: Any, inputs: Sequence[Any], opts: Options) -> Any:
-        """Each rank's tensor into a list of the root's."""
         every = dist.gather(_sendable(inputs[0]), opts.rootRank, group=self._ranks)
         if every is not None:
             self._fill(outputs[0], every)
         return _done(outputs)
 
     def scatter(self, outputs: Sequence[Any], inputs: Any, opts: Options) -> Any:
-        """One of the root's tensors for each rank."""
-        stacked = torch.stack([_sendable(one) for one in inputs[0]]) if inputs else None
+        stacked = torch.stack([_sendable(part) for part in inputs[0]]) if inputs else None
         self._fill(outputs, dist.scatter(stacked, opts.rootRank, group=self._ranks))
         return _done(list(outputs))
 
     def reduce(self, tensors: Sequence[Any], opts: Options) -> Any:
-        """As `allreduce`, for one rank only."""
         for tensor in tensors:
             dist.reduce(tensor.detach(), opts.rootRank, _operation(opts), group=self._ranks)
         return _done(list(tensors))
 
     def reduce_scatter(self, outputs: Sequence[Any], inputs: Any, opts: Options = None) -> Any:
-        """Reduce lists of tensors, of which each rank keeps one."""
         for output, tensors in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, torch.stack(list(tensors)), opts)
         return _done(list(outputs))
 
     def reduce_scatter_single(self, output: Any, tensor: Any, opts: Options = None) -> Any:
-        """Reduce a tensor, of which each rank keeps a part along the first axis."""
         op = _operation(opts or theirs.ReduceScatterOptions())
         self._fill([output], dist.reduce_scatter(tensor.detach(), op, group=self._ranks)[None])
         return _done([output])
@@ -170,57 +162,53 @@ class MessageGroup(theirs.ProcessGroup):  # type: ignore[misc]
     def all_to_all_single(
         self, output: Any, tensor: Any, to: Sequence[int], given: Sequence[int], opts: Any = None
     ) -> Any:
-        """A part along the first axis for each rank, in exchange for theirs."""
         if len({*to}) > 1 or len({*given}) > 1:
-            raise _refused("all_to_all_single with unlike parts", "mpidl.torch.alltoall")
+            raise _unsupported("all_to_all_single with uneven splits", "mpidl.torch.alltoall")
         self._fill([output], dist.alltoall(_sendable(tensor), group=self._ranks)[None])
         return _done([output])
 
     alltoall_base = all_to_all_single
 
     def barrier(self, opts: Options = None) -> Any:
-        """Wait for all."""
         dist.barrier(group=self._ranks)
         return _done([])
 
     def send(self, tensors: Sequence[Any], to: int, tag: int) -> Any:
-        """Refused: see `_refused`."""
-        raise _refused("send", "mpidl.distributed.send")
+        raise _unsupported("send", "mpidl.distributed.send")
 
     def recv(self, tensors: Sequence[Any], source: int, tag: int) -> Any:
-        """Refused: see `_refused`."""
-        raise _refused("recv", "mpidl.distributed.recv")
+        raise _unsupported("recv", "mpidl.distributed.recv")
 
 
-def _refused(what: str, instead: str) -> CollectiveError:
+def _unsupported(what: str, instead: str) -> CollectiveError:
     return CollectiveError(
-        f"torch.distributed has no {what} with mpidl's messages",
+        f"the mpidl backend of torch.distributed does not support {what}",
         remedy=f'use {instead}, or init_process_group("gloo")',
     )
 
 
 class NoStore(theirs.Store):  # type: ignore[misc]
-    """In place of the addresses that PyTorch's own backends exchange before they connect."""
+    """A placeholder for the rendezvous store, which MPI does not need."""
 
-    def _refuse(self, *_: Any) -> Any:
+    def _reject(self, *_: Any) -> Any:
         raise ConfigError(
             "mpidl's process group has no store, which other backends need to connect",
             where="torch.distributed",
-            remedy="make all groups without backend=...",
+            remedy="create all groups without backend=...",
         )
 
-    set = get = add = wait = check = compare_set = delete_key = num_keys = _refuse
+    set = get = add = wait = check = compare_set = delete_key = num_keys = _reject
 
 
-_no_store = NoStore()  # PyTorch keeps no reference to what is Python in it
+_no_store = NoStore()  # PyTorch does not keep the Python object alive
 
 
 def _create(options: Any, _: Any = None) -> MessageGroup:
-    """What PyTorch calls for a new group, on its ranks only."""
+    """Create a process group. PyTorch calls this function on the group's ranks only."""
     ranks.init()
     members = list(options.global_ranks_in_group)
-    made = group_of_members(members, str(options.group_id)) if members else None
-    return MessageGroup(options.group_rank, options.group_size, made)
+    group = group_of_members(members, str(options.group_id)) if members else None
+    return MessageGroup(options.group_rank, options.group_size, group)
 
 
 if theirs.is_available():
@@ -228,14 +216,15 @@ if theirs.is_available():
 
 
 def init_process_group(*_: Any, timeout: timedelta | None = None, **__: Any) -> None:
-    """Set up `torch.distributed`, in place of its function of this name. Collective.
+    """Initialize `torch.distributed` with the mpidl backend. Collective.
 
-    Trainers that look for a process group, such as those of transformers and Accelerate, use this
-    one. Later calls have no effect, also those of PyTorch's function by scripts and libraries.
-    Arguments that say how ranks find each other are not needed.
+    Use it instead of `torch.distributed.init_process_group`. Trainers that look for a process
+    group, such as those of transformers and Accelerate, then use this group. Later calls to either
+    function have no effect. Rendezvous arguments are ignored.
 
     Args:
-        timeout: How long a rank waits for others before the job ends; None: MPIDL_WATCHDOG.
+        timeout: How long a rank waits for others before the job is aborted. Defaults to
+            MPIDL_WATCHDOG.
     """
     if theirs.is_initialized():
         return
@@ -253,4 +242,4 @@ def init_process_group(*_: Any, timeout: timedelta | None = None, **__: Any) -> 
     hook = sys.excepthook
     _set_up(BACKEND, store=_no_store, rank=dist.rank(), world_size=dist.size())
     theirs.init_process_group = init_process_group
-    sys.excepthook = hook  # theirs would keep a message back until the job has been ended
+    sys.excepthook = hook  # PyTorch's hook would buffer the message until after the job is aborted

@@ -1,4 +1,4 @@
-"""Starting, and who is who, by the names of Horovod."""
+"""Horovod's functions for initialization, rank queries and process sets."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class ProcessSet:
-    """Some of the ranks; it can be used once `init` or `add_process_set` has made its group.
+    """A subset of the ranks. Register it with `init` or `add_process_set` before using it.
 
     Args:
-        ranks: Their numbers; None: all.
+        ranks: The global ranks of its members; None for all.
     """
 
     def __init__(self, ranks: Iterable[int] | None = None) -> None:
@@ -42,7 +42,7 @@ class ProcessSet:
 
     @property
     def group(self) -> ProcessGroup | None:
-        """What `mpidl.distributed` calls it; None: all ranks."""
+        """Return the `mpidl.distributed` group, or None for all ranks."""
         if self.ranks is not None and self._group is None:
             raise ConfigError(
                 f"the process set of ranks {self.ranks} has not been added",
@@ -52,26 +52,26 @@ class ProcessSet:
         return self._group
 
     def add(self) -> None:
-        """Make its group. Collective among all ranks."""
+        """Create the group. Collective over all ranks."""
         if self.ranks is not None and self._group is None:
             self._group = dist.new_group(self.ranks)
 
     def remove(self) -> None:
-        """Free its group. Collective among its ranks."""
+        """Free the group. Collective over its members."""
         group, self._group = self._group, None
         if group is not None and group.included():
             group.free()
 
     def size(self) -> int:
-        """Number of its ranks."""
+        """Return the number of ranks in the set."""
         return dist.size(self.group)
 
     def rank(self) -> int:
-        """The number of this process among them; -1: it is none of them."""
+        """Return the rank of this process in the set, or -1 if it is not a member."""
         return dist.rank(self.group)
 
     def included(self) -> bool:
-        """Whether this process is one of them."""
+        """Return whether this process is a member."""
         return resolve_group(self.group).included()
 
 
@@ -79,12 +79,12 @@ global_process_set = ProcessSet()
 
 
 def group_of(process_set: ProcessSet | None) -> ProcessGroup | None:
-    """What operations of `mpidl.distributed` take."""
+    """Return the `mpidl.distributed` group of a process set, or None for all ranks."""
     return None if process_set is None else process_set.group
 
 
 def context_of(process_set: ProcessSet | None) -> Context:
-    """The ranks of a process set, for strategies and files."""
+    """Return a `Context` that spans the ranks of a process set."""
     group = resolve_group(group_of(process_set))
     return replace(job.init(), comm=group.group().comm, rank=group.rank, size=group.size)
 
@@ -95,14 +95,15 @@ def init(
     *,
     watchdog_seconds: float | None = None,
 ) -> None:
-    """Start. Collective; later calls have no effect.
+    """Initialize MPI and the process sets. Collective; later calls have no effect.
 
-    PyTorch gets as many threads as this rank has cores; fewer where OMP_NUM_THREADS says so.
+    Sets PyTorch's thread count to this rank's number of cores, or to OMP_NUM_THREADS if that is
+    lower.
 
     Args:
-        comm: Ranks that take part, as a communicator of mpi4py or as their numbers; None: all.
-        process_sets: Some of the ranks, for operations among them.
-        watchdog_seconds: See `mpidl.distributed.init`.
+        comm: The participating ranks, as an mpi4py communicator or a list of ranks; None for all.
+        process_sets: Subsets of the ranks to register for collectives.
+        watchdog_seconds: How long a rank waits for others; see `mpidl.distributed.init`.
     """
     if dist.is_initialized():
         return
@@ -112,12 +113,12 @@ def init(
     dist.init(given, watchdog_seconds=watchdog_seconds)
     keep_memory()
     torch.set_num_threads(max(job.init().threads, 1))
-    for one in process_sets or ():
-        one.add()
+    for process_set in process_sets or ():
+        process_set.add()
 
 
 def _choose(ranks: list[int]) -> Any:
-    """A communicator of some ranks; the others are in none."""
+    """Return a communicator of the given ranks; the other ranks get COMM_NULL."""
     from mpidl.comm import mpi
 
     everyone = mpi.initialize().COMM_WORLD
@@ -128,73 +129,73 @@ def _choose(ranks: list[int]) -> Any:
 
 
 def shutdown() -> None:
-    """End. Collective. MPI ends with the process."""
+    """Free the communicators. Collective. MPI itself is finalized when the process exits."""
     if dist.is_initialized():
         batch_weights.forget_ended_epochs()
         dist.shutdown()
 
 
 def is_initialized() -> bool:
-    """Whether `init` has been called."""
+    """Return whether `init` has been called."""
     return dist.is_initialized()
 
 
 def rank() -> int:
-    """The number of this process."""
+    """Return the global rank of this process."""
     return dist.rank()
 
 
 def size() -> int:
-    """Number of processes."""
+    """Return the number of ranks."""
     return dist.size()
 
 
 def local_rank() -> int:
-    """The number of this process on its node: that of its GPU."""
+    """Return the rank of this process on its node, which usually selects its GPU."""
     return dist.local_rank()
 
 
 def local_size() -> int:
-    """Number of processes on this node."""
+    """Return the number of ranks on this node."""
     return dist.local_size()
 
 
 def cross_rank() -> int:
-    """The number of this node."""
+    """Return the index of this node."""
     return job.init().node
 
 
 def cross_size() -> int:
-    """Number of nodes."""
+    """Return the number of nodes."""
     return job.init().nodes
 
 
 def is_homogeneous() -> bool:
-    """Whether all nodes have as many ranks. Collective."""
+    """Return whether all nodes have the same number of ranks. Collective."""
     return len(set(job.init().allgather_object(local_size(), int))) == 1
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
-    """Make the group of some ranks. Collective among all ranks."""
-    made = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
-    made.add()
-    return made
+    """Register a subset of the ranks and return it. Collective over all ranks."""
+    added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
+    added.add()
+    return added
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Free the group of some ranks; False: it had none."""
+    """Unregister a process set, and return whether it was registered."""
     had = process_set.ranks is not None and process_set._group is not None
     process_set.remove()
     return had
 
 
 def mpi_threads_supported() -> bool:
-    """Whether several threads may communicate at once."""
+    """Return whether several threads may call MPI concurrently."""
     return job.init().threads_allowed
 
 
 def mpi_built() -> bool:
-    """True: messages travel by MPI."""
+    """Return True: mpidl always communicates through MPI."""
     return True
 
 
@@ -202,7 +203,7 @@ mpi_enabled = mpi_built
 
 
 def gloo_built() -> bool:
-    """False: there is no other way."""
+    """Return False: mpidl has no Gloo, oneCCL or DDL backend."""
     return False
 
 
@@ -210,15 +211,15 @@ gloo_enabled = ccl_built = ddl_built = gloo_built
 
 
 def nccl_built() -> int:
-    """Whether NCCL can be used between GPUs; 0 where there is no GPU."""
+    """Return 1 if a CUDA GPU is available for NCCL, else 0."""
     return int(torch.cuda.is_available())
 
 
 def cuda_built() -> bool:
-    """Whether PyTorch can use GPUs of NVIDIA."""
+    """Return whether PyTorch was built with CUDA."""
     return torch.version.cuda is not None
 
 
 def rocm_built() -> bool:
-    """Whether PyTorch can use GPUs of AMD."""
+    """Return whether PyTorch was built with ROCm."""
     return torch.version.hip is not None

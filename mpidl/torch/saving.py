@@ -1,4 +1,4 @@
-"""The model of a loop as a checkpoint that says what it is: for export, predictions and serving."""
+"""Save the module of a PyTorch loop as a checkpoint for export, prediction and serving."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from mpidl.storage import current_operation
 from mpidl.task import Task
 
 WHERE = "mpidl.torch.save_model"
-INPUTS, TARGETS = "x", "y"  # what fields are called that the loop has no names for
+INPUTS, TARGETS = "x", "y"  # default field names
 SERIES = 3  # axes of (n, steps, channels)
 HALF = (torch.float16, torch.bfloat16)
 Numbers = float | Sequence[float]
@@ -66,25 +66,24 @@ def save_model(
     communication; only rank 0 writes. An existing model in the folder is replaced.
 
     Args:
-        folder: What these commands are given; that of a `State` may be used.
-        module: The module, also within `DistributedDataParallel` or compiled.
-        x: (n, ...) some samples as the module takes them; or a dictionary of them, whose names are
-            the arguments of `forward`.
-        y: (n, ...) their targets as the loss takes them: classes are whole numbers. None: a
-            language model, whose targets are its inputs.
-        model: What makes such a module, where its class and attributes do not say it: a function,
-            "net.py:Net", or a dictionary of such a name and arguments.
-        task: As `task.name` in the settings; "multilabel" for several labels of 0 or 1.
-        mean: Subtracted from what the commands read, which gives `x`; a number for each channel, or
-            one.
-        std: Divided by afterwards.
+        folder: The output directory, which is then passed to these commands. It may be the
+            directory of a `State`.
+        module: The module, which may be compiled or wrapped in `DistributedDataParallel`.
+        x: Example inputs of shape (n, ...), or a dictionary of them by `forward` argument name.
+        y: The targets of `x` as the loss takes them, with integers for classes. None for a language
+            model, whose targets are its inputs.
+        model: How to construct the module, if that cannot be inferred from its class and
+            attributes: a function, "net.py:Net", or a dictionary with such a name and arguments.
+        task: The value of `task.name`, such as "multilabel" for several binary labels.
+        mean: Normalization: `x` is (raw input - mean) / std. A scalar, or one value per channel.
+        std: The standard deviation of that normalization.
 
     Returns:
         The file.
 
     Raises:
-        ConfigError: No file can construct an equal module, or its outputs do not fit the targets.
-            Nothing is written then.
+        ConfigError: The module cannot be reconstructed from code, or its outputs do not match the
+            targets. Nothing is written in that case.
     """
     context, home = job.init(), Path(folder)
     path = home / ckpt.BEST
@@ -93,7 +92,7 @@ def save_model(
         return path
     try:
         if (home / "checkpoints").is_dir():
-            what = "has a run of mpidl train, whose model would be taken"
+            what = "contains a run of mpidl train, whose model would be loaded instead"
             raise ConfigError(what, file=folder, remedy="name another folder")
         saved = _rebuild(_unwrap(module), samples, y, model, task, _statistics(mean, std))
     except MpidlError as error:
@@ -200,7 +199,7 @@ def _statistics(mean: Numbers, std: Numbers) -> Statistics:
 
 
 def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) -> dict[str, Field]:
-    """The fields of a data set that has such samples, and targets."""
+    """Return the dataset schema that matches the example inputs and targets."""
     batch = real_probes(samples.arrays)[0].batch
     given = {name: torch.tensor(array) for name, array in batch.items()}
     with sandbox(module) as copy, torch.enable_grad():
@@ -213,15 +212,15 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
         )
     classes = to_channels_last(outputs).shape[-1]
     fields = {}
-    for name, one in given.items():
-        if one.is_floating_point():
-            fields[name] = Field("float32", _shape(one), "feature", statistics=statistics)
-        elif one.dtype == torch.bool and len(given) > 1:
+    for name, tensor in given.items():
+        if tensor.is_floating_point():
+            fields[name] = Field("float32", _shape(tensor), "feature", statistics=statistics)
+        elif tensor.dtype == torch.bool and len(given) > 1:
             mask = Statistics.with_checksum(0.0, 1.0, (), ())
-            fields[name] = Field("uint8", _shape(one), "feature", statistics=mask, extent=(0, 1))
+            fields[name] = Field("uint8", _shape(tensor), "feature", statistics=mask, extent=(0, 1))
         else:
             known = classes if y is None else None
-            shape = _shape(one) if len(given) > 1 else tuple(one.shape[1:])
+            shape = _shape(tensor) if len(given) > 1 else tuple(tensor.shape[1:])
             fields[name] = Field("int64", shape, "feature", known)
     if y is not None:
         targets = torch.as_tensor(y)
@@ -233,7 +232,7 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
 
 
 def _shape(tensor: Any) -> tuple[int, ...]:
-    """The shape of a sample in a data set: channels last, gray images (height, width)."""
+    """Return the dataset shape of a sample: channels last, or (height, width) if grayscale."""
     shape = tuple(to_channels_last(tensor).shape[1:])
     return shape[:-1] if len(shape) == 3 and shape[-1] == 1 else shape
 

@@ -1,4 +1,4 @@
-"""A sharded dataset as the batches of one rank of a PyTorch loop."""
+"""Read a sharded dataset in a PyTorch loop."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ from mpidl.errors import ConfigError
 
 
 class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
-    """Batches of a data set: each rank reads its own part, in a new order in each epoch.
+    """Yields this rank's part of each batch of a sharded dataset, reshuffled in each epoch.
 
-    Any number of ranks sees the same batches, divided among them. Threads read ahead: give it to a
-    loop as it is, or to `DataLoader(shards, batch_size=None)`, without workers.
+    The global batches do not depend on the number of ranks. Background threads prefetch the data,
+    so iterate over this object directly, or use `DataLoader(shards, batch_size=None)` without
+    workers.
 
     Args:
-        folder: The folder of the data set.
-        global_batch: Samples of a batch, over all ranks.
+        folder: The dataset directory.
+        global_batch: The batch size over all ranks.
         seed: The seed of the order.
-        shuffle: False: always the order of the files.
-        channels_first: Give images as (n, c, h, w), as PyTorch's layers take them.
-        context: The ranks; None: all.
+        shuffle: If False, read the samples in file order.
+        channels_first: Yield images as (n, c, h, w), as PyTorch's layers expect.
+        context: The participating ranks; None for all.
     """
 
     def __init__(
@@ -46,7 +47,7 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         self._reader = open_signed(Path(folder), context)
         if not 0 < global_batch <= len(self._reader):
             raise ConfigError(
-                f"a batch of {global_batch} of {len(self._reader)} samples",
+                f"global_batch ({global_batch}) is out of range for {len(self._reader)} samples",
                 file=folder,
                 remedy="choose a global_batch between 1 and the number of samples",
             )
@@ -58,16 +59,16 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         self.epoch = self.step = 0
 
     def __len__(self) -> int:
-        """Batches of an epoch."""
+        """Return the number of batches per epoch."""
         return self._loader.steps
 
     @property
     def fields(self) -> list[str]:
-        """What a batch consists of, in its order."""
+        """Return the field names, in the order of the tensors of a batch."""
         return list(self._reader.fields)
 
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
-        """The batches of an epoch, or what is left of it; a tensor for each field."""
+        """Yield the remaining batches of the epoch, each with one tensor per field."""
         for batch in self._loader.epoch(self.epoch, self.step):
             self.step += 1
             yield tuple(self._tensor(array) for array in batch.arrays.values())
@@ -84,14 +85,14 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         return tensor.movedim(-1, 1) if images else tensor
 
     def set_epoch(self, epoch: int) -> None:
-        """Begin this epoch next, as samplers of PyTorch have it."""
+        """Select the epoch of the next iteration, like `DistributedSampler.set_epoch`."""
         if epoch != self.epoch:
             self.epoch, self.step = epoch, 0
 
     def state_dict(self) -> dict[str, int]:
-        """Where the next batch is."""
+        """Return the epoch and step of the next batch."""
         return {"epoch": self.epoch, "step": self.step}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Go on from there."""
+        """Restore the result of `state_dict`."""
         self.epoch, self.step = state["epoch"], state["step"]

@@ -48,13 +48,6 @@ def _warn_once(warned: set[str], text: str) -> None:
 class State:
     """Modules, optimizers, schedulers and values of a loop, saved and restored together.
 
-        state = State("runs/mine", model=model, optimizer=optimizer, epoch=0)
-        state.restore()  # loads the newest intact file, if there is one
-        while state.epoch < 10:
-            ...
-            state.epoch += 1
-            state.commit()
-
     Besides the `state_dict` of each object, a file holds the buffers and plain attributes of
     modules, gradients that wait for a step, the state of compressors and strategies, the global
     generators of PyTorch, NumPy and `random`, and all generators in the given objects. Each rank
@@ -70,6 +63,19 @@ class State:
         keep: Number of files to keep; 0 keeps all.
         parts: Objects with `state_dict` and `load_state_dict`, data loaders, random generators and
             plain values. Each becomes an attribute of this object.
+
+    Example:
+        >>> import torch
+        >>> from mpidl.torch import State
+        >>> state = State("runs/mine", model=torch.nn.Linear(3, 1), epoch=0)
+        >>> state.restore()  # loads the newest intact file, if there is one
+        False
+        >>> while state.epoch < 2:
+        ...     state.epoch += 1  # after training for one epoch
+        ...     path = state.commit()
+        >>> state.epoch = 0
+        >>> state.restore(), state.epoch
+        (True, 2)
     """
 
     def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
@@ -100,12 +106,13 @@ class State:
         it for the training loader only. Give the loader to `State` too if it has generators and
         does not come from `use_all_ranks`.
 
-        Example:
-            >>> for x, y in state.iterate(loader):
-            ...     train_step(x, y)
-            ...     if should_stop():
-            ...         state.commit()
-            ...         sys.exit(STOPPED)
+        To stop and resume within an epoch:
+
+            for x, y in state.iterate(loader):
+                train_step(x, y)
+                if should_stop():
+                    state.commit()
+                    sys.exit(STOPPED)
         """
         return self._epochs.iterate(loader, self._generators)
 
@@ -152,7 +159,7 @@ class State:
                 f"To resume exactly, pass it: State(..., {names[0]}={names[0]})"
             )
         loaders = contents.loaders | sources.registered_loaders()
-        if names := [n for n, one in loaders.items() if getattr(one, "persistent_workers", False)]:
+        if names := [n for n, it in loaders.items() if getattr(it, "persistent_workers", False)]:
             self._warn(
                 f"State cannot save the random generators of the workers of {listed(names)}. To "
                 "resume exactly, set persistent_workers=False"

@@ -1,4 +1,4 @@
-"""Parameters, states of optimizers and other values of one rank, for all."""
+"""Broadcast and gather parameters, optimizer states and Python objects."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.ranks import ProcessSet, group_of
 
-TENSOR = "\0tensor"  # no key of a state begins with a zero character
-_BITS = {torch.bfloat16: torch.int16}  # what NumPy has no dtype for: as whole numbers
+TENSOR = "\0tensor"  # placeholder key; real keys never start with a NUL character
+_BITS = {torch.bfloat16: torch.int16}  # dtypes that NumPy lacks are viewed as integers
 
 
 def broadcast_parameters(
     params: Any, root_rank: int = 0, process_set: ProcessSet | None = None
 ) -> None:
-    """Give all ranks one rank's parameters, in place.
+    """Broadcast parameters from `root_rank` to all ranks, in place.
 
     Args:
-        params: `state_dict()`, `named_parameters()` or `parameters()` of a module, or a module.
-        process_set: The ranks; None: all.
+        params: A module, or its `state_dict()`, `named_parameters()` or `parameters()`.
+        process_set: The participating ranks; None for all.
 
     Raises:
-        CollectiveError: Names or shapes differ between ranks; on all of them.
+        CollectiveError: On all ranks, if names or shapes differ between ranks.
     """
     tensors = {name: value for name, value in _named(params).items() if torch.is_tensor(value)}
     dense = {name: _bits(value) for name, value in tensors.items() if value.layout == torch.strided}
@@ -71,24 +71,26 @@ def _named(params: Any) -> dict[str, Any]:
     if isinstance(params, torch.nn.Module):
         params = params.state_dict()
     if isinstance(params, Mapping):
-        return {str(name): one for name, one in params.items()}
+        return {str(name): item for name, item in params.items()}
     if not isinstance(params, Iterable) or isinstance(params, torch.Tensor):
         raise CollectiveError(
             f"cannot broadcast the parameters of a {type(params).__name__}",
             remedy="pass model.state_dict()",
         )
-    pairs = [one if isinstance(one, tuple) else (index, one) for index, one in enumerate(params)]
-    return {str(name): one for name, one in pairs}
+    pairs = [
+        item if isinstance(item, tuple) else (index, item) for index, item in enumerate(params)
+    ]
+    return {str(name): item for name, item in pairs}
 
 
 def broadcast_optimizer_state(optimizer: Any, root_rank: int = 0, model: Any = None) -> None:
-    """Give all ranks one rank's optimizer state and settings.
+    """Broadcast an optimizer's state and hyperparameters from `root_rank` to all ranks.
 
     Args:
-        model: Not needed.
+        model: Ignored; accepted for compatibility with Horovod.
     """
-    own = optimizer.state_dict() if dist.rank() == root_rank else None
-    state = broadcast_object(own, root_rank)
+    local = optimizer.state_dict() if dist.rank() == root_rank else None
+    state = broadcast_object(local, root_rank)
     if dist.rank() != root_rank:
         optimizer.load_state_dict(state)
 
@@ -96,12 +98,12 @@ def broadcast_optimizer_state(optimizer: Any, root_rank: int = 0, model: Any = N
 def broadcast_object(
     obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
-    """One rank's value on all ranks: numbers, texts, tensors, and lists and dictionaries of them.
+    """Return the object of `root_rank` on all ranks.
 
     Args:
-        obj: It; other ranks may pass anything.
-        name: For messages.
-        process_set: The ranks; None: all.
+        obj: Numbers, strings, tensors, or lists and dictionaries of them. Ignored on other ranks.
+        name: Accepted for compatibility with Horovod.
+        process_set: The participating ranks; None for all.
     """
     group = group_of(process_set)
     is_root = dist.rank(group) == root_rank
@@ -112,7 +114,7 @@ def broadcast_object(
 def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet | None = None
 ) -> list[Any]:
-    """The values of all ranks, in their order, on every rank."""
+    """Return the objects of all ranks as a list in rank order."""
     messages = dist.all_gather_object(_message(obj), group=group_of(process_set))
     return [_content(message) for message in messages]
 
@@ -133,7 +135,7 @@ def _content(message: Any) -> Any:
 
 
 def split_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
-    """The tree with marks in place of its tensors, which are added to `arrays` as host arrays."""
+    """Replace the tensors in a tree by placeholders, and append their data to `arrays`."""
     if isinstance(tree, torch.Tensor):
         dense = tree.detach().cpu().contiguous()
         bits = _BITS.get(dense.dtype)
@@ -141,26 +143,26 @@ def split_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
         dtype = str(dense.dtype).removeprefix("torch.")
         return {TENSOR: [len(arrays) - 1, dtype, list(dense.shape)]}
     if type(tree) in (dict, OrderedDict):
-        return {key: split_tensors(one, arrays) for key, one in tree.items()}
+        return {key: split_tensors(item, arrays) for key, item in tree.items()}
     if type(tree) in (list, tuple):
-        made = [split_tensors(one, arrays) for one in tree]
-        return made if isinstance(tree, list) else tuple(made)
+        items = [split_tensors(item, arrays) for item in tree]
+        return items if isinstance(tree, list) else tuple(items)
     return tree
 
 
 def join_tensors(tree: Any, arrays: list[NDArray[Any]]) -> Any:
-    """The opposite of `split_tensors`.
+    """Invert `split_tensors`.
 
     Raises:
-        DataError: The marks do not fit the arrays.
+        DataError: The placeholders do not match the arrays.
     """
     if type(tree) is dict:
         if TENSOR in tree:
             return _tensor(tree[TENSOR], arrays)
-        return {key: join_tensors(one, arrays) for key, one in tree.items()}
+        return {key: join_tensors(item, arrays) for key, item in tree.items()}
     if type(tree) in (list, tuple):
-        made = [join_tensors(one, arrays) for one in tree]
-        return made if isinstance(tree, list) else tuple(made)
+        items = [join_tensors(item, arrays) for item in tree]
+        return items if isinstance(tree, list) else tuple(items)
     return tree
 
 

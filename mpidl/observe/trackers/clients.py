@@ -23,7 +23,7 @@ class TrackerSpec(msgspec.Struct, frozen=True):
     Attributes:
         name: The tracker's name in `train.callbacks`.
         folder: The absolute path of the run directory.
-        identity: The same in all jobs of the run.
+        identity: An id of the run that is the same in all its jobs.
         parameters: The settings of the run by their dotted names.
         options: The remaining options of the tracker.
     """

@@ -1,4 +1,8 @@
-"""What to change in a run, and by which setting: rules over its facts."""
+"""Rules that detect problems in a run and recommend a change of settings.
+
+The rules cover crashes, data leakage, the learning curves and performance.
+`docs/how-to/not-learning.md` describes the same symptoms and causes.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ from mpidl.report.facts import STEP, Rank, RunFacts
 
 
 class Advice(NamedTuple):
-    """Something that is worth a change.
+    """A detected problem and its fix.
 
     Attributes:
-        what: What is seen, with its figure.
-        remedy: What to do, with the name of the setting.
+        what: The symptom, with the measured value.
+        remedy: The recommended action, with the name of the setting.
     """
 
     what: str
@@ -35,33 +39,33 @@ class Advice(NamedTuple):
 Rule = Callable[[RunFacts], Advice | None]
 
 
-SAMPLES = 2000  # that are looked at
-PIECES = 20  # of them
-COLUMNS = 4096  # of a feature, beyond which it is no table
-KNOWN = 0.98  # the share of the label's variance that a feature explains
+SAMPLES = 2000  # samples inspected for target leakage
+PIECES = 20  # contiguous ranges from which those samples are read
+COLUMNS = 4096  # wider features are not treated as tabular
+KNOWN = 0.98  # explained variance above which a feature counts as a leak
 
 
 def find_leaks(facts: RunFacts) -> list[str]:
-    """Names of features that explain nearly all of the label, the clearest first.
+    """Return the names of features that almost determine the label, strongest first.
 
-    Nothing where the data are no table, or cannot be read from here.
+    The list is empty if the data are not tabular or cannot be read.
     """
     manifest, place = facts.data.get("data.train"), facts.settings.get("data.train")
     if manifest is None or not isinstance(place, str):
         return []
     try:
-        return _look(manifest, Path(place))
+        return _leaking_columns(manifest, Path(place))
     except (MpidlError, OSError):
         return []
 
 
-def _look(manifest: Manifest, folder: Path) -> list[str]:
-    labels = [name for name, one in manifest.fields.items() if one.role == "label"]
+def _leaking_columns(manifest: Manifest, folder: Path) -> list[str]:
+    labels = [name for name, spec in manifest.fields.items() if spec.role == "label"]
     tables = {
-        name: one
-        for name, one in manifest.fields.items()
-        if one.role == "feature" and len(one.shape) == 1 and one.shape[0] <= COLUMNS
-        if not one.ragged
+        name: spec
+        for name, spec in manifest.fields.items()
+        if spec.role == "feature" and len(spec.shape) == 1 and spec.shape[0] <= COLUMNS
+        if not spec.ragged
     }
     if len(labels) != 1 or not tables or manifest.samples < 50:
         return []
@@ -70,19 +74,21 @@ def _look(manifest: Manifest, folder: Path) -> list[str]:
         return []
     reader = Reader(folder, verify=False, fields=[*tables, *labels])
     arrays = reader.read(spread(manifest.samples, SAMPLES))
-    wanted = arrays[labels[0]].reshape(-1)
-    found = []
-    for name, one in tables.items():
-        shares = explain(arrays[name], wanted, is_class=label.classes is not None)
-        names = one.columns or [f"{name}[{column}]" for column in range(len(shares))]
-        found += [
-            (share, each) for share, each in zip(shares, names, strict=False) if share > KNOWN
+    targets = arrays[labels[0]].reshape(-1)
+    leaks = []
+    for name, spec in tables.items():
+        shares = explain(arrays[name], targets, is_class=label.classes is not None)
+        names = spec.columns or [f"{name}[{column}]" for column in range(len(shares))]
+        leaks += [
+            (share, column_name)
+            for share, column_name in zip(shares, names, strict=False)
+            if share > KNOWN
         ]
-    return [name for _, name in sorted(found, key=lambda one: -one[0])]
+    return [name for _, name in sorted(leaks, key=lambda spec: -spec[0])]
 
 
 def spread(samples: int, most: int) -> list[tuple[int, int]]:
-    """Up to so many samples, as pieces from all over a data set."""
+    """Return index ranges of at most `most` samples in total, spread evenly over a dataset."""
     if samples <= most:
         return [(0, samples)]
     starts = np.linspace(0, samples - most // PIECES, PIECES).astype(int)
@@ -90,12 +96,12 @@ def spread(samples: int, most: int) -> list[tuple[int, int]]:
 
 
 def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
-    """The share of variance that each feature and the label have in common, 0 to 1.
+    """Return each feature's shared variance with the label: R², or eta² for class labels.
 
     Args:
-        x: Features (n, columns).
-        label: (n,) numbers of classes, or amounts.
-        is_class: Which of the two.
+        x: Features, shape (n, columns).
+        label: Class indices or continuous targets, shape (n,).
+        is_class: Whether `label` holds class indices.
     """
     x = np.asarray(x, np.float64)
     x = x - np.nanmean(x, axis=0)
@@ -113,21 +119,21 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
     if len(classes) < 2 or len(classes) > len(label) // 5:
         return [0.0] * x.shape[1]
     for number in range(len(classes)):
-        own = x[places == number]
-        between += len(own) * np.nanmean(own, axis=0) ** 2
+        members = x[places == number]
+        between += len(members) * np.nanmean(members, axis=0) ** 2
     return [float(v) for v in np.divide(between, total, out=np.zeros(len(total)), where=total > 0)]
 
 
-MOST_BYTES = 16 << 20  # that are read of each data set
+MOST_BYTES = 16 << 20  # read limit per dataset for the overlap check
 MOST_SAMPLES = 10_000
-LEAST = 5  # samples that must be found in both
+LEAST = 5  # minimum number of duplicates to report an overlap
 
 
 def find_overlap(facts: RunFacts, split: str = "test") -> float:
     """Estimate the fraction of a held-out split that is also in the training data.
 
-    Found in some samples of both. 0 where they cannot be read from here, and where samples repeat
-    within the training data as often: few values make equal samples.
+    Compares a subsample of both datasets. Returns 0 if they cannot be read, or if duplicates are
+    about as common within the training data, as with features that have few distinct values.
     """
     names = "data.train", f"data.{split}"
     pairs = [(facts.data.get(name), facts.settings.get(name)) for name in names]
@@ -135,22 +141,22 @@ def find_overlap(facts: RunFacts, split: str = "test") -> float:
     if train is None or test is None or not (isinstance(place, str) and isinstance(other, str)):
         return 0.0
     try:
-        known, asked = _digests(train, Path(place)), _digests(test, Path(other))
+        trained, evaluated = _digests(train, Path(place)), _digests(test, Path(other))
     except (MpidlError, OSError):
         return 0.0
-    seen = set(known)
-    found = sum(one in seen for one in asked)
-    if found < LEAST:
+    seen = set(trained)
+    duplicates = sum(digest in seen for digest in evaluated)
+    if duplicates < LEAST:
         return 0.0
-    repeated = 1 - len(seen) / len(known)
-    share = found / len(asked)
-    whole = min(1.0, share * train.samples / len(known))
+    repeated = 1 - len(seen) / len(trained)
+    share = duplicates / len(evaluated)
+    whole = min(1.0, share * train.samples / len(trained))
     return whole if repeated < 0.5 * share and whole > 0.01 else 0.0
 
 
 def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
-    """Of the features of samples from all over a data set."""
-    names = [name for name, one in manifest.fields.items() if one.role == "feature"]
+    """Return a hash of the features of each sample in an evenly spread subsample."""
+    names = [name for name, spec in manifest.fields.items() if spec.role == "feature"]
     size = sum(manifest.fields[name].sample_bytes for name in names)
     most = min(MOST_SAMPLES, MOST_BYTES // max(size, 1))
     if not names or most < LEAST or manifest.samples < LEAST:
@@ -168,32 +174,32 @@ def tests_known_samples(facts: RunFacts) -> Advice | None:
         if share := find_overlap(facts, split):
             return Advice(
                 f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
-                f"{split} results are too good",
-                "divide the raw data once, by 'mpidl shard --split 0.9,0.1', and remove repeated "
-                "samples before",
+                f"{split} results are too optimistic",
+                "remove duplicate samples, then split the raw data once with "
+                "'mpidl shard --split 0.9,0.1'",
             )
     return None
 
 
 def knows_the_label(facts: RunFacts) -> Advice | None:
-    """A label that lies among the features."""
+    """Report target leakage: a feature that almost determines the label."""
     leaks = find_leaks(facts)
     if not leaks:
         return None
     return Advice(
-        f"{leaks[0]} tells the label nearly alone: a model learns nothing else then",
-        f"if it is not known when predictions are made, shard again with --read '{leaks[0]}=drop'",
+        f"possible target leakage: the feature {leaks[0]} alone almost determines the label",
+        f"if it is unavailable at prediction time, shard again with --read '{leaks[0]}=drop'",
     )
 
 
 def is_always_right(facts: RunFacts) -> Advice | None:
-    """No mistakes on many samples."""
+    """Report a suspiciously perfect accuracy."""
     best, tests = facts.best or {}, facts.of_kind("evaluation", "loss")
     if best.get("accuracy", 0) < 0.999 or not tests or best.get("samples", 0) < 100:
         return None
     return Advice(
-        f"{100 * best['accuracy']:.2f} % of the {facts.split} data are right, which is rarely true",
-        f"look for {facts.split} samples among the training data, and for features that are made "
+        f"a {facts.split} accuracy of {100 * best['accuracy']:.2f} % is suspiciously high",
+        f"look for {facts.split} samples among the training data, and for features derived "
         "from the label ('mpidl look')",
     )
 
@@ -201,18 +207,18 @@ def is_always_right(facts: RunFacts) -> Advice | None:
 DATA_RULES: Sequence[Rule] = (tests_known_samples, knows_the_label, is_always_right)
 
 
-STRETCHES = 24  # of equal length, whose means say how the loss goes
-FEW = 8  # stretches that say too little
+STRETCHES = 24  # the loss curve is smoothed by averaging over this many equal windows
+FEW = 8  # minimum number of windows to judge a trend
 SUSTAINED_RISE, SUDDEN_RISE = 4, 16  # in units of the noise: about 1 % false alarms
-LEAST_TESTED = 100  # samples of the test data, below which metrics say little
+LEAST_TESTED = 100  # minimum number of evaluated samples for reliable metrics
 
 
 def diverges(facts: RunFacts) -> Advice | None:
-    """The training loss ends far above its best, or is no number any more."""
+    """Report a training loss that is not finite or ends far above its minimum."""
     warmup = "a warmup" if facts.has_module_optimizers else "optim.warmup_epochs"
     rate = f"lower {_rate(facts)}, or add {warmup}"
     if "loss is not finite" in facts.reason:
-        return Advice("the loss became infinite: steps are too long", rate)
+        return Advice("training diverged: the loss became infinite or NaN", rate)
     losses = smooth_losses(facts)
     if len(losses) < FEW:
         return None
@@ -222,7 +228,7 @@ def diverges(facts: RunFacts) -> Advice | None:
     if not _rises_beyond_noise(losses):
         return None
     return Advice(
-        f"the training loss rises: {last:.3g} at the end, {least:.3g} at its best",
+        f"the training loss rises: {last:.3g} at the end, up from a minimum of {least:.3g}",
         f"{rate}, or optim.clip_norm",
     )
 
@@ -238,37 +244,37 @@ def _rises_beyond_noise(losses: Sequence[float]) -> bool:
 
 
 def predicts_one_class(facts: RunFacts) -> Advice | None:
-    """All predictions are one class, and the loss is that of a guess."""
+    """Report a model that predicts a single class and has a chance-level loss."""
     tests, losses = facts.of_kind("evaluation", "accuracy", "macro_f1"), smooth_losses(facts)
     classes = facts.classes
     if not tests or not losses or classes < 2 or losses[-1] < 0.8 * math.log(classes):
         return None
-    right, each = tests[-1]["accuracy"], tests[-1]["macro_f1"]
-    # of the class that is always predicted the precision is the accuracy, and the recall is 1
-    if each > 1.25 * 2 * right / (1 + right) / classes:
+    accuracy, macro_f1 = tests[-1]["accuracy"], tests[-1]["macro_f1"]
+    # The always-predicted class has precision = accuracy and recall = 1; all others have F1 = 0.
+    if macro_f1 > 1.25 * 2 * accuracy / (1 + accuracy) / classes:
         return None
     return Advice(
-        f"the model has collapsed: nearly all its predictions are one of {classes} classes "
-        f"({100 * right:.0f} % right, training loss {losses[-1]:.3g}, a guess has "
+        f"the model has collapsed: it almost always predicts the same one of {classes} classes "
+        f"(accuracy {100 * accuracy:.0f} %, training loss {losses[-1]:.3g}, chance level "
         f"{math.log(classes):.3g})",
-        f"lower {_rate(facts)} to a tenth, and again if that is not enough",
+        f"lower {_rate(facts)} by a factor of 10, repeatedly if needed",
     )
 
 
 def learns_nothing(facts: RunFacts) -> Advice | None:
-    """The training loss is at the end what it was at the beginning."""
+    """Report a training loss that does not decrease."""
     losses = smooth_losses(facts)
     if len(losses) < 20 or facts.is_custom or min(losses) < losses[0] - 0.03 * abs(losses[0]):
         return None
     return Advice(
-        f"the training loss stays where it began, at {losses[0]:.3g}",
-        f"raise {_rate(facts)} tenfold; look at the labels with 'mpidl look'; try to learn 100 "
-        "samples by heart",
+        f"the training loss has not decreased from its initial value of {losses[0]:.3g}",
+        f"raise {_rate(facts)} tenfold; inspect the labels with 'mpidl look'; check that the "
+        "model can overfit 100 samples",
     )
 
 
 def learns_slowly(facts: RunFacts) -> Advice | None:
-    """After a quarter of the steps most is still to be learned, and at the end much is left."""
+    """Report a training loss that falls by less than 30 %, and almost linearly."""
     losses = smooth_losses(facts)
     if len(losses) < 20 or facts.is_custom:  # the scale of a custom loss is unknown
         return None
@@ -276,14 +282,14 @@ def learns_slowly(facts: RunFacts) -> Advice | None:
     if last < 0.7 * first or early - last < 0.4 * (first - last):
         return None
     return Advice(
-        f"the training loss falls slowly and evenly, from {first:.3g} to {last:.3g}",
+        f"the training loss falls slowly and steadily, from {first:.3g} to {last:.3g}",
         f"raise {_rate(facts)} tenfold; if the loss then jumps, train longer instead "
         f"(train.epochs, now {facts.settings.get('train.epochs')})",
     )
 
 
 def learns_by_heart(facts: RunFacts) -> Advice | None:
-    """The training data are learned, and of the test data no more is right than by guessing."""
+    """Report a falling training loss with chance-level validation results."""
     losses, classes = smooth_losses(facts), facts.classes
     tests = facts.of_kind("evaluation", "loss")
     if (
@@ -295,40 +301,37 @@ def learns_by_heart(facts: RunFacts) -> Advice | None:
         return None
     if losses[-1] > 0.93 * losses[0]:
         return None
-    right = max(one.get("accuracy", 1.0) for one in tests)
-    explained = max(one.get("r2", 1.0) for one in tests)
-    if classes > 1 and right < 1.5 / classes and tests[-1]["loss"] > 0.97 * math.log(classes):
-        seen = (
-            f"{100 * right:.0f} % of the {facts.split} data are right, as by guessing {classes} "
-            "classes"
-        )
+    accuracy = max(test.get("accuracy", 1.0) for test in tests)
+    explained = max(test.get("r2", 1.0) for test in tests)
+    if classes > 1 and accuracy < 1.5 / classes and tests[-1]["loss"] > 0.97 * math.log(classes):
+        seen = f"{facts.split} accuracy is {100 * accuracy:.0f} %, no better than guessing"
     elif explained < 0.02:
-        seen = f"nothing of the {facts.split} data is explained (R2 {explained:.2f})"
+        seen = f"the {facts.split} R2 is only {explained:.2f}"
     else:
         return None
     return Advice(
-        f"the training loss falls, but {seen}: labels do not belong to their samples, or the "
-        f"{facts.split} data are of another kind",
-        "look at both with 'mpidl look DATA --picture p.png', and shard again with samples and "
-        "labels in the same order",
+        f"the training loss falls, but {seen}: the labels may be misaligned with the samples, or "
+        f"the {facts.split} data may come from another distribution",
+        "inspect both datasets with 'mpidl look DATA --picture p.png', and shard again with "
+        "samples and labels in the same order",
     )
 
 
 def misses_classes(facts: RunFacts) -> Advice | None:
-    """Most samples are right, but few of the rare classes."""
+    """Report class imbalance: a high accuracy with a low macro F1."""
     best = facts.best or {}
-    right, each = best.get("accuracy", 0.0), best.get("macro_f1", 1.0)
-    if each > 0.6 * right or best.get("samples", 0) < LEAST_TESTED:
+    accuracy, macro_f1 = best.get("accuracy", 0.0), best.get("macro_f1", 1.0)
+    if macro_f1 > 0.6 * accuracy or best.get("samples", 0) < LEAST_TESTED:
         return None
     return Advice(
-        f"{100 * right:.0f} % of the {facts.split} data are right, but rare classes are hardly "
-        f"found (macro F1 {each:.2f})",
-        'draw all classes equally often (data.balance = "classes")',
+        f"class imbalance: {facts.split} accuracy is {100 * accuracy:.0f} %, but rare classes are "
+        f"mostly missed (macro F1 {macro_f1:.2f})",
+        'sample all classes equally often (data.balance = "classes")',
     )
 
 
 def overfits(facts: RunFacts) -> Advice | None:
-    """The test loss has risen since its best, while the training loss has fallen."""
+    """Report a validation loss that has risen by at least 10 % from its minimum."""
     tests = facts.of_kind("evaluation", "loss")
     if len(tests) < 4:
         return None
@@ -336,17 +339,15 @@ def overfits(facts: RunFacts) -> Advice | None:
     if best > len(tests) - 3 or tests[-1]["loss"] < 1.1 * tests[best]["loss"]:
         return None
     return Advice(
-        f"the {facts.split} loss is lowest after evaluation {best + 1} of {len(tests)}, and rises "
-        "since",
-        "stop earlier (train.patience = 3), or add "
-        + (
-            "regularization or data" if facts.is_custom else "[augment], optim.weight_decay or data"
-        ),
+        f"overfitting: the {facts.split} loss was lowest at evaluation {best + 1} of {len(tests)} "
+        "and has risen since",
+        "use early stopping (train.patience = 3), or add more data or regularization"
+        + ("" if facts.is_custom else " ([augment], optim.weight_decay)"),
     )
 
 
 def smooth_losses(facts: RunFacts) -> list[float]:
-    """Means of the training loss over up to `STRETCHES` stretches of equal length."""
+    """Return the mean training loss in each of up to `STRETCHES` equal windows."""
     if "phase0_loss" in facts.terms:  # the losses of several optimizers may oppose each other
         return []
     values = [record["loss"] for record in facts.of_kind("step", "loss")]
@@ -367,21 +368,23 @@ LEARNING_RULES: Sequence[Rule] = (
 )
 
 
-SLOW = 1.2  # times as long as the middle rank: ranks of one kind differ by less
-MANY_EPOCHS = 5  # after which the first one says little of the time of all
-LEAST_STEPS, LEAST_SECONDS = 50, 60.0  # of a job, before its times say anything
+SLOW = 1.2  # a straggler needs at least this multiple of the median compute time
+MANY_EPOCHS = 5  # beyond this, the read time of the first epoch is negligible
+LEAST_STEPS, LEAST_SECONDS = 50, 60.0  # minimum length of a job for reliable timings
 
 
 def crashed(facts: RunFacts) -> Advice | None:
-    """The newest job ended by an error, or was killed."""
+    """Report that the latest job failed or was killed."""
     if facts.how in ("finished", "stopped", "running", "unknown"):
         return None
-    what = facts.reason or "the newest job has ended without a word"
-    return Advice(f"the run did not finish: {what}", f"see what 'mpidl why {facts.folder}' says")
+    what = facts.reason or "the latest job was killed, or crashed without an error message"
+    return Advice(
+        f"the run did not finish: {what}", f"run 'mpidl why {facts.folder}' for a diagnosis"
+    )
 
 
 def slow_rank(facts: RunFacts) -> Advice | None:
-    """One rank computes longer than the others, which wait for it in each step."""
+    """Report a straggler: a rank that computes longer than the others in each step."""
     workers = [rank for rank in facts.ranks if rank.computing]  # not parameter servers
     if len(workers) < 2 or facts.steps < LEAST_STEPS:
         return None
@@ -392,101 +395,101 @@ def slow_rank(facts: RunFacts) -> Advice | None:
         return None
     more = 100 * (slowest.computing / middle - 1)
     return Advice(
-        f"rank {slowest.number} on {slowest.node} computes {more:.0f} % longer than the others, "
-        "which wait for it",
-        'give it fewer samples (train.shares = "measured"), or leave the node out '
-        "('mpidl doctor' compares them)",
+        f"rank {slowest.number} on {slowest.node} is a straggler: it computes {more:.0f} % longer "
+        "than the median rank",
+        'give it fewer samples (train.shares = "measured"), or exclude the node '
+        "('mpidl doctor' compares nodes)",
     )
 
 
 def starves(facts: RunFacts) -> Advice | None:
-    """Ranks wait for data."""
-    share = _of_steps(facts, "read")
+    """Report that data loading is a bottleneck."""
+    share = _step_fraction(facts, "read")
     if share < 0.1 or facts.steps < LEAST_STEPS:
         return None
     remedies = [*_faster_reading(facts)]
     if not remedies:
         return None
-    return Advice(f"ranks wait for data in {100 * share:.0f} % of a step", ", or ".join(remedies))
+    return Advice(f"data loading takes {100 * share:.0f} % of a step", ", or ".join(remedies))
 
 
 def _faster_reading(facts: RunFacts) -> Iterator[str]:
-    """What would help with these data, the surest first; nothing where disks are not the reason."""
+    """Yield ways to speed up data loading, most effective first."""
     if names_dataset(facts.settings.get("data.train")):
         workers = facts.settings.get("data.workers")
         more = 2 * workers if type(workers) is int else 2
-        yield f"read in more processes (data.workers = {more})"
+        yield f"use more loader processes (data.workers = {more})"
         yield "store the dataset with 'mpidl shard'"
         return
-    sets = [one for name, one in facts.data.items() if name.startswith("data.train")]
-    whole = sum(one.samples * one.sample_bytes for one in sets)
-    stored = sum(shard.bytes for one in sets for shard in one.shards)
+    manifests = [manifest for name, manifest in facts.data.items() if name.startswith("data.train")]
+    whole = sum(manifest.samples * manifest.sample_bytes for manifest in manifests)
+    stored = sum(shard.bytes for manifest in manifests for shard in manifest.shards)
     window = int(facts.settings.get("data.window_bytes", 1 << 30))
-    if not sets:
-        yield f"read more ahead (data.window_bytes = {2 * window})"
+    if not manifests:
+        yield f"increase the read-ahead (data.window_bytes = {2 * window})"
     elif whole <= window and len(facts.of_kind("evaluation", "loss")) > MANY_EPOCHS:
-        return  # they were read once, in the first epoch
+        return  # the data fit in memory and were read only in the first epoch
     if stored < 0.95 * whole:
-        yield "shard the data again without --compress: ranks unpack them while they train"
+        yield "shard the data again without --compress: decompression slows down training"
     if whole > window:
         yield (
             f"hold all data in memory (data.window_bytes = {whole}, shared by all ranks), since "
             "they are read again in each epoch"
         )
     if not facts.settings.get("stage.folder"):
-        yield 'copy the data to the disks of the nodes first (stage.folder = "$TMPDIR")'
+        yield 'stage the data on node-local disks (stage.folder = "$TMPDIR")'
 
 
 def exchanges(facts: RunFacts) -> Advice | None:
-    """Gradients travel for long, and no slow rank is the reason."""
-    share = _of_steps(facts, "reduce")
+    """Report slow gradient synchronization that is not caused by a straggler."""
+    share = _step_fraction(facts, "reduce")
     if share < 0.25 or slow_rank(facts) is not None or len(facts.ranks) < 2:
         return None
     batch, others = facts.settings.get("train.global_batch", 0), ""
     if not facts.has_module_optimizers:
-        others = ', send fewer bytes (sync.compression = "int8"), or exchange less often '
+        others = ', compress gradients (sync.compression = "int8"), or synchronize less often '
         others += '(sync.strategy = "local_sgd")'
     return Advice(
-        f"the exchange of gradients takes {100 * share:.0f} % of a step",
-        f"give each step more samples (train.global_batch = {2 * int(batch)}){others}",
+        f"gradient synchronization takes {100 * share:.0f} % of a step",
+        f"increase the batch size (train.global_batch = {2 * int(batch)}){others}",
     )
 
 
 def saves_often(facts: RunFacts) -> Advice | None:
-    """Ranks wait for checkpoints."""
+    """Report that writing checkpoints takes much of the time."""
     share = facts.share("checkpoint")
     if share < 0.05 or sum(facts.ranks[0].seconds.values()) < LEAST_SECONDS:
         return None
     return Advice(
         f"checkpoints take {100 * share:.0f} % of the time",
-        "save less often (checkpoint.every_minutes, every_steps); with checkpoint.failure_hours "
-        "the run says which interval loses the least time",
+        "save less often (checkpoint.every_minutes, every_steps); set checkpoint.failure_hours "
+        "to have the run log the optimal interval",
     )
 
 
 def repeats(facts: RunFacts) -> Advice | None:
-    """Jobs ended long after their last checkpoint."""
+    """Report steps that were repeated because jobs ended between checkpoints."""
     steps = sum(repeat.steps for repeat in facts.repeats)
     if steps < 0.02 * max(facts.last_step, 1) or not steps:
         return None
     return Advice(
-        f"{steps:,} steps were taken twice, since jobs ended between checkpoints",
-        "save more often (checkpoint.every_minutes), or keep the newest state in the memory of the "
-        "nodes (checkpoint.memory_steps)",
+        f"{steps:,} steps were repeated because jobs ended between checkpoints",
+        "save more often (checkpoint.every_minutes), or keep the latest state in node memory "
+        "(checkpoint.memory_steps)",
     )
 
 
-def _of_steps(facts: RunFacts, part: str) -> float:
-    """The share of a part in the time of steps."""
-    total = sum(facts.share(one) for one in STEP)
+def _step_fraction(facts: RunFacts, part: str) -> float:
+    """Return the fraction of the step time that is spent in a phase."""
+    total = sum(facts.share(phase) for phase in STEP)
     return facts.share(part) / total if total else 0.0
 
 
 COST_RULES: Sequence[Rule] = (slow_rank, starves, exchanges, saves_often, repeats)
 
 
-# What spoils a result comes before what costs time. Of each group only the first is said: the rules
-# behind it see the consequences of the same cause.
+# Correctness comes before performance. Only the first match of each group is reported, because
+# the later rules of a group would describe symptoms of the same cause.
 GROUPS: Sequence[Sequence[Rule]] = (
     (crashed,),
     DATA_RULES,
@@ -496,6 +499,6 @@ GROUPS: Sequence[Sequence[Rule]] = (
 
 
 def advise(facts: RunFacts) -> list[Advice]:
-    """All that the rules say."""
-    found = (next(filter(None, (rule(facts) for rule in group)), None) for group in GROUPS)
-    return [one for one in found if one is not None]
+    """Return the advice for a run, most important first."""
+    matches = (next(filter(None, (rule(facts) for rule in group)), None) for group in GROUPS)
+    return [advice for advice in matches if advice is not None]

@@ -112,9 +112,9 @@ def share_batches(loader: Any) -> Any:
         return loader
     if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
         raise ConfigError(
-            "batches of a stream cannot be divided among ranks",
+            "cannot split the batches of a stream (an iterable dataset, or no batch sampler)",
             where="share_batches",
-            remedy="let each rank read a part of its own: [hvd.rank() :: hvd.size()]",
+            remedy="let each rank read a different part of the data: [hvd.rank() :: hvd.size()]",
         )
     _warn_if_subsets_differ(loader.dataset)
     batch_weights.forget_ended_epochs()

@@ -1,4 +1,7 @@
-"""Gradient exchange with the timing of PyTorch's DDP: complete when `backward` returns."""
+"""Gradient exchange with the timing of PyTorch's DDP: complete when `backward` returns.
+
+Layers that are created during training are broadcast before their first forward pass.
+"""
 
 from __future__ import annotations
 

@@ -264,7 +264,7 @@ class GradientBuffer:
     def step(
         self, scalars: StepScalars, flags: Flags, update: Callable[[], None] = lambda: None
     ) -> StepScalars:
-        """Run the strategy's step, with the flags behind its scalars. Collective."""
+        """Run the strategy's step, with the flags after its scalars. Collective."""
         row = [flags.outdated, flags.modified, *flags.dense, *flags.sparse]
         parameters = self.parameters
         spare = parameters.spare[StepScalars.NUMBER :]

@@ -49,7 +49,7 @@ class Epochs:
         Args:
             find: Returns the generators of the loop and of the loader.
         """
-        found = find()
+        by_path = find()
         position, self.restored = self.restored, None
         length = length_hint(loader)
         if position is not None and position.length != length:
@@ -59,17 +59,17 @@ class Epochs:
             )
             position = None
         if position is None:
-            position, batches = EpochPosition(0, length, sources.capture(found)), iter(loader)
+            position, batches = EpochPosition(0, length, sources.capture(by_path)), iter(loader)
         else:
             # Replaying the epoch's start reproduces its order and the seeds of worker processes.
-            committed = sources.capture(found)
-            sources.load(found, position.start)
+            committed = sources.capture(by_path)
+            sources.load(by_path, position.start)
             batches = iter(loader)
             for _ in islice(batches, position.batches):
                 pass
             batch_weights.consume(is_mean=True, is_applied=True)  # no gradient comes from these
             for path, state in committed.items():
-                generators.load_state(found[path], state)
+                generators.load_state(by_path[path], state)
         outer, self.current = self.current, position
         try:
             for batch in batches:

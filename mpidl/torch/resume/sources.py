@@ -44,14 +44,14 @@ def registered_loaders() -> dict[str, Any]:
 
 def find(roots: dict[str, Any]) -> Generators:
     """Return the global generators and those that can be reached from some objects, by path."""
-    found: Generators = {
+    by_path: Generators = {
         "torch": torch.default_generator,
         "numpy.random": np.random.mtrand._rand,
         "random": vars(random)["_inst"],
     }
     if torch.cuda.is_initialized():
-        found[CUDA] = torch.cuda.default_generators[torch.cuda.current_device()]
-    seen = {id(generator) for generator in found.values()}
+        by_path[CUDA] = torch.cuda.default_generators[torch.cuda.current_device()]
+    seen = {id(generator) for generator in by_path.values()}
     queue = deque((f"<{name}>", root, 0) for name, root in (roots | registered_loaders()).items())
     while queue:
         path, value, depth = queue.popleft()
@@ -59,13 +59,13 @@ def find(roots: dict[str, Any]) -> Generators:
             continue
         seen.add(id(value))
         if generators.kind_of(value):
-            found[path] = value
+            by_path[path] = value
             continue
         if isinstance(value, torch.nn.Module):
             queue += [(f"{path}.{name}", child, depth) for name, child in value.named_children()]
         if depth < MAX_DEPTH:
             queue += [(f"{path}.{key}", child, depth + 1) for key, child in _children(value)]
-    return found
+    return by_path
 
 
 def _children(value: Any) -> list[tuple[Any, Any]]:
@@ -86,9 +86,9 @@ def _children(value: Any) -> list[tuple[Any, Any]]:
     return [(name, item) for name, item in attributes.items() if name != "_modules"]
 
 
-def capture(found: Generators) -> dict[str, Any]:
+def capture(by_path: Generators) -> dict[str, Any]:
     """Return copies of the states of some generators."""
-    return {path: generators.state_of(generator) for path, generator in found.items()}
+    return {path: generators.state_of(generator) for path, generator in by_path.items()}
 
 
 def digest(state: Any) -> bytes:
@@ -96,14 +96,14 @@ def digest(state: Any) -> bytes:
     return hashlib.sha256(codec.encode(state, "generator").data).digest()
 
 
-def load(found: Generators, states: dict[str, Any]) -> list[str]:
+def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
     """Set generators to saved states, and return the paths that only one side has."""
-    if CUDA in states and CUDA not in found and torch.cuda.is_available():
+    if CUDA in states and CUDA not in by_path and torch.cuda.is_available():
         torch.cuda.init()
-        found = found | {CUDA: find({})[CUDA]}
-    for path in found.keys() & states.keys():
-        generators.load_state(found[path], states[path])
-    return sorted((found.keys() ^ states.keys()) - {CUDA})
+        by_path = by_path | {CUDA: find({})[CUDA]}
+    for path in by_path.keys() & states.keys():
+        generators.load_state(by_path[path], states[path])
+    return sorted((by_path.keys() ^ states.keys()) - {CUDA})
 
 
 def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> dict[str, Any]:
