@@ -112,7 +112,7 @@ class Equivalence:
         return comparison, "random numbers disabled" if constant else ""
 
     def _compare_with_replay(self, settings: Settings) -> tuple[Comparison, str]:
-        if "train.micro_batches" in settings:  # the reference has those of the unchanged job
+        if "train.micro_batches" in settings:  # the reference keeps the original value
             return self._compare_with_pytorch(settings)
         steps = self._trials.record(settings)
         comparison = self._trials.on_root(
@@ -249,7 +249,7 @@ class Equivalence:
 
     @cached_property
     def _pytorch(self) -> Any:
-        """The PyTorch reference, on rank 0. No experiment changes what it computes."""
+        """Return the PyTorch reference, on rank 0. No experiment changes what it computes."""
         from mpidl.check.pytorch.custom import PlainSteps
         from mpidl.check.pytorch.reference import PlainPyTorch
 

@@ -71,5 +71,5 @@ class JobFacts:
 
     @property
     def is_pytorch(self) -> bool:
-        """Whether the user wrote the model in PyTorch, even if mpidl has converted it."""
+        """Return whether the user wrote the model in PyTorch, even if mpidl has converted it."""
         return self.is_module or self.origins is not None

@@ -29,7 +29,7 @@ class CheckReport:
 
     @property
     def has_failures(self) -> bool:
-        """Whether any check failed."""
+        """Return whether any check failed."""
         return any(row.finding.status == "failed" for row in self.rows)
 
 

@@ -222,7 +222,7 @@ def _nines(share: Any) -> Any:
 
 
 def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Plot the results of `mpidl compare`: loss over time, samples and bytes, and update staleness."""
+    """Plot the loss over time, samples and bytes, and the staleness, for `mpidl compare`."""
     figure, axes = subplots(2, 2, size=(12, 8))
     *by_cost, staleness = axes.flat
     split = name_split(record for row in rows for record in row["records"])

@@ -281,7 +281,7 @@ def _legend(line: Line) -> str:
 def thin(
     steps: NDArray[np.float64], values: NDArray[np.float64], most: int = MOST_POINTS
 ) -> tuple[NDArray[np.float64], NDArray[np.float64], NDArray[np.float64], NDArray[np.float64]]:
-    """Downsample to at most `most` bins; return the mean step and mean, min and max value of each."""
+    """Downsample to `most` bins; return their mean steps and mean, min and max values."""
     if len(steps) <= most:
         return steps, values, values, values
     starts = np.unique(np.linspace(0, len(steps), most + 1).astype(int)[:-1])

@@ -1,4 +1,4 @@
-"""Read the settings, metrics, throughput and timings of a run, even if it is running or was killed."""
+"""Read the settings, metrics and timings of a run, even if it is running or was killed."""
 
 from __future__ import annotations
 
@@ -68,6 +68,11 @@ def total_seconds(records: Sequence[Record]) -> float:
     return float(sum(time for time, later in pairs if later < time))
 
 
+def _not_a_run(folder: Path, error: Exception) -> DataError:
+    remedy = "pass the train.output directory of a run that has started"
+    return DataError(f"is not a run directory: {error}", file=folder, remedy=remedy)
+
+
 def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     """Return the settings of a run by dotted name, such as "optim.lr".
 
@@ -79,11 +84,7 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
         raw = (folder / "config.json").read_bytes()
         config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
     except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
-        raise DataError(
-            f"is not a run directory: {error}",
-            file=folder,
-            remedy="pass the train.output directory of a run that has started",
-        ) from error
+        raise _not_a_run(folder, error) from error
     if "options" in config.get("model", {}):
         from mpidl.migrations import settings_1  # for runs of 0.1.0
 
@@ -123,11 +124,7 @@ def read_run(folder: Path) -> TrainingRun:
     try:
         records = read_metrics(folder / "metrics.jsonl")
     except OSError as error:
-        raise DataError(
-            f"is not a run directory: {error}",
-            file=folder,
-            remedy="pass the train.output directory of a run that has started",
-        ) from error
+        raise _not_a_run(folder, error) from error
     metric, best = choose_best(settings, records)
     if best is None:
         raise DataError(

@@ -23,6 +23,7 @@ from mpidl.fault import flight
 from mpidl.fault.flight import Flight
 from mpidl.observe.metrics import name_split, parse_record
 from mpidl.report.facts import (
+    OTHERS,
     PARTS,
     Record,
     is_plain_number,
@@ -36,14 +37,14 @@ from mpidl.task import format_metric
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 COLORS = {"running": "green", "finished": "green", "stopped": "yellow"}
-GONE = "\0"  # returned instead of a key if the terminal was closed
+GONE = "\0"  # the key of a closed terminal
 EVERY = 1.0  # refresh interval in seconds
-OTHERS = 9  # screen lines not available to the rank table
+HEADER_LINES = 9  # screen lines not available to the rank table
 WIDE = 64  # minimum terminal width for the memory and node columns
 
 
 def draw(status: RunStatus, width: int, height: int) -> Any:
-    """Return the screen as a rich renderable for a terminal of `width` columns and `height` lines."""
+    """Return the screen as a rich renderable for a terminal of the given size."""
     group = load_extra("rich.console", "a live screen").Group
     text = load_extra("rich.text", "a live screen").Text
     head = text(no_wrap=True, overflow="ellipsis")
@@ -51,7 +52,7 @@ def draw(status: RunStatus, width: int, height: int) -> Any:
     head.append(f"  {status.state}", style=COLORS.get(status.state, "red"))
     head.append(f"  {_clock(status.seconds)}")
     lines = [text(line, no_wrap=True, overflow="ellipsis") for line in _lines(status, width)]
-    return group(head, *lines, _ranks(status, width, max(1, height - OTHERS)))
+    return group(head, *lines, _ranks(status, width, max(1, height - HEADER_LINES)))
 
 
 def _lines(status: RunStatus, width: int) -> Iterator[str]:
@@ -66,7 +67,7 @@ def _lines(status: RunStatus, width: int) -> Iterator[str]:
     if losses:
         yield f"loss {losses[-1]:.4g}  {spark(losses, min(60, width - 18))}"
     if status.tests:
-        known = {"kind", "step", "epoch", "samples", "seconds", "seen", "sent_bytes", "epsilon"}
+        known = OTHERS - {"loss"}
         newest = status.tests[-1].items()
         values = [(k, v) for k, v in newest if k not in known and type(v) in (int, float)]
         shown = ", ".join(f"{k.replace('_', ' ')} {format_metric(k, v)}" for k, v in values)
@@ -261,11 +262,11 @@ class Watcher:
         records = _read_tail(self.folder / "metrics.jsonl")
         steps = [record for record in records if record["kind"] == "step"]
         tests = [record for record in records if record["kind"] == "evaluation"]
-        seen = [int(one["seen"]) for one in steps if is_plain_number(one.get("seen"))]
+        seen = [int(entry["seen"]) for entry in steps if is_plain_number(entry.get("seen"))]
         return RunStatus(
             folder=self.folder,
             state=state,
-            seconds=max((one.seen - one.started for one in ranks), default=0.0),
+            seconds=max((entry.seen - entry.started for entry in ranks), default=0.0),
             ranks=ranks,
             steps=steps,
             tests=tests,

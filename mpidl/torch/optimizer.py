@@ -96,7 +96,7 @@ class _Distributed:
 
 
 class _Adasum:
-    """A mixin that combines the ranks' parameter updates with Adasum, instead of their gradients."""
+    """A mixin that combines the ranks' updates with Adasum, instead of their gradients."""
 
     _group: Any
 

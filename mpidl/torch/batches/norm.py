@@ -22,24 +22,24 @@ class _LoopReduction(NormReduction):
 
     @property
     def reduce(self) -> Callable[[Any], Any] | None:  # type: ignore[override]
-        """The all-reduce, or None without other ranks: a saved model needs no job."""
+        """Return the all-reduce, or None without other ranks: a saved model needs no job."""
         if not dist.is_initialized() or dist.size() == 1:
             return None
         return partial(dist.all_reduce, group=group_of(self._process_set))
 
     @property
     def weight(self) -> float:  # type: ignore[override]
-        """The weight of this rank's loss."""
+        """Return the weight of this rank's loss."""
         return batch_weights.weight
 
     @property
     def absent(self) -> bool:  # type: ignore[override]
-        """Whether this rank only repeats another rank's sample."""
+        """Return whether this rank only repeats another rank's sample."""
         return not batch_weights.weight
 
     @property
     def lockstep(self) -> bool:  # type: ignore[override]
-        """Whether all ranks are iterating over a loader of `use_all_ranks`."""
+        """Return whether all ranks are iterating over a loader of `use_all_ranks`."""
         return self._process_set is None and batch_weights.in_loop
 
 

@@ -45,12 +45,12 @@ class Epoch:
 
     @property
     def is_uneven(self) -> bool:
-        """Whether the ranks have different numbers of samples of the current batch."""
+        """Return whether the ranks have different numbers of samples of the current batch."""
         return self.samples % self.ranks != 0
 
     @property
     def has_uneven_batch(self) -> bool:
-        """Whether any batch of the epoch is split unevenly."""
+        """Return whether any batch of the epoch is split unevenly."""
         return any(size % self.ranks for size in self.sizes)
 
 
@@ -64,12 +64,12 @@ class BatchWeights:
 
     @property
     def in_loop(self) -> bool:
-        """Whether the program is iterating over a loader of `use_all_ranks`."""
+        """Return whether the program is iterating over a loader of `use_all_ranks`."""
         return any(epoch.is_weighted for epoch in self._epochs)
 
     @property
     def weight(self) -> float:
-        """This rank's share of the current batch, relative to an even split (1.0)."""
+        """Return this rank's share of the current batch, relative to an even split (1.0)."""
         if not self._epochs:
             return 1.0
         epoch = self._epochs[-1]

@@ -86,17 +86,17 @@ class GradientExchange(ABC):
 
     @property
     def strategy(self) -> SynchronousStrategy | None:
-        """The strategy, or None while no parameter is trainable."""
+        """Return the strategy, or None while no parameter is trainable."""
         return None if self._buffer is None else self._buffer.strategy
 
     @property
     def parameters(self) -> FlatParameters | None:
-        """The flat buffers, or None while no parameter is trainable."""
+        """Return the flat buffers, or None while no parameter is trainable."""
         return None if self._buffer is None else self._buffer.parameters
 
     @property
     def group(self) -> Group:
-        """The ranks, for collectives outside the strategy."""
+        """Return the ranks, for collectives outside the strategy."""
         return resolve_group(group_of(self.process_set)).group()
 
     @abstractmethod
@@ -172,7 +172,7 @@ class GradientExchange(ABC):
     # --- an exchange ---
     @property
     def weight(self) -> float:
-        """The weight of this rank's loss, relative to an even split of the batch (1.0)."""
+        """Return the weight of this rank's loss, relative to an even split of the batch (1.0)."""
         return batch_weights.weight if self._is_weighted else 1.0
 
     @property
@@ -194,7 +194,7 @@ class GradientExchange(ABC):
         self._buffer.send_early(tensor, self._factor)
 
     def _all_reduce(self, contributing: set[int] | None, *, joined: bool = False) -> bool:
-        """Replace local gradients by those of all ranks. Collective.
+        """Replace local gradients by the all-reduced gradients. Collective.
 
         A parameter to which no rank contributes keeps its `grad`, which is usually None.
 

@@ -39,7 +39,7 @@ class StepExchange(GradientExchange):
                 self._send_early(tensor)
 
     def synchronize(self) -> None:
-        """Replace the local gradients by those of all ranks. Collective."""
+        """Replace the local gradients by the all-reduced gradients. Collective."""
         if self._all_reduce(None):
             self._check_if_due()
 

@@ -177,12 +177,12 @@ def test_backward_passes_are_counted(context: Any) -> None:
     plain = SGD(model.parameters, model.ops)
     optimizer = fleet.DistributedOptimizer(plain, model, micro_batches=2 * context.size)
     optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match=r"passes.* 1 .* 2\b"):
+    with pytest.raises(ConfigError, match=r"2 backward passes.* 1\b"):
         optimizer.step(0.1, count=1)
     optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match=r"passes.* 3 .* 2\b"):
+    with pytest.raises(ConfigError, match=r"2 backward passes.* 3\b"):
         optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match=rf"micro_batches.* {3 * context.size}\b"):
+    with pytest.raises(ConfigError, match=rf"micro_batches={3 * context.size}\b"):
         fleet.DistributedOptimizer(plain, model, micro_batches=3 * context.size)
 
 
@@ -281,5 +281,5 @@ def test_moments_without_their_steps_are_noted(
             _, backward = model.forward(np.ones((2, 6), np.float32), train=True)
             backward(np.ones((2, 3), np.float32), optimizer.on_gradients_ready)
             optimizer.step(0.1, count=2)
-        noted = capsys.readouterr().err.count("counts from 0")
+        noted = capsys.readouterr().err.count("step count of 0")
         assert noted == (context.is_root and filled > 0 and count == 0)
