@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import math
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -10,18 +12,69 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.assembly.evaluate import CheckedReader
 from mpidl.check.causes import Cause
 from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
-from mpidl.check.evaluation import FirstSamples, limit_evaluator
 from mpidl.check.findings import CheckResult, Difference
 from mpidl.check.steps import StepCapture, Tensors, split_flat
 from mpidl.check.trials import Trial, Trials
+from mpidl.comm import phases
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
+from mpidl.data.storage.reader import Reader
 from mpidl.inference.predict import Predictor
 from mpidl.nn.frozen import OF_LOSS
+from mpidl.task import Task
 from mpidl.task.base import CustomTask
 from mpidl.train.assemble import Parts
+
+BATCHES = 2  # global batches of held-out samples that are evaluated
+
+
+class FirstSamples(CheckedReader):
+    """The first samples of a dataset, at most `limit`."""
+
+    def __init__(self, reader: Reader, task: Task, limit: int) -> None:
+        super().__init__(reader, task.missing_in(reader.fields))
+        self._limit = limit
+
+    def __len__(self) -> int:
+        return min(super().__len__(), self._limit)
+
+
+def limit_evaluator(evaluator: Any, limit: int) -> Any:
+    """Return a copy of an evaluator that takes at most `limit` samples."""
+    shortened = copy.copy(evaluator)
+    if hasattr(evaluator, "source"):
+        shortened.source = evaluator.source.first(limit)
+    else:
+        shortened.reader = FirstSamples(evaluator.reader, evaluator.inputs.task, limit)
+    return shortened
+
+
+def check_evaluation(trial: Trial) -> CheckResult:
+    """Evaluate the first samples of each held-out dataset. Collective."""
+    validation = trial.trainer.parts.evaluator
+    if validation is None:
+        return CheckResult(
+            "not checked", "the job has no held-out data", remedy="set data.validation"
+        )
+    limit = BATCHES * trial.trainer.config.train.global_batch
+    phases.enter("evaluate")
+    results = []
+    for evaluator in filter(None, (validation, validation.final_test)):
+        shortened = limit_evaluator(evaluator, limit)
+        results.append(shortened.run(trial.trainer.at.step))
+        # A custom step rejects terms that are not finite itself, and need not return a loss.
+        if not (hasattr(evaluator, "source") or math.isfinite(results[-1].loss)):
+            return CheckResult(
+                "failed",
+                f"the loss on {evaluator.reader.folder} is {results[-1].loss}",
+                cause="the model's outputs or the loss are not finite in evaluation mode",
+                remedy="look at the code that runs only in evaluation, and at 'mpidl look DATA'",
+            )
+    return CheckResult("passed", f"{results[0].describe()} on {results[0].samples:,} samples")
+
 
 SAMPLES = 8  # on which the outputs of the reloaded model are compared
 NONDETERMINISTIC = 1e-5  # a first difference up to this size is the rounding of such kernels

@@ -16,10 +16,10 @@ import torch
 from mpidl import step
 from mpidl.assembly.custom.batches import BatchSource, field_collator
 from mpidl.check.causes import Cause, Randomness
-from mpidl.check.one_rank import read_batches
 from mpidl.check.pytorch.probes import without_batch_statistics
 from mpidl.check.pytorch.randomness import ConstantRandomness, watch_randomness
-from mpidl.check.pytorch.training import Objective, PlainTraining
+from mpidl.check.pytorch.reference import Objective, PlainTraining
+from mpidl.check.trials import read_batches
 from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
 from mpidl.nn.torch.step.layer import TRAINING, call_step

@@ -3,24 +3,278 @@
 from __future__ import annotations
 
 import copy
+import inspect
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 
-from mpidl.check.one_rank import read_batches
-from mpidl.check.pytorch.counterparts import make_criterion
+from mpidl.check.pytorch.counterparts import OPTIMIZERS, make_criterion, make_optimizer
 from mpidl.check.pytorch.randomness import ConstantRandomness
-from mpidl.check.pytorch.tensors import widen
-from mpidl.check.pytorch.training import Objective, PlainTraining
+from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host, widen
+from mpidl.check.steps import StepInput, TakenStep, Tensors, add_phase, find_module_layer
+from mpidl.check.trials import read_batches
 from mpidl.config import Config
 from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.torch.device import device_of
+from mpidl.nn.torch.optim import SEED_KEY, read_optimizers
 from mpidl.nn.torch.tensors import channels_second
-from mpidl.step import StepContext
+from mpidl.optim import ParameterGroup
+from mpidl.step import StepContext, activate
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts
+from mpidl.train.step.custom.evaluation import describe_run
 from mpidl.train.step.engine import StepBatch
+
+Objective = Callable[[StepContext], Any]  # the loss of a global batch; None skips the phase
+
+
+class PlainTraining(ABC):
+    """A `Reference` in plain PyTorch. mpidl supplies only batches, weights, seeds and `[optim]`.
+
+    Args:
+        parts: The initialized job on one rank.
+    """
+
+    def __init__(self, config: Config, parts: Parts) -> None:
+        self._config = config
+        self._layer = layer = find_module_layer(parts.model)
+        self._position = describe_run(config, parts.steps, parts.step.context)
+        self._groups = parts.step.optimizer.groups
+        self._seeded = device_of(parts.model.ops).seeded
+        layer.refresh()
+        parts.model.ops.synchronize()
+        self._state = copy.deepcopy(layer.module.state_dict())
+        self._frozen = {n for n, p in layer.module.named_parameters() if not p.requires_grad}
+        self._device = next(layer.module.parameters(), torch.empty(0)).device
+
+    def new_module(self) -> Any:
+        """Return a new instance of the user's module in the job's initial state."""
+        module = self._layer.new_module().to(self._device)
+        module.load_state_dict(copy.deepcopy(self._state))
+        for name, parameter in module.named_parameters():
+            if name in self._frozen:
+                parameter.requires_grad_(False)
+        module.train()
+        return module
+
+    def autocast(self) -> Any:
+        """Return a block that computes in the job's precision."""
+        precision = self._config.train.precision
+        mixed = precision != "float32"
+        dtype = getattr(torch, precision) if mixed else None
+        return torch.autocast(self._device.type, dtype, enabled=mixed)
+
+    @abstractmethod
+    def objective(self, module: Any) -> tuple[Objective, dict[str, Any]]:
+        """Return the loss function of a new module, and all parameters by name."""
+
+    def backward(self, loss: Any) -> None:
+        """Compute the gradients of a loss."""
+        loss.backward()
+
+    def position(self, number: int) -> StepContext:
+        """Return the position of a step in the run."""
+        epoch, batch = divmod(number, self._position.epoch_steps)
+        return replace(self._position, step=number, epoch=epoch, batch=batch)
+
+    def new_updates(self, module: Any, named: dict[str, Any]) -> _Updates:
+        """Return fresh optimizers for a new module, given all parameters by name."""
+        if not self._layer.has_optimizers:
+            return _SettingsUpdates(self._config, self._groups, named, self._layer.name)
+        with activate(self._position), self._seeded(self._config.train.seed, 0, SEED_KEY, 0):
+            return _ModuleUpdates(module.configure_optimizers())
+
+    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+        """Take the job's first steps; see `Reference`."""
+        module = self.new_module()
+        objective, named = self.objective(module)
+        trained = {name: named[name] for name in inputs[0].parameters}
+        updates = self.new_updates(module, named)
+        steps = []
+        for number, start in enumerate(inputs):
+            for name, parameter in trained.items():
+                copy_from_host(start.parameters[name], parameter)
+            updates.begin(start)
+            position, gradients, losses = self.position(number), Tensors(), {}
+            for phase in range(len(updates.phases)):
+                run = _Phase(self, objective, named, updates.phases[phase], start.loss_scale)
+                run.take(replace(position, phase=phase), updates, self._config, self._seeded)
+                if run.loss is not None:
+                    losses[phase] = run.loss
+                    add_phase(
+                        gradients, phase, {n: g for n, g in run.first.items() if n in trained}
+                    )
+            updates.finish(position, set(losses))
+            updated = {name: copy_to_host(parameter) for name, parameter in trained.items()}
+            gradients = {
+                name: np.zeros_like(values) for name, values in updated.items()
+            } | gradients
+            updated = updated if updates.is_known else {}
+            loss = sum(losses.values())
+            steps.append(TakenStep(start, loss, gradients, updated, copy_buffers(module)))
+        return steps
+
+
+class _Phase:
+    """The step of one optimizer.
+
+    Args:
+        optimized: The parameters of the optimizer.
+
+    Attributes:
+        loss: The first loss; None if the phase is skipped.
+        first: The first gradients by name, after clipping.
+    """
+
+    def __init__(
+        self,
+        training: PlainTraining,
+        objective: Objective,
+        named: dict[str, Any],
+        optimized: list[Any],
+        loss_scale: float,
+    ) -> None:
+        self._training = training
+        self._objective = objective
+        self._named = named
+        self._optimized = optimized
+        self._loss_scale = loss_scale
+        self.loss: float | None = None
+        self.first: Tensors = {}
+
+    def take(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
+        loss, is_finite = self._evaluate(position, config.optim.clip_norm)
+        if loss is None:
+            return
+        self.loss, pending = loss.item(), [loss]
+        optimized = {id(parameter) for parameter in self._optimized if parameter.grad is not None}
+        self.first = {n: copy_to_host(p.grad) for n, p in self._named.items() if id(p) in optimized}
+        before = [parameter.detach().clone() for parameter in self._optimized]
+
+        def closure() -> Any:
+            if pending and all(map(torch.equal, before, self._optimized)):
+                return pending.pop()
+            return self._evaluate(position, config.optim.clip_norm)[0]
+
+        if is_finite:
+            with seeded(config.train.seed, position.step, SEED_KEY, position.phase):
+                updates.step(position.phase, closure)
+
+    def _evaluate(self, position: StepContext, clip_norm: float) -> tuple[Any, bool]:
+        """Compute the loss and its clipped gradients, and return whether these are finite."""
+        for parameter in self._named.values():
+            parameter.grad = None
+        with torch.enable_grad():
+            loss = self._objective(position)
+            if loss is None:
+                return None, False
+            if loss.requires_grad:
+                self._training.backward(loss * self._loss_scale)
+        used = [parameter for parameter in self._optimized if parameter.grad is not None]
+        for parameter in used:
+            parameter.grad = parameter.grad.to_dense() / self._loss_scale
+        norm = math.hypot(*(parameter.grad.abs().double().norm().item() for parameter in used))
+        if 0 < clip_norm < norm < math.inf:  # not `clip_grad_norm_`, which adds 1e-6 to the norm
+            for parameter in used:
+                parameter.grad *= clip_norm / norm
+        return loss.detach(), math.isfinite(norm)
+
+
+class _Updates(ABC):
+    """The optimizers of a job.
+
+    Attributes:
+        phases: The parameters that each phase updates.
+        is_known: Whether PyTorch has the optimizer.
+    """
+
+    phases: list[list[Any]]
+    is_known = True
+
+    @abstractmethod
+    def begin(self, start: StepInput) -> None:
+        """Set the learning rates that the run supplies."""
+
+    @abstractmethod
+    def step(self, phase: int, closure: Callable[[], Any]) -> None:
+        """Update the parameters of a phase, whose gradients have been computed."""
+
+    def finish(self, position: StepContext, updated: set[int]) -> None:
+        """End a step in which the phases `updated` were not skipped."""
+
+
+class _SettingsUpdates(_Updates):
+    """`[optim]`, as one optimizer for each parameter group."""
+
+    def __init__(
+        self, config: Config, groups: Sequence[ParameterGroup], named: dict[str, Any], layer: str
+    ) -> None:
+        self.phases = [list(named.values())]
+        self.is_known = config.optim.name in OPTIMIZERS
+        self._momentum = config.optim.chosen.momentum_option
+        self._optimizers = []
+        for group in groups or [ParameterGroup(frozenset(named))]:
+            members = [p for n, p in named.items() if {n, f"{layer}.{n}"} & group.names]
+            if members and self.is_known:
+                options = msgspec.structs.replace(config.optim.options, **group.options)
+                self._optimizers.append(
+                    (group, make_optimizer(config.optim.name, options, members))
+                )
+
+    def begin(self, start: StepInput) -> None:
+        for group, optimizer in self._optimizers:
+            (settings,) = optimizer.param_groups
+            settings["lr"] = start.lr * group.lr_factor
+            momentum = group.options.get(self._momentum, start.momentum)
+            if "betas" in settings:
+                settings["betas"] = momentum, settings["betas"][1]
+            else:
+                settings["momentum"] = momentum
+
+    def step(self, phase: int, closure: Callable[[], Any]) -> None:
+        for _, optimizer in self._optimizers:
+            optimizer.step()
+
+
+class _ModuleUpdates(_Updates):
+    """The result of `configure_optimizers`."""
+
+    def __init__(self, configured: Any) -> None:
+        self._optimizers, self._schedulers = read_optimizers(configured)
+        self.phases = [
+            [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            for optimizer in self._optimizers
+        ]
+
+    def begin(self, start: StepInput) -> None:
+        for phase in {config.phase for config in self._schedulers if config.monitor}:
+            groups = self._optimizers[phase].param_groups  # the reference has no metrics
+            for group, lr in zip(groups, start.group_rates[phase], strict=True):
+                group["lr"] = lr
+
+    def step(self, phase: int, closure: Callable[[], Any]) -> None:
+        method = self._optimizers[phase].step
+        method(
+            **({"closure": closure} if "closure" in inspect.signature(method).parameters else {})
+        )
+
+    def finish(self, position: StepContext, updated: set[int]) -> None:
+        is_last = position.batch + 1 == position.epoch_steps
+        for config in self._schedulers:
+            if config.interval == "step":
+                is_due = config.phase in updated and (position.batch + 1) % config.frequency == 0
+            else:
+                is_due = is_last and (position.epoch + 1) % config.frequency == 0
+            if is_due and not config.monitor:
+                config.scheduler.step()
+
 
 Batch = tuple[Any, Any]  # inputs in PyTorch's layout, targets with channels last
 

@@ -15,7 +15,7 @@ from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
-from mpidl.torch.gradients.losses import batch_problem
+from mpidl.torch.gradients.guard import batch_problem
 from mpidl.torch.resume import sources
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Container, Mapping
+from types import FrameType
 from typing import Any
 
 import torch
@@ -12,6 +15,80 @@ from mpidl.distributed.arrays import as_array
 from mpidl.errors import NumericsError
 from mpidl.sync.consistency import require_identical
 from mpidl.torch.gradients.tracking import is_lazy
+
+_MEAN, _SUM = 1, 2  # PyTorch's codes for the argument `reduction`
+_DEFAULT_IGNORE_INDEX = -100
+_ADDITIVE = ("AddBackward0", "SubBackward0", "NegBackward0")
+_SEARCH_DEPTH = 6
+_SUMMED = (
+    "the loss is a sum over the samples, but gradients are averaged over the ranks, so they are "
+    "too small by the number of ranks; use a mean, or, if the number of ranks divides every "
+    "batch, multiply the loss by hvd.size()"
+)
+_NORMALIZED_LOCALLY = (
+    "a loss with class weights or ignore_index is normalized over each rank's targets, not over "
+    "the global batch; if the number of ranks divides every batch, it is exact to use "
+    'reduction="sum" and divide by hvd.allreduce(the local sum of weights)'
+)
+
+
+def loss_problem() -> str:
+    """Return why the loss of the running backward pass depends on the number of ranks, or ''."""
+    roots = [tensor.grad_fn for tensor in _backward_roots() if tensor.grad_fn is not None]
+    if any(root.name() == "SumBackward0" or _has_summed_term(root) for root in roots):
+        return _SUMMED
+    nodes = set(roots)
+    for _ in range(_SEARCH_DEPTH):
+        if any(map(_is_weighted_mean, nodes)):
+            return _NORMALIZED_LOCALLY
+        nodes = {successor for node in nodes for successor in _successors(node)}
+    return ""
+
+
+def batch_problem(batch: Any) -> str:
+    """Return a warning if a batch has targets that cross entropy ignores by default, or ''."""
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, list | tuple):
+        return next(filter(None, map(batch_problem, batch)), "")
+    if not torch.is_tensor(batch) or batch.dtype != torch.int64 or batch.layout != torch.strided:
+        return ""
+    if batch.numel() and batch.min() == _DEFAULT_IGNORE_INDEX:
+        return f"a batch has targets of {_DEFAULT_IGNORE_INDEX}: {_NORMALIZED_LOCALLY}"
+    return ""
+
+
+def _backward_roots() -> list[Any]:
+    """Return the tensors of the main thread's call of `torch.autograd.backward`."""
+    # Autograd does not expose them, and runs the hooks of GPU tensors in other threads.
+    frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None:
+        if frame.f_code is getattr(torch.autograd.backward, "__code__", None):
+            return [root for root in frame.f_locals.get("tensors", ()) if torch.is_tensor(root)]
+        frame = frame.f_back
+    return []
+
+
+def _successors(node: Any) -> list[Any]:
+    return [successor for successor, _ in node.next_functions if successor is not None]
+
+
+def _has_summed_term(node: Any, depth: int = _SEARCH_DEPTH) -> bool:
+    if node.name() in _ADDITIVE and depth:
+        return any(_has_summed_term(term, depth - 1) for term in _successors(node))
+    return getattr(node, "_saved_reduction", None) == _SUM
+
+
+def _is_weighted_mean(node: Any) -> bool:
+    if not node.name().startswith("NllLoss") or node._saved_reduction != _MEAN:
+        return False
+    if (node._saved_ignore_index - _DEFAULT_IGNORE_INDEX) % 2**64:  # reported as unsigned
+        return True
+    try:
+        return node._saved_weight is not None
+    except RuntimeError:  # the backward pass has freed it, so it existed
+        return True
+
 
 _EARLY_CHECKS = (1, 2, 3, 8, 32, 128)
 _INTERVAL = 512

@@ -21,7 +21,7 @@ from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.backward import BackwardExchange
-from mpidl.torch.gradients.losses import loss_problem
+from mpidl.torch.gradients.guard import loss_problem
 from mpidl.torch.gradients.tracking import optimized_tensors, owner_of
 
 _replicas: dict[int, ReplicaExchange] = {}  # by the `id` of the module, which the value keeps alive
