@@ -1,1 +1,1 @@
-"""mpidl from Python: `mpidl.fit`, `mpidl.load` and the `Run` that both return."""
+"""The high-level Python API: `mpidl.fit`, `mpidl.load` and the `Run` that both return."""

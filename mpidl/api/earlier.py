@@ -1,4 +1,4 @@
-"""A model that learns on from new samples: what it takes them for stays what it was."""
+"""Fine-tuning on new samples, which are encoded and normalized like the original training data."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from mpidl.task import FieldSpec, InputSpec
 
 
 class Earlier:
-    """The run that a new one begins with.
+    """The earlier run whose model a new run fine-tunes.
 
     Args:
-        path: Its folder, or a checkpoint.
+        path: The earlier run's folder, or one of its checkpoints.
     """
 
     def __init__(self, path: Path, context: Context) -> None:
         with context.fail_together(f"looking into {path}"):
             self._file = ckpt.find(path)
-            with open_checkpoint(self._file) as held:
-                meta = read_meta(held, self._file)
+            with open_checkpoint(self._file) as checkpoint:
+                meta = read_meta(checkpoint, self._file)
             self.spec = msgspec.convert(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
 
     def wish(self, wish: SampleOptions) -> SampleOptions:
-        """Samples with the columns and classes that the model knows."""
+        """Return sample options that use the columns and classes of the earlier model."""
         known: dict[str, Any] = {
             name: field.reference or {} for field in self.spec.features for name in field.columns
         }
@@ -50,7 +50,7 @@ class Earlier:
         return replace(wish, coding=coding, known=known or None, missing=missing, integers=integers)
 
     def storage(self, storage: SampleStorage) -> SampleStorage:
-        """Data sets with the normalization that the model has learned with."""
+        """Return storage options that keep the normalization of the earlier model."""
         kept = [
             (field.name, field.mean, field.std)
             for field in (*self.spec.features, *self.spec.target.fields)
@@ -65,16 +65,17 @@ class Earlier:
         return msgspec.structs.replace(manifest, fields=fields)
 
     def _find(self, name: str, field: Field) -> FieldSpec | None:
-        """What the model knows of a field: by its name, or as the only one of its kind."""
+        """Return the model's spec of a field, matched by name or as the only field of its role."""
         known = self.spec.features if field.role == "feature" else self.spec.target.fields
-        found = [one for one in known if one.name == name]
-        return next(iter(found or (known if len(known) == 1 else ())), None)
+        matches = [spec for spec in known if spec.name == name]
+        return next(iter(matches or (known if len(known) == 1 else ())), None)
 
     def settings(self, given: Tree, fields: Container[str]) -> Tree:
-        """Those of the earlier run, but for what the user says now.
+        """Return the settings of the earlier run, overridden by `given`.
 
         Args:
-            fields: Fields of the new data: arrays have no names of their own.
+            fields: Field names of the new data. Feature or label selections that name other fields
+                are dropped.
         """
         tree = {name: dict(section) for name, section in self._settings.items()}
         for role in ("feature", "label"):
@@ -93,10 +94,10 @@ class Earlier:
 
 
 def _normalized_as(field: Field, spec: FieldSpec) -> Field:
-    """A field with mean and deviation of the earlier training data.
+    """Return the field with the mean and standard deviation of the earlier training data.
 
     Raises:
-        DataError: Its samples have another shape.
+        DataError: The new samples have a different shape.
     """
     if field.shape != spec.shape:
         raise DataError(
@@ -108,9 +109,11 @@ def _normalized_as(field: Field, spec: FieldSpec) -> Field:
     if field.statistics is None:
         return field
     center = spec.center or spec.mean
-    several = center if len(center) > 1 else ()
+    means = center if len(center) > 1 else ()
     stds = spec.std if len(spec.std) > 1 else ()
-    found = Statistics.with_checksum(
-        math.fsum(center) / len(center), math.fsum(spec.std) / len(spec.std), several, stds
+    statistics = Statistics.with_checksum(
+        math.fsum(center) / len(center), math.fsum(spec.std) / len(spec.std), means, stds
     )
-    return msgspec.structs.replace(field, statistics=found, missing=spec.missing or field.missing)
+    return msgspec.structs.replace(
+        field, statistics=statistics, missing=spec.missing or field.missing
+    )

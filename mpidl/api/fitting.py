@@ -48,12 +48,12 @@ from mpidl.storage import (
     site_security,
 )
 
-RUNS = "runs"  # where runs go that have no folder of their own
+RUNS = "runs"  # parent folder of runs that have no `output`
 
 
 @dataclass(frozen=True)
 class FitCall:
-    """What `fit` is told, see there."""
+    """The arguments of a call to `fit`."""
 
     x: Any
     y: Any
@@ -65,12 +65,12 @@ class FitCall:
 
     @property
     def folder(self) -> Path:
-        """Where data and code go that are not those of one run."""
+        """Return the folder for stored data and code, which runs share."""
         return Path(self.output).parent if self.output else Path(RUNS)
 
     @property
     def instance(self) -> Any:
-        """The PyTorch module that is given with its weights, or None."""
+        """Return the model if it is a PyTorch module instance, else None."""
         model = self.given.get("model")
         model = model.get("name") if isinstance(model, Mapping) else model
         return model if is_module(model) else None
@@ -78,7 +78,7 @@ class FitCall:
 
 @dataclass(frozen=True)
 class FinishedRun:
-    """What has come of a run."""
+    """The result of `learn` or `go_on`."""
 
     folder: str
     records: Records
@@ -91,7 +91,7 @@ class _Plan:
     """The data of a new run.
 
     Attributes:
-        settings: Chooses the settings for them, on one rank.
+        settings: Function that chooses the run's settings. It is called on one rank.
         objects: See `offer_objects`.
         folders: The stored datasets.
     """
@@ -105,7 +105,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
     """Train a new run on samples. Collective.
 
     Args:
-        earlier: The run whose model learns on; None: it begins anew.
+        earlier: The run to fine-tune, or None to train from scratch.
     """
     context = init()
     with python_errors(single_rank=context.size == 1), _operation(call, earlier, context):
@@ -137,18 +137,20 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
 
 
 def go_on(call: FitCall, path: Path) -> FinishedRun:
-    """Go on with a run on its own data, in its own folder. Collective."""
+    """Resume a run on its original data and in its original folder. Collective."""
     context = init()
     with python_errors(single_rank=context.size == 1), _operation(call, path, context):
         call = _name_collate(call)
         sections, _, context = _begin(call, context)
-        tree = context.on_root(partial(_more, path, call, sections), f"looking into {path}", Tree)
+        tree = context.on_root(
+            partial(_resume_settings, path, call, sections), f"looking into {path}", Tree
+        )
         return _train(tree, StartingPoint(resume=True), context, call)
 
 
 @contextmanager
 def _operation(call: FitCall, earlier: Path | None, context: Context) -> Iterator[None]:
-    """Protect all that a call writes by its security settings and the earlier run's. Collective."""
+    """Apply the security settings of the call and of the earlier run to all output. Collective."""
     site = site_security(context)
     with Operation():  # the earlier checkpoint is an input
         with context.fail_together("reading the arguments"):
@@ -185,11 +187,11 @@ def _name_collate(call: FitCall) -> FitCall:
 
 
 def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
-    """The settings, the same on all ranks, which protect their messages from here on."""
+    """Parse the settings, check that all ranks agree, and secure their channel. Collective."""
     with context.fail_together("reading the arguments"):
         sections, options = read_arguments(call.given, call.folder / "code")
-    said = repr((sections, options, call.output))
-    if len(set(context.allgather_object(said, str))) > 1:
+    fingerprint = repr((sections, options, call.output))
+    if len(set(context.allgather_object(fingerprint, str))) > 1:
         raise ConfigError(
             "the ranks were given different settings",
             where="mpidl.fit",
@@ -197,7 +199,7 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
             agreed=True,
         )
     security = current_operation().security
-    return sections, options, open_channel(context, security.channel, agreed=said)
+    return sections, options, open_channel(context, security.channel, agreed=fingerprint)
 
 
 def _plan_stored(
@@ -250,7 +252,7 @@ def _request(call: FitCall, sections: Tree, options: FitOptions) -> GivenData:
 def _store(
     call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, context: Context
 ) -> SampleFolders:
-    """The data sets of the run."""
+    """Store the samples if necessary, and return the dataset folders. Collective."""
     task, model = (str(sections.get(name, {}).get("name", "")) for name in ("task", "model"))
     tokens = task == "language_model" or (model.startswith("gpt") and call.y is None)
     has_fields = is_code(model) and isinstance(call.x, Mapping)
@@ -297,23 +299,23 @@ def _choose(call: FitCall, plan: _Plan, *, is_new_model: bool) -> Tree:
         tree["model"]["weights"] = str(weights)
     if not call.folder.is_absolute():  # like the run directory, so that both can be moved
         tree = make_relative(tree)
-    build(tree)  # what is wrong is refused before there is a folder
+    build(tree)  # validate before the run folder is created
     tree["train"]["output"] = choose_folder(call.output, tree["model"].get("name", "cnn"))
     return tree
 
 
-def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
-    """The settings with which a run goes on. On one rank.
+def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
+    """Return the settings for resuming a run. Runs on one rank.
 
     Raises:
-        ConfigError: It is complete, and nobody says how much more there is to do.
+        ConfigError: The run is complete and `epochs` was not given.
     """
     about = look_at(path)
     if not path.is_dir() or call.output is not None:
         raise ConfigError(
-            "a run continues in its own folder",
+            "a run can be resumed only in its own folder",
             file=path,
-            remedy="load the folder, and leave out output; save(...) copies a run",
+            remedy="load the run folder and omit output; use save(...) to copy a run",
         )
     for split, value in (("validation", call.given.get("validation")), ("test", call.test)):
         if value is not None and not (isinstance(value, str) and value == "auto"):
@@ -324,7 +326,7 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
         raise ConfigError(
             f"is complete after {about.epoch} epoch(s)",
             file=path,
-            remedy="say how many more, as fit(epochs=5), or give new samples",
+            remedy="pass the number of additional epochs, as in fit(epochs=5), or new samples",
         )
     tree = {name: dict(section) for name, section in about.settings.items()}
     if epochs:
@@ -341,16 +343,16 @@ def _more(path: Path, call: FitCall, sections: Tree) -> Tree:
 
 def _train(tree: Tree, start: StartingPoint, context: Context, call: FitCall) -> FinishedRun:
     with offer_objects(call.objects):
-        found = train(tree, start, context, split_callbacks(call.given)[1], verbose=call.verbose)
-    result, folder = found.result, tree["train"]["output"]
+        outcome = train(tree, start, context, split_callbacks(call.given)[1], verbose=call.verbose)
+    result, folder = outcome.result, tree["train"]["output"]
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"
     logger.status(f"{state} after {result.epochs} epoch(s): {quality}; run: {folder}")
     if result.test is not None:
         logger.status(result.test.describe())
-    if found.ended:  # a script that went on would look as if it were done
+    if outcome.ended:  # exit, or the script would continue as if training had finished
         raise SystemExit(STOPPED)
-    return FinishedRun(folder, found.records, result.stopped, call.objects)
+    return FinishedRun(folder, outcome.records, result.stopped, call.objects)
 
 
 provide_former_names(__name__)

@@ -1,4 +1,4 @@
-"""`fit(model=net)`: stores the state of a PyTorch module once a rebuilt module has matched it."""
+"""Supports `fit(model=net)`: verifies that a module can be rebuilt, and stores its state."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
     """Write the weights and the Python state of a module into `folder`. On one rank.
 
     Args:
-        config: The settings of the run, whose model constructs such a module.
+        config: The run's settings, from which the module is rebuilt.
 
     Raises:
-        ConfigError: That model computes something else than the module on the training data.
+        ConfigError: The rebuilt module gives different outputs on the training data.
     """
     from mpidl.models.weights import instance
     from mpidl.nn.verify.attributes import find_gradient_hooks
@@ -79,7 +79,7 @@ def _open_training(config: Config, *, collates: bool) -> Reader:
 
 
 def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
-    """Return the tensors and Python state of a module, and a warning; compare its outputs."""
+    """Rebuild a module, compare outputs, and return its tensors, Python state and any warning."""
     from mpidl.models.weights import instance
 
     with _open_training(config, collates=False) as reader:
@@ -107,7 +107,7 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
 
 
 def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
-    """Return the same as `_rebuild_model`, after comparing the terms of `training_step`."""
+    """Like `_rebuild_model`, but compare the results of `training_step`."""
     from mpidl.models.weights import instance
     from mpidl.nn.torch.step.layer import TRAINING, call_step
 
@@ -139,7 +139,7 @@ def _flatten(terms: Any) -> Any:
 
 
 class NewFiles:
-    """Remembers the code and data below a folder, so that a failed call can remove its own."""
+    """Tracks which code and data entries are new, so that a failed call can remove them."""
 
     def __init__(self, folder: Path) -> None:
         self._parents = [(folder / name).resolve() for name in ("code", "data")]

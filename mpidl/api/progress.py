@@ -1,4 +1,8 @@
-"""Shows a run: a notebook's output is rewritten in place, a terminal has a bar."""
+"""Displays progress, notes and errors for the Python API.
+
+Messages that mention command-line options are rewritten to use Python argument names. Progress is a
+bar in a terminal, and an output that updates in place in a notebook.
+"""
 
 from __future__ import annotations
 
@@ -89,12 +93,12 @@ def python_errors(*, single_rank: bool = False) -> Iterator[None]:
         raise render_error(error, single_rank=single_rank) from None
 
 
-SECONDS = 0.3  # between two changes of a notebook's output
+SECONDS = 0.3  # minimum time between updates of a notebook's output
 WIDTH = 20  # characters of the bar
 
 
 def notebook() -> Any:
-    """The module IPython.display in a notebook, else None."""
+    """Return the `IPython.display` module when running in a notebook, else None."""
     shell = sys.modules.get("IPython")
     running = shell.get_ipython() if shell is not None else None
     if running is None or not hasattr(running, "kernel"):
@@ -124,11 +128,11 @@ def progress_observers(*, enabled: bool) -> list[Observer]:
 
 
 class NotebookProgress(Observer):
-    """A line for each epoch, and one that moves, in one output of a notebook.
+    """Shows one line per epoch and a live progress bar in a single notebook output.
 
     Args:
         display: The module IPython.display.
-        clock: Seconds.
+        clock: Function that returns the time in seconds.
     """
 
     def __init__(self, display: Any, clock: Callable[[], float] = time.monotonic) -> None:
@@ -150,11 +154,10 @@ class NotebookProgress(Observer):
         self._shown = self._clock()
 
     def run_started(self, start: RunStart) -> None:
-        """Begin to count."""
         self._total, self._seen = start.total_samples, start.seen
 
     def step_finished(self, record: StepRecord) -> None:
-        """Move the last line, now and then."""
+        """Update the progress bar, at most once every `SECONDS`."""
         self._seen += record.samples
         if self._clock() - self._shown < SECONDS:
             return
@@ -165,17 +168,15 @@ class NotebookProgress(Observer):
         self._show(f"[{bar}] {100 * share:3.0f} %  {epoch}, loss {record.loss:.4f}")
 
     def evaluated(self, record: EvaluationRecord) -> None:
-        """A line that stays."""
         text = record.result.describe()
         self._lines.append(f"epoch {record.epoch}/{record.epochs}: {record.split} {text}")
         self._show()
 
     def stopping(self, step: int) -> None:
-        """Say that the run ends early."""
         self._lines.append(f"interrupted: saving at step {step}")
         self._show()
 
     def run_finished(self, result: RunResult) -> None:
-        """Leave the lines of the epochs."""
+        """Remove the progress bar and keep the epoch lines."""
         if self._lines:
             self._show()

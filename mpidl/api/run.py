@@ -1,4 +1,4 @@
-"""`Run`: a trained model and the folder of its run, as `mpidl.fit` and `mpidl.load` return it."""
+"""The public functions `fit` and `load`, and the `Run` object that they return."""
 
 from __future__ import annotations
 
@@ -34,23 +34,33 @@ if TYPE_CHECKING:
     from mpidl.api.trained import Trained
     from mpidl.inference.predict import Predictor
 
-ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr", "split"}  # of a record, what is no metric
+ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr", "split"}  # record keys that are not metrics
 
 
 class Run:
-    """A trained model, and the folder with its checkpoints, metrics and settings.
+    """A trained model, together with the folder of its checkpoints, metrics and settings.
 
-    Predictions come from the best checkpoint on the validation set, or from the newest one if
-    there is no such set. Only `fit` needs all ranks.
+    `mpidl.fit` and `mpidl.load` return a `Run`. Predictions use the best checkpoint on the
+    validation set, or the latest checkpoint if there is no validation set. Only `fit` is
+    collective.
 
     Args:
-        path: The folder of the run, or a checkpoint.
-        records: Its metrics, where they are known already.
-        stopped: Whether it was interrupted.
+        path: The run folder, or a checkpoint file.
+        records: The run's metrics records (default: read from the folder).
+        stopped: Whether training was interrupted.
 
     Attributes:
-        path: See above.
-        stopped: See above; `fit()` goes on.
+        path: The run folder, or a checkpoint file.
+        stopped: Whether training was interrupted. Call `fit()` to resume it.
+
+    Example:
+        >>> import mpidl
+        >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
+        >>> run = mpidl.fit(x, y, model="mlp", epochs=5, verbose=False)
+        >>> run.classes.tolist()
+        ['high', 'low']
+        >>> run.evaluate(x, y)["accuracy"]
+        1.0
     """
 
     def __init__(
@@ -66,19 +76,21 @@ class Run:
         self._records = read_records(path) if records is None else records
         self._trained: Trained | None = None
 
-    # --- what it has learned ---
+    # --- results and inference ---
     @property
     def settings(self) -> dict[str, dict[str, Any]]:
-        """The settings of the run that are not the defaults, by section, as of a TOML file."""
+        """Return the settings that differ from the defaults, by TOML section."""
         return {name: dict(section) for name, section in self._about.settings.items()}
 
     @property
     def metrics(self) -> dict[str, list[float | None]]:
-        """Loss and metrics after each epoch, {name: values}: `pandas.DataFrame(run.metrics)`.
+        """Return the loss and metrics of each epoch as {name: values}, ready for
+        `pandas.DataFrame`.
 
-        They are measured on the validation set, or else on the last training batch of each epoch.
+        They are measured on the validation set or, without one, on each epoch's last training
+        batch.
         """
-        rows = [one for one in self._records if one["kind"] == "evaluation"]
+        rows = [record for record in self._records if record["kind"] == "evaluation"]
         if not rows:
             epochs: dict[int, dict[str, Any]] = {}
             for record in self._records:
@@ -100,7 +112,7 @@ class Run:
         return {name: value for name, value in record.items() if name not in other}
 
     def _load(self) -> Trained:
-        """The trained model; loaded when it is first needed."""
+        """Return the trained model, loading it on first use."""
         if self._trained is None:
             from mpidl.api.trained import Trained
 
@@ -109,7 +121,7 @@ class Run:
 
     @property
     def predictor(self) -> Predictor:
-        """The trained model itself, for its outputs and activations."""
+        """Return the low-level `Predictor`, which gives raw outputs and activations."""
         with python_errors(single_rank=True):
             return self._load().predictor
 
@@ -135,15 +147,15 @@ class Run:
 
     @property
     def classes(self) -> NDArray[Any] | None:
-        """The classes in the order of `predict_proba`; None: the model learned none."""
+        """Return the class labels in the column order of `predict_proba`, or None."""
         return self._load().classes
 
     def predict(self, x: Any) -> Any:
-        """The prediction for each sample: a class as it was given to `fit`, or numbers.
+        """Predict a class label or regression value for each sample.
 
         Args:
-            x: Samples as of `fit`: an array, a list, a DataFrame; a file or folder with samples;
-                a map-style dataset, or "data.py:NAME".
+            x: Samples in any form that `fit` accepts: an array, a list, a DataFrame, a file or
+                folder, a map-style dataset, or "data.py:NAME".
 
         Returns:
             (n,) classes or numbers, or (n, ...) for labels of that shape. With a custom step, the
@@ -151,23 +163,23 @@ class Run:
             varies, or a dict of these.
 
         Raises:
-            DataError: They do not fit the model.
+            DataError: The samples do not match the model.
         """
         with python_errors(single_rank=True):
             if self._load().predictor.is_custom:
                 return self._load().predict_custom(x, self._objects)
-            found = self._load().predict(x)
-            name = next(name for name in found if name != "probability")
+            predictions = self._load().predict(x)
+            name = next(name for name in predictions if name != "probability")
             classes = self.classes
             if name == LABEL and classes is not None:
-                return np.asarray(classes[found[name]])
-            return found[name]
+                return np.asarray(classes[predictions[name]])
+            return predictions[name]
 
     def predict_proba(self, x: Any) -> NDArray[np.float32]:
-        """The probability of each class, (n, classes); their order is that of `classes`.
+        """Return the class probabilities as an (n, classes) array, ordered like `classes`.
 
         Args:
-            x: As of `predict`.
+            x: Samples in any form that `predict` accepts.
 
         Raises:
             ConfigError: The model does not predict classes.
@@ -175,29 +187,29 @@ class Run:
         """
         with python_errors(single_rank=True):
             self._load().predictor.reject_custom("take class probabilities from")
-            found = self._load().predict(x)
-            if "probability" not in found:
+            predictions = self._load().predict(x)
+            if "probability" not in predictions:
                 raise ConfigError(
-                    "this model predicts numbers, and no classes",
+                    "this model predicts numbers, not classes",
                     where="predict_proba",
                     remedy="call predict",
                 )
-            return found["probability"]
+            return predictions["probability"]
 
     def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
-        """Loss and metrics for samples whose labels are known.
+        """Return the loss and metrics on labeled samples.
 
         Args:
-            x: As of `predict`.
-            y: Their labels as of `fit`.
+            x: Samples in any form that `predict` accepts.
+            y: Labels in any form that `fit` accepts.
 
         Raises:
-            DataError: They do not fit the model.
+            DataError: The samples or labels do not match the model.
         """
         with python_errors(single_rank=True):
             return self._load().evaluate(Pair(x, y), self._objects)
 
-    # --- going on ---
+    # --- further training ---
     def fit(
         self,
         x: Any = None,
@@ -209,24 +221,24 @@ class Run:
         verbose: bool = True,
         **settings: Unpack[FitSettings],
     ) -> Run:
-        """Go on training. Under mpirun all ranks call it.
+        """Resume training, or fine-tune the model on new samples. Under mpirun, all ranks must call
+        it.
 
-        Without `x` the run goes on with its data, in its folder: an interrupted one to its planned
-        end, or for so many more `epochs`. With `x` the model learns from new samples, beginning
-        with what it knows; that is a new run in a folder of its own, and the old one stays as it
-        is.
+        Without `x`, the run resumes on its original data in its original folder, either to its
+        planned end or for `epochs` more epochs. With `x`, a new run in a new folder starts from the
+        current weights, and the original run is left unchanged.
 
         Args:
-            x: See `mpidl.fit`.
-            y: See `mpidl.fit`.
-            epochs: Passes over the data; more, where the run goes on.
-            test: See `mpidl.fit`.
+            x: New samples, in any form that `mpidl.fit` accepts.
+            y: Labels of the new samples.
+            epochs: Number of epochs; when resuming, the number of additional epochs.
+            test: The test set, as for `mpidl.fit`.
             output: Folder of the new run.
-            verbose: See `mpidl.fit`.
-            settings: See `mpidl.fit`; others stay as they are.
+            verbose: Show progress and notes.
+            settings: Further arguments of `mpidl.fit`. Omitted settings keep their values.
 
         Returns:
-            This object, which has learned more.
+            This object, updated to the newly trained model.
         """
         from mpidl.api.fitting import FitCall, go_on, learn
 
@@ -234,26 +246,27 @@ class Run:
         continues = x is None and y is None
         objects = {k: v for k, v in self._objects.items() if continues or k == "data.collate"}
         call = FitCall(x, y, test, None if output is None else str(output), verbose, given, objects)
-        found = go_on(call, self.path) if continues else learn(call, self.path)
-        self._objects = found.objects
-        self._take(Path(found.folder), found.records, stopped=found.stopped)
+        finished = go_on(call, self.path) if continues else learn(call, self.path)
+        self._objects = finished.objects
+        self._take(Path(finished.folder), finished.records, stopped=finished.stopped)
         return self
 
     # --- files ---
     def save(self, path: Path | str, *, overwrite: bool = False) -> Path:
-        """Copy the run to a folder of its own, for `mpidl.load` and every command of mpidl.
+        """Copy the run to another folder, which `mpidl.load` and all commands accept.
 
-        Rank 0 writes; others that call it wait for the files.
+        Rank 0 writes the copy. Other ranks that call this method wait until it is complete.
 
         Args:
-            overwrite: Replace a run that is there.
+            path: The destination folder.
+            overwrite: Replace an existing run at `path`.
 
         Returns:
-            The folder.
+            The destination folder.
 
         Raises:
-            ConfigError: There is something already.
-            RunLockError: A job is training in that folder.
+            ConfigError: The destination already exists.
+            RunLockError: A job is training in the destination folder.
         """
         target, context = Path(expand_path(str(path), "path")), current()
         with python_errors(single_rank=True):
@@ -268,13 +281,13 @@ class Run:
         return target
 
     def plot(self, path: Path | str | None = None) -> Path:
-        """Draw loss and metrics over the steps; a notebook shows the picture. Needs matplotlib.
+        """Plot the learning curves, and display them if in a notebook. Requires matplotlib.
 
         Args:
-            path: The file, .png, .svg or .pdf (default: training.png in the folder of the run).
+            path: A .png, .svg or .pdf file (default: training.png in the run folder).
 
         Returns:
-            The file.
+            The path of the plot.
         """
         folder = self.path if self.path.is_dir() else self.path.parent
         file, context = Path(path or folder / "training.png"), current()
@@ -295,12 +308,11 @@ class Run:
         return file
 
     def _metric(self) -> str:
-        """The first metric besides the loss, if there is one."""
+        """Return the name of the first metric other than the loss, or "loss"."""
         aside = {"epoch", "step", "loss", "samples", "seconds"}
         return next((name for name in self.metrics if name not in aside), "loss")
 
     def __repr__(self) -> str:
-        """Model, data, result, and where it lies."""
         name, metrics = self.settings["model"]["name"], self.metrics
         lines = [f"{name} after {self._about.epoch} epoch(s), {self._about.step:,} steps"]
         if metrics.get("step"):
@@ -329,47 +341,56 @@ def fit(
     verbose: bool = True,
     **settings: Unpack[FitSettings],
 ) -> Run:
-    """Train a model on samples. Under mpirun all ranks call it, and share the work.
+    """Train a model. Under mpirun, all ranks must call it, and they train data-parallel.
 
-    What is not said is chosen for the data, as by `mpidl init`; the file run.toml in the folder of
-    the run has all settings.
+    Settings that you omit are chosen to suit the data, as `mpidl init` does. All settings are saved
+    to run.toml in the run folder.
 
     Args:
-        x: Samples (n, ...): an array, a list, a pandas DataFrame, or {name: array}; a folder made
-            by `mpidl shard`, or a file with samples; an iterator of (sample, label); a map-style
-            dataset or its code, "data.py:Molecules"; or the length of a job that has no data.
-        y: Their labels: classes as texts, booleans or whole numbers, or amounts as real numbers,
-            also several for each sample; or the names of the columns of x that are the labels.
-        model: "mlp", "cnn", "resnet", "lstm", ..., or {"name": "mlp", "hidden": [64]}; or your own:
-            "net.py:Net", a class or function, or a module of PyTorch with its weights.
-        epochs: Passes over the samples.
-        test: The test set: a fraction of the samples to hold out, or other samples as (x, y). It
-            is evaluated once, on the best checkpoint; without a validation set it serves as one.
-            By default the split "test" of a folder. None: hold out nothing but `validation`.
-        output: Folder of the run (default: a new one below runs/).
+        x: The samples. In memory: an array (n, ...), a list, a pandas DataFrame, or a dict of
+            arrays. On disk: a folder made by `mpidl shard`, or a data file. Also an iterator of
+            (sample, label), a map-style dataset or its name ("data.py:Molecules"), or the number of
+            samples for a custom step that needs no data.
+        y: The labels: strings, booleans or integers for classification, or floats for regression. A
+            label may be an array. For a table, `y` may name the label columns instead.
+        model: A built-in model such as "mlp", "cnn", "resnet" or "lstm", optionally with options as
+            in {"name": "mlp", "hidden": [64]}. Or a custom model: "net.py:Net", a class, a
+            function, or a PyTorch module instance with its weights.
+        epochs: Number of epochs.
+        test: The test set: a fraction of the samples to hold out, or separate samples (x, y). It is
+            evaluated once, on the best checkpoint, and also serves as the validation set if there
+            is none. Defaults to the "test" split of a folder. None disables it.
+        output: The run folder (default: a new folder under runs/).
         verbose: Show progress and notes.
-        settings: More arguments.
+        settings: Further keyword arguments.
             validation: The validation set, in the same forms as `test`. It selects the best
-                checkpoint. By default the split "validation" of a folder, or 0.2 if `test` is not
-                given either.
-            batch_size: Samples of a step, of all ranks together.
-            seed: Seed of the first parameters and the order of the samples.
-            task: "classification", "regression", ...: what the labels are.
-            missing: "mean": missing values in x stand for the mean of their column.
-            partitioned: True: each rank has its own part of the samples, as iterators always give.
-            store: False: read x lazily and keep no copy of it, as for a custom step.
+            checkpoint. Defaults to the "validation" split of a folder, or to 0.2 if `test` is not
+            given either.
+            batch_size: Global batch size, summed over all ranks.
+            seed: Random seed for weight initialization and shuffling.
+            task: "classification", "regression", ... (default: inferred from the labels).
+            missing: "mean" imputes missing values in x with the mean of their column.
+            partitioned: True if each rank passes a different part of the samples.
+            store: False reads x lazily instead of storing a copy, as for a custom step.
             overwrite: Delete an earlier run in `output`.
-            resume: Go on with an earlier run in `output`, if there is one.
-            callbacks: A list of callback objects and of entries of `train.callbacks`, such as
-                "mlflow" (docs/reference/callbacks.md).
-            optim, train, sync, data, ...: The sections of a TOML file, as optim={"lr": 0.01}.
+            resume: Resume the run in `output`, if there is one.
+            callbacks: A list of callback objects or `train.callbacks` entries, such as "mlflow"
+            (docs/reference/callbacks.md).
+            optim, train, sync, data, ...: Sections of a run's TOML file, as in optim={"lr": 0.01}.
 
     Returns:
         The trained model with its metrics.
 
     Raises:
-        MpidlError: The data or a setting cannot be used; says what to do about it.
-        SystemExit: A batch system has asked the job to end; the run is saved.
+        MpidlError: The data or a setting is invalid. The message includes a remedy.
+        SystemExit: The batch system asked the job to stop. A checkpoint has been saved.
+
+    Example:
+        >>> import mpidl
+        >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
+        >>> run = mpidl.fit(x, y, model="mlp", epochs=5, verbose=False)
+        >>> run.predict([[1.0], [-1.0]]).tolist()
+        ['high', 'low']
     """
     from mpidl.api.fitting import FitCall, learn
 
@@ -382,16 +403,23 @@ def fit(
 
 
 def load(path: Path | str) -> Run:
-    """Open a run: of `mpidl.fit`, of `mpidl train`, or a copy by `Run.save`.
+    """Load a run that was written by `mpidl.fit`, `mpidl train` or `Run.save`.
 
     Args:
-        path: Its folder, or one of its checkpoints.
+        path: The run folder, or one of its checkpoint files.
 
     Returns:
-        The run, which predicts and goes on training, in any process and on any number of ranks.
+        The run, which can predict or resume training on any number of ranks.
 
     Raises:
-        CheckpointError: There is no run.
+        CheckpointError: There is no checkpoint at `path`.
+
+    Example:
+        >>> import mpidl
+        >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
+        >>> _ = mpidl.fit(x, y, model="mlp", epochs=5, output="runs/signs", verbose=False)
+        >>> mpidl.load("runs/signs").predict([[1.0]]).tolist()
+        ['high']
     """
     with python_errors(single_rank=True):
         return Run(expand_path(str(path), "path"))

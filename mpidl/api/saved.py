@@ -1,4 +1,4 @@
-"""The folder of a run: what it says of itself, and copies of it elsewhere."""
+"""Reads the state of a run folder, and copies runs for `Run.save`."""
 
 from __future__ import annotations
 
@@ -53,18 +53,18 @@ def _is_copy(source: Path, target: Path) -> bool:
     return all(filecmp.cmp(find(source), find(target)) for find in (ckpt.find, newest))
 
 
-MARK = "saved.json"  # where a copy comes from
+MARK = "saved.json"  # records the source of a copy
 PATIENCE = 120.0  # seconds that a rank waits for the copy that rank 0 writes
 COPIED = ("config.json", METRICS, "training.png")
 
 
 @dataclass(frozen=True)
 class About:
-    """What the newest checkpoint of a run says.
+    """The state of a run according to its latest checkpoint.
 
     Attributes:
-        epoch: Finished epochs, the one that was begun included.
-        complete: Whether it ended as it was planned.
+        epoch: Number of epochs, including a partly finished one.
+        complete: Whether all planned epochs are finished.
     """
 
     settings: Tree
@@ -74,23 +74,20 @@ class About:
 
 
 def newest(path: Path) -> Path:
-    """The newest checkpoint of a run, or the best where there is no other."""
+    """Return a run's latest checkpoint, or its best checkpoint if there is no other."""
     folder = path / "checkpoints"
     return next(iter(ckpt.list_checkpoints(folder)), None) or ckpt.find(path)
 
 
 def look_at(path: Path) -> About:
-    """What a run says of itself.
-
-    Args:
-        path: Its folder, or one of its checkpoints.
+    """Read the state of a run from its folder or from one of its checkpoints.
 
     Raises:
-        CheckpointError: It has no checkpoint.
+        CheckpointError: The run has no checkpoint.
     """
     file = path if path.is_file() else newest(path)
-    with open_checkpoint(file) as held:
-        meta = read_meta(held, file)
+    with open_checkpoint(file) as checkpoint:
+        meta = read_meta(checkpoint, file)
     epoch = meta.epoch + (meta.epoch_step > 0)
     complete = meta.epoch >= meta.config["train"]["epochs"]
     settings = essential(stored_settings(meta, file))
@@ -102,7 +99,7 @@ def look_at(path: Path) -> About:
 
 
 def read_records(folder: Path) -> Records:
-    """The metrics of a run; none of a single checkpoint."""
+    """Return the metrics records of a run folder, or an empty list for a checkpoint file."""
     path = folder / METRICS
     return read_metrics(path) if path.is_file() else []
 
@@ -113,7 +110,7 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     The copy appears complete or not at all.
 
     Raises:
-        ConfigError: There is something already.
+        ConfigError: The target already exists.
     """
     _check_target(source, target, overwrite=overwrite)
     partial = partial_path(target)
@@ -121,9 +118,9 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
     (partial / "checkpoints").mkdir(parents=True)
     for file in {ckpt.find(source), source if source.is_file() else newest(source)}:
         name = ckpt.BEST if file == source else file.name
-        for one in (file, signature_path(file)):
-            if one.is_file():
-                _link(one, partial / "checkpoints" / (name + one.name.removeprefix(file.name)))
+        for part in (file, signature_path(file)):
+            if part.is_file():
+                _link(part, partial / "checkpoints" / (name + part.name.removeprefix(file.name)))
         for shared in frozen_files(file):
             if not (partial / "checkpoints" / shared.name).exists():
                 _link(shared, partial / "checkpoints" / shared.name)
@@ -147,7 +144,7 @@ def _check_target(source: Path, target: Path, *, overwrite: bool) -> None:
     if not target.exists():
         return
     if target.resolve() in (source.resolve(), *source.resolve().parents):
-        what, remedy = "is where this run lies", "name another folder"
+        what, remedy = "is or contains the folder of this run", "name another folder"
     elif not target.is_dir() or (any(target.iterdir()) and not (target / "checkpoints").is_dir()):
         what, remedy = "exists, and is not a run", "name another folder"
     elif overwrite or not any(target.iterdir()):
@@ -175,7 +172,7 @@ def wait_for_copy(source: Path, target: Path, about: About) -> None:
     """Wait until rank 0 has made this copy.
 
     Raises:
-        CheckpointError: It does not come.
+        CheckpointError: The copy does not appear within the timeout.
     """
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""Keyword arguments as the settings of a run: what nobody says is chosen as by `mpidl init`."""
+"""Converts the keyword arguments of `fit` to run settings, with defaults from `mpidl init`."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from mpidl.task.spec import CUSTOM
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"
 CODE = "code"  # checksum of a file that a section names
-LEFT_OUT = ("loss", "augment")  # of what `mpidl init` suggests: those change what is learned
-# Arguments that are settings of their own: name -> section and key
+LEFT_OUT = ("loss", "augment")  # suggestions to ignore, because they change the objective
+# Shorthand arguments: name -> (section, key)
 SHORT = {
     "epochs": ("train", "epochs"),
     "batch_size": ("train", "global_batch"),
@@ -43,7 +43,7 @@ SHORT = {
 
 
 class FitSettings(TypedDict, total=False):
-    """More arguments of `fit`; sections are those of a run (docs/reference/settings.md)."""
+    """Further keyword arguments of `fit`, including the sections of a run's settings."""
 
     validation: Any
     batch_size: int
@@ -72,13 +72,13 @@ class FitSettings(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class FitOptions:
-    """What `fit` is told besides the settings of the run.
+    """Options of `fit` that are not run settings.
 
     Attributes:
-        missing: Missing values stand for the mean of their column.
-        partitioned: Each rank has its own part of the samples; None: the kind of x tells.
+        missing: Impute missing values with the mean of their column.
+        partitioned: Whether each rank has a different part of the samples; None infers it from x.
         overwrite: Delete an earlier run in the same folder.
-        resume: Go on with an earlier run in the same folder.
+        resume: Resume an earlier run in the same folder.
         store: Store a copy of the samples, for a model without a custom step.
     """
 
@@ -90,14 +90,14 @@ class FitOptions:
 
 
 def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOptions]:
-    """The sections that the user gives, and the options of `fit` itself.
+    """Split the keyword arguments into settings sections and `FitOptions`.
 
     Args:
         given: All keyword arguments.
-        folder: Where files go that define models of the program's own.
+        folder: Folder to write the source code of custom models to.
 
     Raises:
-        ConfigError: There is no such argument, or it is impossible.
+        ConfigError: An argument is unknown or invalid.
     """
     sections: Tree = {}
     options: Tree = {}
@@ -109,9 +109,8 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
         if value is None or name in ("validation", "callbacks"):  # objects, not settings
             continue
         if name == "model":
-            if is_module(value) and not _takes_batches(
-                value, given
-            ):  # it has learned from raw inputs
+            # A module instance may be pretrained on raw inputs, so do not normalize them.
+            if is_module(value) and not _takes_batches(value, given):
                 sections["data"] = {"mean": 0.0, "std": 1.0} | sections.get("data", {})
             value = name_model(value, folder)
         if name == "loss":
@@ -143,7 +142,8 @@ def _name_loss(loss: Any, folder: Path) -> Any:
     kind = loss if is_code_object else type(loss)
     if kind.__module__ in ("torch.nn.modules.loss", "torch.nn.functional"):
         name = f"{kind.__module__.removesuffix('.modules.loss')}:{kind.__name__}"
-        values = {} if is_code_object else {k: getattr(loss, k, None) for k in parameters_of(kind)}
+        keys = () if is_code_object else parameters_of(kind)
+        values: Tree = {key: getattr(loss, key, None) for key in keys}
         options = {k: v.tolist() if hasattr(v, "tolist") else v for k, v in values.items()}
         if not any(map(callable, options.values())):
             return {"name": name, **options}
@@ -174,7 +174,7 @@ def _takes_batches(module: Any, given: Mapping[str, Any]) -> bool:
 
 
 def _meant(name: str, known: Sequence[str]) -> str:
-    """The remedy for an unknown argument: it may be a setting within a section."""
+    """Return the remedy for an unknown argument, which may be a key of a section."""
     if name in ("optimizer", "scheduler", "lr_scheduler"):
         return f'write optim={{"name": "adamw", "schedule": "cosine"}}; {OptimConfig.OTHERS}'
     for section, kind in Config.keys().items():
@@ -186,22 +186,22 @@ def _meant(name: str, known: Sequence[str]) -> str:
 def _read_option(name: str, value: Any) -> bool:
     if name == "missing":
         if value != "mean":
-            remedy = 'say missing="mean", or leave it out: then they are refused'
+            remedy = 'pass missing="mean", or omit it to reject missing values'
             raise ConfigError(f"missing is {value!r}", where=WHERE, remedy=remedy)
         return True
     if not isinstance(value, bool | np.bool_):
-        raise ConfigError(f"{name} is {value!r}", where=WHERE, remedy="say True or False")
+        raise ConfigError(f"{name} is {value!r}", where=WHERE, remedy="pass True or False")
     return bool(value)
 
 
 def _plain(value: Any) -> Any:
-    """A value as TOML has it: no NumPy numbers, paths or tuples."""
+    """Convert a value to TOML types, replacing NumPy values, paths and tuples."""
     if isinstance(value, Mapping):
-        return {str(key): _plain(one) for key, one in value.items() if one is not None}
+        return {str(key): _plain(item) for key, item in value.items() if item is not None}
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
     if isinstance(value, tuple | list):
-        return [_plain(one) for one in value]
+        return [_plain(item) for item in value]
     return str(value) if isinstance(value, Path) else value
 
 
@@ -213,38 +213,38 @@ def choose_settings(
     validation: Path | None = None,
     manifest: Manifest | None = None,
 ) -> Tree:
-    """All settings of a run: those that are given, and for others what suits the data.
+    """Return all settings of a run: the given ones, plus defaults that suit the data.
 
     Args:
         given: Sections from `read_arguments`.
-        ranks: That will train.
+        ranks: Number of ranks that will train.
         manifest: Describes the training data if they are a custom dataset.
 
     Raises:
-        MpidlError: The data cannot be trained on, or not as the user wants it.
+        MpidlError: The data is unsuitable for training, or for the given settings.
     """
     data = given.get("data", {})
     names = [data.get(role) or () for role in ("feature", "label")]
-    features, labels = ((one,) if isinstance(one, str) else tuple(one) for one in names)
+    features, labels = ((entry,) if isinstance(entry, str) else tuple(entry) for entry in names)
     task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
     wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
     if manifest is None:
         facts = collect(train, test, wish, len(allowed_cores()), validation)
     else:
         facts = read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
-    found: Tree = {
-        block.name: {one.key: one.value for one in block.settings if one.active}
+    tree: Tree = {
+        block.name: {entry.key: entry.value for entry in block.settings if entry.active}
         for block in suggest(facts, "", model).blocks
         if block.name not in LEFT_OUT
     }
-    found["optim"] = {} if _has_optimizers(given) else found["optim"]
+    tree["optim"] = {} if _has_optimizers(given) else tree["optim"]
     for name, section in given.items():
-        found[name] = _merge(name, found.get(name, {}), section)
-    if "warmup_epochs" in found["optim"] and "warmup_epochs" not in given.get("optim", {}):
-        epochs = found["train"]["epochs"]
+        tree[name] = _merge(name, tree.get(name, {}), section)
+    if "warmup_epochs" in tree["optim"] and "warmup_epochs" not in given.get("optim", {}):
+        epochs = tree["train"]["epochs"]
         if isinstance(epochs, int | float) and epochs > 0:  # else `build` reports the epochs
-            found["optim"]["warmup_epochs"] = min(0.5, epochs / 20)
-    return found
+            tree["optim"]["warmup_epochs"] = min(0.5, epochs / 20)
+    return tree
 
 
 def _has_optimizers(given: Tree) -> bool:
@@ -259,23 +259,24 @@ def _has_optimizers(given: Tree) -> bool:
 
 
 def _merge(name: str, suggested: Tree, given: Tree) -> Tree:
-    """A section with the given settings, and those suggested ones that go with them."""
-    own = {"model": "size" in given, "optim": False}.get(name, False)
+    """Merge a section's given settings with the suggested ones that remain compatible."""
+    has_size = name == "model" and "size" in given
     other = given.get("name", suggested.get("name")) != suggested.get("name")
-    kept = {} if own or other else dict(suggested)
-    if name == "optim" and "lr" in given:  # it is meant as it is, for any batch
+    kept = {} if has_size or other else dict(suggested)
+    if name == "optim" and "lr" in given:  # do not scale an explicit learning rate with the batch
         kept.pop("base_batch", None)
         kept.pop("scaling", None)
     return kept | given
 
 
 def essential(tree: Tree) -> Tree:
-    """The settings that differ from the defaults, beside the names that choose something.
+    """Return the settings that differ from the defaults, plus the names that select components.
 
-    The checksums of code that is named stay: code that only a checkpoint names does not run.
+    Checksums of user code are kept, because code that only a checkpoint names is not allowed to
+    run.
 
     Raises:
-        ConfigError: It names such code.
+        ConfigError: The settings name code that is not allowed to run.
     """
     keys = {name: "strategy" if name == "sync" else "name" for name in tree}
     names = {
@@ -284,7 +285,7 @@ def essential(tree: Tree) -> Tree:
         if keys[name] in section
     }
     defaults = _plain(build({**names, "data": {"train": "-"}}).to_tree())
-    found = {
+    changed = {
         name: {
             key: value
             for key, value in section.items()
@@ -292,11 +293,11 @@ def essential(tree: Tree) -> Tree:
         }
         for name, section in _plain(tree).items()
     }
-    found["data"]["train"] = tree["data"]["train"]
+    changed["data"]["train"] = tree["data"]["train"]
     usual = {"loss": AUTO, "sync": "allreduce", "backend": AUTO}
     return {
         name: section
-        for name, section in found.items()
+        for name, section in changed.items()
         if section and section != {keys[name]: usual.get(name)}
     }
 
@@ -308,11 +309,11 @@ def drop_checksums(tree: Tree, keys: Container[str]) -> None:
 
 
 def write_settings(tree: Tree, path: Path) -> str:
-    """The settings as the text of a TOML file, with which `mpidl train` goes on.
+    """Format the settings as a TOML file from which `mpidl train` can resume.
 
     Args:
         tree: Sections by name.
-        path: The file, for the comment at its top.
+        path: Path of the file, which its header comment mentions.
     """
     blocks = [
         Block(name, tuple(Setting(key, value, "") for key, value in section.items()))
@@ -329,5 +330,5 @@ def write_settings(tree: Tree, path: Path) -> str:
 
 
 def build(tree: Tree, note: Any = lambda text: None) -> Config:
-    """The configuration."""
+    """Build and validate the configuration."""
     return build_config(tree, WHERE, note=note)

@@ -1,4 +1,4 @@
-"""A trained model on one rank: predictions and metrics for arrays, DataFrames and files."""
+"""Single-rank prediction and evaluation on arrays, DataFrames and files, used by `Run`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from mpidl.task import FieldSpec, InputSpec
 
 
 def coding_of(spec: InputSpec) -> Coding:
-    """How the labels of a trained model are coded."""
+    """Return the label encoding of a trained model."""
     if spec.target.classes is None:
         return Coding(real=spec.task != "multilabel")
     names = spec.target.class_names
@@ -37,17 +37,17 @@ def coding_of(spec: InputSpec) -> Coding:
 
 
 def _typed_names(spec: InputSpec) -> NDArray[Any]:
-    """The classes as they were given."""
+    """Return the class labels with their original Python type."""
     names, (label,) = spec.target.class_names or (), spec.target.fields
     return typed(names, str((label.reference or {}).get(TYPE, "str")))
 
 
 class Trained:
-    """A trained model; other ranks need not take part.
+    """A trained model that is used by one rank, independently of other ranks.
 
     Args:
         path: A checkpoint, or the folder of a run.
-        context: This rank alone.
+        context: A single-rank context.
     """
 
     def __init__(self, path: Path, context: Context) -> None:
@@ -57,14 +57,14 @@ class Trained:
 
     @property
     def classes(self) -> NDArray[Any] | None:
-        """The labels of the classes in the order of their probabilities, if there are any."""
+        """Return the class labels in the order of their probabilities, or None."""
         count = self.spec.target.classes
         if count is None or self.predictor.task.gives_tokens:
             return None
         return _typed_names(self.spec) if self.spec.target.class_names else np.arange(count)
 
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
-        """All predictions of the task by name, (n, ...) each."""
+        """Return all predictions of the task by name, as arrays (n, ...)."""
         samples = self._open(Pair(x, None), scored=False)
         pieces = [self.predictor.predict(arrays) for arrays in self._batches(samples)]
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
@@ -73,7 +73,7 @@ class Trained:
         """Return the outputs of a custom step by name, or its only unnamed output.
 
         Args:
-            objects: What `fit` was given in this process, see `offer_objects`.
+            objects: The Python objects that were passed to `fit` in this process.
         """
         from mpidl.inference.custom.data import open_batches
         from mpidl.inference.custom.outputs import VALUE
@@ -111,10 +111,10 @@ class Trained:
                 yield samples.read(low, min(low + size, len(samples)))
 
     def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
-        """Samples as the model takes them.
+        """Open the samples in the form that the model expects.
 
         Raises:
-            DataError: They do not fit.
+            DataError: The samples do not match the model.
         """
         predictor, context = self.predictor, self._context
         # An earlier call may have adapted the model to files of another grid size.
@@ -167,7 +167,7 @@ class Trained:
         return next((field.name for field in self.spec.target.fields), LABEL)
 
     def _fitting(self, features: Features) -> Arrays:
-        """The arrays under the names of the model's fields, in their shapes."""
+        """Rename and reshape the arrays to match the model's input fields."""
         given = features.arrays
         wanted = self.spec.features
         if len(wanted) == 1 and len(given) == 1:
@@ -203,21 +203,23 @@ def _collate_of(objects: Mapping[str, Any]) -> AbstractContextManager[None]:
 
 
 def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:
-    """Samples in the shape that the model takes; channels may come first.
+    """Return samples in the model's input shape, transposing channels-first images.
 
     Raises:
-        DataError: They have another shape.
+        DataError: The samples have a different shape.
     """
-    own, wanted = array.shape[1:], field.shape
-    if own == wanted:
+    actual, wanted = array.shape[1:], field.shape
+    if actual == wanted:
         return array
-    if own == (1,) and wanted == ():
+    if actual == (1,) and wanted == ():
         return array[:, 0]
-    if len(own) == 3 and (*own[1:], own[0]) == wanted:
+    if len(actual) == 3 and (*actual[1:], actual[0]) == wanted:
         return np.moveaxis(array, 1, -1)
-    one = array.shape in (wanted, (*wanted, 1))
+    is_single_sample = array.shape in (wanted, (*wanted, 1))
     raise DataError(
-        f"has samples of shape {own}, but the model takes {wanted}",
+        f"has samples of shape {actual}, but the model takes {wanted}",
         where="x",
-        remedy="for a single sample give x[None]" if one else "give samples of that shape",
+        remedy="for a single sample give x[None]"
+        if is_single_sample
+        else "give samples of that shape",
     )

@@ -1,4 +1,4 @@
-"""Runs a training from Python: the same trainer, guards and files as of `mpidl train`."""
+"""Runs training from Python, with the same trainer, checks and files as `mpidl train`."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ Records = list[dict[str, Any]]
 
 @dataclass(frozen=True)
 class StartingPoint:
-    """How a run begins.
+    """How to treat an earlier run in the output folder.
 
     Attributes:
-        resume: From its newest checkpoint, which has to be there.
-        auto_resume: From its newest checkpoint, if there is one.
-        overwrite: Delete an earlier run in its folder.
+        resume: Resume from the latest checkpoint, which must exist.
+        auto_resume: Resume from the latest checkpoint, if there is one.
+        overwrite: Delete the earlier run.
     """
 
     resume: bool = False
@@ -48,7 +48,7 @@ class StartingPoint:
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """What has come of a run.
+    """The result of `train`.
 
     Attributes:
         records: The metrics of the whole run.
@@ -63,7 +63,7 @@ class TrainingResult:
 def train(
     tree: Tree, start: StartingPoint, context: Context, callbacks: Sequence[Any], *, verbose: bool
 ) -> TrainingResult:
-    """Train. Collective.
+    """Train a run to its end or until it is stopped. Collective.
 
     Args:
         tree: All settings, the same on all ranks.
@@ -89,14 +89,14 @@ def train(
     with context.fail_together("reading the settings"):
         config = build(tree, logger.info)
     config = follow_checkpoint(config, context, resumes=start.resume or start.auto_resume)
-    found = TrainingJob(config, make, prepare, _finish).run(context)
-    if found is None:
+    outcome = TrainingJob(config, make, prepare, _finish).run(context)
+    if outcome is None:
         raise ConfigError(
             "this rank was a spare, and has no model",
             setting="fault.spares",
-            remedy="let programs of Python train with fault={'spares': 0}",
+            remedy="when training from Python, set fault={'spares': 0}",
         )
-    return found
+    return outcome
 
 
 def _write_settings(tree: Tree, folder: Path) -> None:
@@ -109,21 +109,23 @@ def _finish(trainer: Trainer, result: RunResult) -> TrainingResult:
     trainer.close()
     path = trainer.output / METRICS
     records = trainer.context.on_root(lambda: read_metrics(path), f"reading {path}", Records)
-    asked = any(isinstance(one, StopRequest) and one.by_system for one in trainer.observers)
+    asked = any(
+        isinstance(observer, StopRequest) and observer.by_system for observer in trainer.observers
+    )
     ended = result.stopped and any(trainer.context.allgather_object(asked, bool))
     return TrainingResult(result, records, ended)
 
 
 def check_output(output: str | None, start: StartingPoint) -> None:
-    """Refuse a folder with an earlier run, unless the user says what becomes of that. On one rank.
+    """Reject an output folder with an earlier run unless resuming or overwriting. Runs on one rank.
 
     Raises:
-        ConfigError: It has one, or none is named where one has to be.
+        ConfigError: The folder has a run, or `resume` or `overwrite` is set without `output`.
         RunLockError: Another job is training in it.
     """
     if output is None:
         if start.overwrite or start.auto_resume:
-            what = "overwrite and resume are for a run whose folder is named"
+            what = "overwrite and resume require an output folder"
             raise ConfigError(what, where="mpidl.fit", remedy='add output="runs/NAME"')
         return
     check_unlocked(Path(output))  # before the samples are stored
@@ -139,10 +141,10 @@ def check_output(output: str | None, start: StartingPoint) -> None:
 
 
 def choose_folder(output: str | None, model: str) -> str:
-    """The folder of a new run: below runs/, unless the user names one. On one rank."""
+    """Return `output`, or create a new numbered folder under runs/. Runs on one rank."""
     if output is not None:
         return output
-    number, name = 1, re.sub(r"\W+", "-", model.rpartition(":")[2])  # of "net.py:Net" the last
+    number, name = 1, re.sub(r"\W+", "-", model.rpartition(":")[2])  # "net.py:Net" gives "Net"
     while True:
         folder = Path("runs", f"{name}-{number}")
         try:

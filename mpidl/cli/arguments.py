@@ -144,8 +144,7 @@ class ModelOptions(Protocol):
     """Options of a command that uses a model."""
 
     @property
-    def checkpoint(self) -> Path:
-        """The model."""
+    def checkpoint(self) -> Path: ...
 
     @property
     def backend(self) -> str: ...

@@ -75,7 +75,7 @@ class AuditCommand(Command, frozen=True):
 
 def _verify(args: AuditCommand, logs: Logs) -> JsonObject:
     """Report whether the logs are intact."""
-    bad = [one for one in logs.findings if not (one.unfinished and args.unfinished)]
+    bad = [item for item in logs.findings if not (item.unfinished and args.unfinished)]
     records = sum(len(scan.records) for scan in logs.scans.values())
     if not args.json:
         for finding in logs.findings:
@@ -89,7 +89,7 @@ def _verify(args: AuditCommand, logs: Logs) -> JsonObject:
         "logs": len(logs.scans),
         "records": records,
         "signatories": list(logs.signatories),
-        "findings": [str(one) for one in logs.findings],
+        "findings": [str(item) for item in logs.findings],
         "status": 1 if bad else 0,
     }
 

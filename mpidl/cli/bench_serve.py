@@ -128,7 +128,7 @@ async def _measure(
     show = (lambda line: None) if quiet else print
     connect = PROTOCOLS[args.protocol].connect
     connections = [connect(address, message, args.timeout) for _ in range(MOST_CONNECTIONS)]
-    sends = [one.send for one in connections]
+    sends = [connection.send for connection in connections]
     measurements: list[tuple[dict[str, Any], LoadResult]] = []
     show(HEAD)
     async with contextlib.AsyncExitStack() as stack:

@@ -69,13 +69,13 @@ class OptionGroup(Section, frozen=True):
         exclusive, group = cls.AT_MOST_ONE or cls.EXACTLY_ONE, parser
         if exclusive:
             group = parser.add_mutually_exclusive_group(required=bool(cls.EXACTLY_ONE))
-        texts = documented(cls)
+        docs = documented(cls)
         for field in fields_of(cls):
             kind = cls.keys()[field.name]
             if is_section(kind):
                 kind.add_arguments(parser)
             elif field.name not in cls.HIDDEN:
-                names, options = describe_argument(field, kind, texts.get(field.name, ""))
+                names, options = describe_argument(field, kind, docs.get(field.name, ""))
                 (group if field.name in exclusive else parser).add_argument(*names, **options)
 
     @classmethod

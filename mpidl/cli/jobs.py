@@ -48,7 +48,7 @@ class JobsCommand(Command, frozen=True):
         limit = None if self.all or self.job else SHOWN
         statuses = list(find_statuses(islice(records, limit)))
         if self.job is not None:
-            statuses = [one for one in statuses if is_task(self.job, one)] or statuses
+            statuses = [item for item in statuses if is_task(self.job, item)] or statuses
         if self.resume:
             return {"jobs": _resume(statuses, self.job)}
         if not self.json:

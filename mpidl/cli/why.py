@@ -78,7 +78,7 @@ def find_run(named: Path) -> Path:
     if named.exists() or not word[:1].isalnum():
         return named
     listed = list(find_statuses(record for record in load_records() if is_meant(word, record)))
-    status = next((one for one in listed if is_task(word, one)), next(iter(listed), None))
+    status = next((item for item in listed if is_task(word, item)), next(iter(listed), None))
     if status is None:
         raise DataError(
             "there is no such folder, and no such job of 'mpidl submit'",
@@ -135,9 +135,9 @@ def _print_last(flight: Flight, frames: int) -> None:
     """Print a rank's last collectives and its stack trace."""
     if flight.collectives:
         print(f"\nrank {flight.rank}, last collectives:")
-    for one in flight.collectives[-COLLECTIVES:]:
-        took = f"{1000 * (one.ended - one.begun):.2f} ms" if one.ended else "not finished"
-        print(f"  step {one.step}, {one.phase}: {one}, {one.state} ({took})")
+    for entry in flight.collectives[-COLLECTIVES:]:
+        took = f"{1000 * (entry.ended - entry.begun):.2f} ms" if entry.ended else "not finished"
+        print(f"  step {entry.step}, {entry.phase}: {entry}, {entry.state} ({took})")
     if flight.stack.calls:
         crash = f", {flight.stack.crash}" if flight.stack.crash else ""
         print(f"rank {flight.rank}{crash}, most recent call first:")

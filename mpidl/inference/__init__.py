@@ -1,1 +1,1 @@
-"""Using trained models."""
+"""Inference with trained models: prediction, quantization and export."""

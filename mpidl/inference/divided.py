@@ -1,4 +1,4 @@
-"""A trained model of which each rank has a part, and what the ranks of a group do with it."""
+"""Model-parallel inference: each rank of a group holds one shard of a trained model."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ from mpidl.inference.predict import Predictor, read_trained_spec
 from mpidl.models.custom import as_stored
 from mpidl.parallel.ranks import Division
 
-PARAMETERS = ("parameters", "state", AVERAGE)  # what of a checkpoint is needed
+PARAMETERS = ("parameters", "state", AVERAGE)  # the checkpoint buffers that inference needs
 Fields = Mapping[str, tuple[tuple[int, ...], str]]  # shape and dtype of arrays
 
 
 class DividedPredictor(Predictor):
-    """A trained model of which each rank has a part. Collective.
+    """A `Predictor` that holds this rank's shard of a model. Collective.
 
     Args:
-        path: As of `Predictor`, like the next ones.
-        context: The ranks that have the model together.
+        path: A checkpoint file or run folder.
+        context: The ranks that hold the model together.
 
     Attributes:
-        pass_samples: Lets all ranks compute the outputs of samples, given the input fields and
-            memory for the result; on the rank that leads a group.
+        pass_samples: On the group's leader, a function that runs a forward pass on all ranks, given
+            the input fields and an output buffer.
 
     Raises:
-        ConfigError: The model or its task cannot be divided.
+        ConfigError: The model or its task does not support model parallelism.
     """
 
     through: DividedForward
@@ -56,49 +56,49 @@ class DividedPredictor(Predictor):
 
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
         file = context.on_root(lambda: ckpt.find(path), f"looking for {path}", Path)
-        held = ckpt.load_snapshot(file, context, Admission.of_site().file, PARAMETERS)
+        snapshot = ckpt.load_snapshot(file, context, Admission.of_site().file, PARAMETERS)
         self.ops = create_ops_together(backend, context)
         with context.fail_together(f"building the model of {file}"):
-            self.config = read_stored_config(held.meta, file)
-            self.spec = read_trained_spec(held.meta, file)
+            self.config = read_stored_config(snapshot.meta, file)
+            self.spec = read_trained_spec(snapshot.meta, file)
             self.task = self.config.task.create(self.spec)
             if not self.task.divisible:
                 raise ConfigError(
-                    f"the task {self.spec.task!r} needs whole models",
+                    f"the task {self.spec.task!r} does not support model parallelism",
                     option="--parallel",
-                    remedy="leave it out",
+                    remedy="omit --parallel",
                 )
-            # whole outputs may be larger than a device
+            # Score on the host: the gathered outputs may not fit on one device.
             self.scoring_ops = create_ops("numpy", context.local_rank, context.threads)
             part = division.divide
-            with as_stored(held.meta.parameters):
+            with as_stored(snapshot.meta.parameters):
                 self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
             self.inputs = Inputs(self.task, self.model)
             self.through = DividedForward(self.model, division)
             rows = find_own_rows(self.task, self.through.samples)
             self.through.apart = rows is not None
             self.own_inputs = Inputs(self.task, self.model, rows)
-        load_part(self.model, division, held, context)
+        load_part(self.model, division, snapshot, context)
         self.through.lending.renew()
-        self.path, self.meta = file, held.meta
+        self.path, self.meta = file, snapshot.meta
 
     @cached_property
     def digest(self) -> str:
-        """As of `Predictor`; of the file, since no rank has all parameters."""
+        """Return a digest of the checkpoint's metadata, since no rank has all parameters."""
         return hashlib.sha256(msgspec.json.encode(self.meta.parts)).hexdigest()
 
     def outputs(
         self, arrays: Arrays, out: NDArray[np.float32] | None = None
     ) -> NDArray[np.float32]:
-        """See `Predictor.outputs`; on the rank that leads a group."""
-        raw = self.task.features(arrays)  # refuses bad ones before the others are asked
-        found = np.empty((len(raw[0]), *self.shape), np.float32) if out is None else out
-        self.pass_samples({field.name: arrays[field.name] for field in self.spec.features}, found)
-        return found
+        """Run a forward pass on the whole group. Call it on the leader only."""
+        raw = self.task.features(arrays)  # validates before the other ranks are involved
+        result = np.empty((len(raw[0]), *self.shape), np.float32) if out is None else out
+        self.pass_samples({field.name: arrays[field.name] for field in self.spec.features}, result)
+        return result
 
 
 class GroupPart:
-    """This rank's part of a model that a group has. Collective, like its methods.
+    """This rank's shard of a group's model. The constructor and all methods are collective.
 
     Args:
         context: The ranks of the group; the first one leads.
@@ -113,7 +113,7 @@ class GroupPart:
         self._space = self.predictor.ops.workspace()
 
     def _find_sources(self) -> dict[int, int]:
-        """The ranks that have outputs which no other has -> which part of each sample."""
+        """Map each rank that holds distinct outputs to its index along the sequence axis."""
         mesh = self.division.mesh
         places = {rank: mesh.coordinates(rank) for rank in range(mesh.model)}
         parts = mesh.sequence if self.predictor.through.samples.outputs_apart else 1
@@ -129,58 +129,64 @@ class GroupPart:
         """Pass samples through the model and return this rank's buffer for `gather_outputs`.
 
         Args:
-            fields: Input fields of the samples, (n, *field shape) each.
-            arrays: These, on the lead.
+            fields: Shape (n, *field shape) and dtype of each input field.
+            arrays: The input arrays on the leader; None on other ranks.
         """
         predictor, through = self.predictor, self.predictor.through
-        held = self._share(fields, arrays)
+        local_inputs = self._share(fields, arrays)
         with self.context.fail_together("preparing samples"):
-            x = predictor.own_inputs.features(held) if self.division.stages.rank == 0 else None
+            x = (
+                predictor.own_inputs.features(local_inputs)
+                if self.division.stages.rank == 0
+                else None
+            )
             count = next(iter(fields.values()))[0][0]
             dtype = predictor.model.parameters.compute_dtype
-            own = self._space.get("outputs", (count, *through.own_shape), dtype)
-        through.run(x, own)
-        return own
+            local_outputs = self._space.get("outputs", (count, *through.own_shape), dtype)
+        through.run(x, local_outputs)
+        return local_outputs
 
     def _share(self, fields: Fields, arrays: Arrays | None) -> dict[str, NDArray[Any]]:
-        """What this rank needs of the samples that the lead has."""
+        """Distribute the leader's inputs and return the part that this rank needs."""
         rows, replica = self.predictor.own_inputs.rows, self.division.replica
-        held = {}
+        local = {}
         for name, (shape, dtype) in fields.items():
             if rows is not None and name in rows.fields:
                 if self.division.stages.rank == 0:
-                    held[name] = self._deal(name, shape, dtype, arrays)
+                    local[name] = self._deal(name, shape, dtype, arrays)
                 continue
             whole = np.empty(shape, dtype) if arrays is None else np.ascontiguousarray(arrays[name])
             broadcast(whole.reshape(-1).view(np.uint8), comm=replica, name=name)
-            held[name] = whole
-        return held
+            local[name] = whole
+        return local
 
     def _deal(
         self, name: str, shape: tuple[int, ...], dtype: str, arrays: Arrays | None
     ) -> NDArray[Any]:
-        """This rank's rows of a field; the ranks of the first stage get theirs from the lead."""
+        """Scatter a field's rows from the leader to the first pipeline stage; return the local
+        rows.
+        """
         mesh, replica = self.division.mesh, self.division.replica
-        own = np.empty((shape[0], shape[1] // mesh.sequence, *shape[2:]), dtype)
+        local = np.empty((shape[0], shape[1] // mesh.sequence, *shape[2:]), dtype)
         if arrays is None:
-            recv(own.reshape(-1).view(np.uint8), 0, comm=replica)
-            return own
+            recv(local.reshape(-1).view(np.uint8), 0, comm=replica)
+            return local
         parts = np.split(arrays[name], mesh.sequence, axis=1)
         for rank in range(1, replica.size):
             at = mesh.coordinates(rank)
             if at.pipeline == 0:
                 part = np.ascontiguousarray(parts[at.sequence])
                 send(part.reshape(-1).view(np.uint8), rank, comm=replica)
-        own[...] = parts[0]
-        return own
+        local[...] = parts[0]
+        return local
 
-    def gather_outputs(self, own: Array, out: NDArray[np.float32] | None) -> None:
-        """Fill the lead's memory with the outputs of the ranks of the last stage."""
+    def gather_outputs(self, local: Array, out: NDArray[np.float32] | None) -> None:
+        """Gather the outputs of the last pipeline stage into `out` on the leader."""
         replica, divided = self.division.replica, self.predictor.through.samples.divided
         for rank, part in self._sources.items():
-            host = np.empty(own.shape, np.float32)
+            host = np.empty(local.shape, np.float32)
             if replica.rank == rank:
-                host[...] = self.predictor.ops.to_host(own)
+                host[...] = self.predictor.ops.to_host(local)
                 if rank:
                     send(host.reshape(-1), 0, comm=replica)
             elif replica.rank == 0:
@@ -191,15 +197,15 @@ class GroupPart:
                 out[...] = host
 
     def close(self) -> None:
-        """Free what this model alone has."""
+        """Free the resources that other models of the group do not share."""
         self.predictor.through.lending.free()
 
     def make_cache(self, blocks: int, block: int, kind: CacheKind) -> None:
-        """Prepare to write texts: keys and values of this rank's layers and heads."""
-        with self.context.fail_together("preparing texts"):
+        """Allocate the KV cache for this rank's layers and heads."""
+        with self.context.fail_together("allocating the KV cache"):
             if self.division.sequence.size * self.division.expert.size > 1:
                 raise ConfigError(
-                    "a text is written token by token, which cannot be divided",
+                    "text generation does not support sequence or expert parallelism",
                     option="--parallel",
                     remedy="use tensor=N, pipeline=N or both",
                 )
@@ -207,7 +213,7 @@ class GroupPart:
             self.decoder = DividedDecoder(model, Cache(model, blocks, block, kind), self.division)
 
     def decode(self, rows: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
-        """The logits of rows of tokens, on the lead."""
+        """Run one decoding step. The logits are valid on the leader."""
         if self.decoder is None:
-            raise BackendError("no cache was made for texts")
+            raise BackendError("the KV cache has not been allocated")
         return self.decoder.logits(rows_on(self.predictor.ops, rows))

@@ -1,8 +1,8 @@
-"""Ranks that have one model together, for models that are too large for one rank.
+"""Leader-follower groups of ranks for inference with models that do not fit on one rank.
 
-The first rank of a group ("lead") does what a single rank does otherwise: it reads samples, writes
-predictions, answers requests. Whenever it passes something through the model, it tells the others,
-who do their part of the same pass.
+The first rank of a group is its leader. It reads samples, writes predictions and answers requests
+like a single-rank predictor. For each forward pass it sends a command to the followers, which
+compute their shards.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 
 TAG = 5
-AWAKE, NAP = 5e-3, 5e-4  # seconds: a rank looks for work all the time, later at intervals
-PATIENCE = 10.0  # seconds that other ranks have to end what one of them has failed in
+AWAKE, NAP = 5e-3, 5e-4  # seconds; followers busy-poll for AWAKE, then sleep NAP between polls
+PATIENCE = 10.0  # seconds that a failed rank waits for the group before it aborts the job
 AXES = ("tensor", "pipeline", "sequence", "expert")
 
 
 class GroupCommand(msgspec.Struct, frozen=True):
-    """What the lead tells the others.
+    """A command from the leader to its followers.
 
     Attributes:
-        what: "open" a model, "pass" samples, make a "cache" for texts, "decode" tokens, "close" the
-            model, or "end".
+        what: "open" a model, run a forward "pass", allocate the KV "cache", "decode" tokens,
+            "close" the model, or "end" the group.
         path: Path of the model to open.
         fields: Shape and dtype of each field of the samples.
-        cache: Blocks, tokens of a block, and the kind.
+        cache: Number of blocks, tokens per block, and kind of the KV cache.
         rows: The tokens to decode.
     """
 
@@ -62,16 +62,16 @@ class GroupCommand(msgspec.Struct, frozen=True):
 
 
 def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
-    """Ranks on each axis, as "tensor=2,pipeline=2".
+    """Parse a --parallel value such as "tensor=2,pipeline=2".
 
     Raises:
-        ConfigError: That is no list of axes and numbers.
+        ConfigError: The value is malformed or names an unknown axis.
     """
     pairs = [part.strip().partition("=") for part in text.split(",") if part.strip()]
     sizes = {name.strip(): int(size) for name, _, size in pairs if size.strip().isdigit()}
     if len(sizes) < len(pairs) or not set(sizes) <= set(AXES):
         raise ConfigError(
-            f"cannot understand {text!r}",
+            f"expected AXIS=RANKS pairs, got {text!r}",
             option=where,
             remedy=f"write tensor=2 or tensor=2,pipeline=2; the axes are {', '.join(AXES)}",
         )
@@ -79,19 +79,19 @@ def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
 
 
 class ModelGroup:
-    """This rank's group. Collective.
+    """This rank's model-parallel group. Collective.
 
-    Whatever the ranks do together ends with an agreement: an error of one of them is raised on all,
-    and they go on with the next command.
+    Every command ends with an error check, so an error on one rank is raised on all ranks and the
+    group can continue with the next command.
 
     Args:
-        context: The ranks to divide into groups.
+        context: The ranks to split into groups.
 
     Attributes:
-        leads: The first ranks of all groups; of use on those only.
+        leads: The context of all group leaders. Meaningful only on a leader.
 
     Raises:
-        ConfigError: The ranks are no multiple of those of a group.
+        ConfigError: The number of ranks is not a multiple of the group size.
     """
 
     def __init__(self, context: Context, config: ParallelConfig) -> None:
@@ -99,24 +99,24 @@ class ModelGroup:
         self.context = context.select(context.rank // mesh.model)
         self.is_lead = self.context.is_root
         self.leads = context.select(int(not self.is_lead))
-        # communicators are few: all models share these
+        # MPI limits the number of communicators, so all models share these.
         self._division = Division.of(msgspec.structs.replace(config, data=1), self.context)
         self._models: dict[int, GroupPart] = {}
         self._next = 0
 
     # --- the lead ---
     def open(self, path: Path, backend: str = "auto") -> Predictor:
-        """Open a model; on the lead.
+        """Load a model on the whole group. Call it on the leader only.
 
         Raises:
-            MpidlError: It cannot be opened, or not be divided so.
+            MpidlError: The model cannot be loaded, or does not support this layout.
         """
         self._next += 1
         number = self._next
         self._do(GroupCommand("open", number, str(path), backend))
         predictor = self._models[number].predictor
         predictor.pass_samples = partial(self._pass_samples, number)
-        predictor.make_decoder = partial(_LedDecoder, self, number, predictor.ops)
+        predictor.make_decoder = partial(_GroupDecoder, self, number, predictor.ops)
         return predictor
 
     def _pass_samples(self, number: int, arrays: Arrays, out: NDArray[np.float32]) -> None:
@@ -124,30 +124,30 @@ class ModelGroup:
         self._do(GroupCommand("pass", number, fields=fields), arrays, out)
 
     def close(self, predictor: Predictor) -> None:
-        """Forget a model; on the lead."""
+        """Unload a model on the whole group. Call it on the leader only."""
         for number, part in list(self._models.items()):
             if part.predictor is predictor:
                 self._do(GroupCommand("close", number))
 
     def end(self) -> None:
-        """Let the other ranks go; on the lead."""
-        self._tell(GroupCommand("end"))
+        """Release the followers from `follow`. Call it on the leader only."""
+        self._send(GroupCommand("end"))
         self._free()
 
     def _do(self, command: GroupCommand, *given: Any) -> Any:
-        self._tell(command)
+        self._send(command)
         return self._follow(command, *given)
 
-    def _tell(self, command: GroupCommand) -> None:
+    def _send(self, command: GroupCommand) -> None:
         data = np.frombuffer(objects.pack(command), np.uint8)
         for rank in range(1, self.context.size):
             self.context.comm.Send(data, rank, TAG)
 
     # --- all ranks ---
     def follow(self) -> None:
-        """Do this rank's part until the lead says that it is over; on the others."""
+        """Execute the leader's commands until it calls `end`. Call it on followers only."""
         while (command := self._wait()).what != "end":
-            with suppress(MpidlError):  # the lead has it too
+            with suppress(MpidlError):  # the leader raises and handles the same error
                 self._follow(command)
         self._free()
 
@@ -165,8 +165,8 @@ class ModelGroup:
                 time.sleep(NAP)
         data = np.empty(status.Get_count(mpi.load().BYTE), np.uint8)
         self.context.comm.Recv(data, 0, TAG)
-        found: GroupCommand = objects.unpack(data, GroupCommand)
-        return found
+        command: GroupCommand = objects.unpack(data, GroupCommand)
+        return command
 
     def _follow(
         self,
@@ -183,12 +183,12 @@ class ModelGroup:
 
     def _agree(self, command: GroupCommand, work: Callable[[], Any]) -> Any:
         """Call `work`, and raise on all ranks if it raises on any rank. Collective."""
-        error, found = None, None
+        error, result = None, None
         try:
-            found = work()
+            result = work()
         except Exception as caught:
             error = caught
-        with self._patience(error):
+        with self._abort_if_stuck(error):
             if error is not None and command.what == "pass":
                 self._models[command.model].predictor.through.drain()
             try:
@@ -197,11 +197,11 @@ class ModelGroup:
                 if command.what == "open":  # perhaps some ranks have it
                     self._models.pop(command.model, None)
                 raise
-        return found
+        return result
 
     def _work(self, command: GroupCommand, arrays: Arrays | None) -> Any:
         if command.what == "open":
-            division = replace(self._division)  # it will know how the samples of this model are cut
+            division = replace(self._division)  # copy, as it stores per-model partitioning
             path = Path(command.path)
             part = GroupPart(path, self.context, command.backend, division)
             self._models[command.model] = part
@@ -216,8 +216,8 @@ class ModelGroup:
         return None
 
     @contextmanager
-    def _patience(self, error: Exception | None) -> Iterator[None]:
-        """End the job if the others do not agree on an error: they wait within the model."""
+    def _abort_if_stuck(self, error: Exception | None) -> Iterator[None]:
+        """Abort the job after a timeout if the other ranks are stuck in a failed forward pass."""
         if error is None:
             yield
             return
@@ -239,8 +239,8 @@ class ModelGroup:
         self.context.abort()
 
 
-class _LedDecoder:
-    """As `Decoder`, for the model of a group; on its lead."""
+class _GroupDecoder:
+    """The leader's `Decoder`, which runs each decoding step on the whole group."""
 
     def __init__(
         self, group: ModelGroup, number: int, ops: Ops, blocks: int, block: int, kind: CacheKind
@@ -251,7 +251,6 @@ class _LedDecoder:
         group._do(GroupCommand("cache", number, cache=(blocks, block, kind)))
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:
-        """See `Decoder.logits`."""
         known = {field.name for field in fields(TokenRows)}  # the others find spans by themselves
         given = {name: array for name, array in vars(rows).items() if name in known}
         arrays = {
@@ -259,5 +258,5 @@ class _LedDecoder:
             for name, array in given.items()
             if array is not None
         }
-        found: NDArray[Any] = self.group._do(GroupCommand("decode", self.number, rows=arrays))
-        return found
+        logits: NDArray[Any] = self.group._do(GroupCommand("decode", self.number, rows=arrays))
+        return logits

@@ -1,4 +1,4 @@
-"""What can be written for samples: a registry, `--output NAME` or `NAME:ARGUMENT`."""
+"""The registry of per-sample outputs, selected with `--output NAME` or `NAME:ARGUMENT`."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ DEFAULT = "predictions"
 
 
 class Passed:
-    """Samples that have passed through the model; what several outputs need is computed once.
+    """Lazily computes and caches a model's results for a set of samples.
 
     Args:
         arrays: The fields of the samples, (n, *field shape).
-        batch: Samples of a pass; None: all. What follows the passes is computed for all at once:
-            a small model is faster than many calls of NumPy.
+        batch: Samples per forward pass; None for all. Postprocessing runs on all samples at once,
+            because per-batch NumPy calls would take longer than a small model.
     """
 
     def __init__(self, predictor: Predictor, arrays: Arrays, batch: int | None = None) -> None:
@@ -40,35 +40,35 @@ class Passed:
         self._batch = batch or self._count
 
     def batches(self) -> Iterator[tuple[slice, Arrays]]:
-        """The samples of each pass: their rows and their fields."""
+        """Yield the row slice and the fields of each batch."""
         for low in range(0, self._count, self._batch):
             rows = slice(low, min(low + self._batch, self._count))
             yield rows, {name: array[rows] for name, array in self.arrays.items()}
 
     @cached_property
     def outputs(self) -> NDArray[np.float32]:
-        """What the model gives, (n, *shape)."""
-        found = np.empty((self._count, *self.predictor.shape), self.predictor.task.dtype)
+        """Return the raw model outputs, with shape (n, *shape)."""
+        outputs = np.empty((self._count, *self.predictor.shape), self.predictor.task.dtype)
         for rows, arrays in self.batches():
-            self.predictor.outputs(arrays, found[rows])
-        return found
+            self.predictor.outputs(arrays, outputs[rows])
+        return outputs
 
     def activations(self, layer: str) -> NDArray[np.float32]:
-        """The output of a layer, (n, ...)."""
+        """Return the output of a layer, with shape (n, ...)."""
         parts = [self.predictor.activations(arrays, layer) for _, arrays in self.batches()]
         return np.concatenate(parts)
 
     @cached_property
     def predictions(self) -> Columns:
-        """What the task makes of it."""
+        """Return the task's predictions by name."""
         return self.predictor.task.predictions(self.outputs)
 
 
 class Output(ABC):
-    """One thing that is written for each sample.
+    """Base class of the outputs that can be written for each sample.
 
     Args:
-        argument: What stands behind the colon, or "".
+        argument: The ARGUMENT of NAME:ARGUMENT, or "".
 
     Raises:
         ConfigError: The model or its task has no such output.
@@ -81,22 +81,22 @@ class Output(ABC):
         self.check()
 
     def check(self) -> None:
-        """Refuse an argument or a task that does not fit."""
+        """Raise `ConfigError` if the argument or the task is not supported."""
         if self.argument:
             raise self.error(f"takes no argument after a colon, but has {self.argument!r}")
 
     @abstractmethod
     def columns(self, passed: Passed) -> Columns:
-        """Arrays (n, ...) by name."""
+        """Return the arrays to write by name, each of shape (n, ...)."""
 
     def error(self, what: str, remedy: str = "") -> ConfigError:
-        """An error that names the output."""
-        remedy = remedy or f"leave it out, or choose another of {', '.join(OUTPUTS)}"
+        """Return an error that names this output."""
+        remedy = remedy or f"omit it, or choose another of {', '.join(OUTPUTS)}"
         return ConfigError(f"the output {self.name!r} {what}", option=SETTING, remedy=remedy)
 
 
 class Predictions(Output):
-    """All that the task predicts: labels and probabilities, or values in their own units."""
+    """All predictions of the task: labels and probabilities, or values in their original units."""
 
     def columns(self, passed: Passed) -> Columns:
         return passed.predictions
@@ -112,7 +112,7 @@ class PredictedArray(Output):
         known = predictor.task.predictions(sample)
         if self.name not in known:
             raise self.error(
-                f"is no output of the task {predictor.spec.task!r}",
+                f"is not an output of the task {predictor.spec.task!r}",
                 f"choose one of {', '.join([*known, 'raw'])}",
             )
 
@@ -121,7 +121,7 @@ class PredictedArray(Output):
 
 
 class Raw(Output):
-    """What the model gives, before the task turns it into predictions."""
+    """The raw model outputs, such as logits, before the task's postprocessing."""
 
     def columns(self, passed: Passed) -> Columns:
         return {"raw": passed.outputs}
@@ -159,10 +159,7 @@ class LayerOutput(Output):
         model = self.predictor.model
         names = [layer.name for layer in model.layers]
         if self.predictor.through is not model:
-            raise self.error(
-                "needs a whole model that a sample passes once: no rollout, and none that ranks "
-                "divide"
-            )
+            raise self.error("is not available for rollouts or with model parallelism")
         if self.argument not in names:
             raise self.error(
                 f"takes the name of a layer, not {self.argument!r}",
@@ -175,7 +172,7 @@ class LayerOutput(Output):
 
 
 class LogLikelihood(Output):
-    """The logarithm of the probability of each token, given those before it."""
+    """The log probability of each token given the preceding tokens."""
 
     def check(self) -> None:
         super().check()
@@ -186,9 +183,9 @@ class LogLikelihood(Output):
         logits = passed.outputs.astype(np.float64)
         targets = self.predictor.task.targets(passed.arrays).reshape(logits.shape[:-1])
         logits -= logits.max(axis=-1, keepdims=True)
-        own = np.take_along_axis(logits, targets[..., None], axis=-1)[..., 0]
-        found = own - np.log(np.exp(logits).sum(axis=-1))
-        return {"log_likelihood": found.astype(np.float32)}
+        target_logits = np.take_along_axis(logits, targets[..., None], axis=-1)[..., 0]
+        log_probability = target_logits - np.log(np.exp(logits).sum(axis=-1))
+        return {"log_likelihood": log_probability.astype(np.float32)}
 
 
 OUTPUTS: Registry[type[Output]] = Registry(
@@ -208,28 +205,27 @@ OUTPUTS: Registry[type[Output]] = Registry(
 
 
 def choose_outputs(wanted: Sequence[str], predictor: Predictor) -> list[Output]:
-    """The outputs that a user names.
+    """Create the outputs that the user requested.
 
     Args:
-        wanted: NAME or NAME:ARGUMENT each; none: what the task predicts.
+        wanted: Outputs as NAME or NAME:ARGUMENT; empty for the task's defaults.
 
     Raises:
-        ConfigError: There is no such output, the model does not have it, or two would write the
-            same arrays.
+        ConfigError: An output is unknown, unsupported by the model, or conflicts with another.
     """
-    found: list[Output] = []
+    outputs: list[Output] = []
     for text in dict.fromkeys(wanted or (DEFAULT,)):
         name, _, argument = text.partition(":")
         OUTPUTS.check(name)
         output = OUTPUTS[name](name, argument, predictor)
-        if name == "top_k" and any(other.name == name for other in found):
+        if name == "top_k" and any(other.name == name for other in outputs):
             raise output.error("is given twice, for the same arrays", "give one number of classes")
-        found.append(output)
-    return found
+        outputs.append(output)
+    return outputs
 
 
 def compute(outputs: Sequence[Output], passed: Passed) -> Columns:
-    """All columns of a batch."""
+    """Return the columns of all outputs for a set of samples."""
     columns: Columns = {}
     for output in outputs:
         columns |= output.columns(passed)

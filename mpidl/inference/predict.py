@@ -38,25 +38,35 @@ from mpidl.task.spec import CUSTOM
 
 
 class Predictor:
-    """A trained model with its input normalization, on every rank. Collective.
+    """A trained model with its input normalization, replicated on every rank. Collective.
+
+    This is the low-level inference API, which takes arrays by field name. `Run.predict` also
+    accepts DataFrames and files, and returns the original class labels.
 
     Args:
-        path: A checkpoint file, a quantized model, or the output folder of a run (its best
-            checkpoint, else the latest).
-        context: The ranks; None: all of the job.
-        backend: Where to compute: "auto", "numpy" or "cupy".
+        path: A checkpoint file, a quantized model, or a run folder. For a folder, the best
+            checkpoint is used if there is one, else the latest.
+        context: The ranks that load the model (default: all ranks of the job).
+        backend: Compute backend: "auto", "numpy" or "cupy".
         ema: Use the moving average of the weights if the run has kept it (`optim.ema`).
 
     Attributes:
-        inputs: Turns samples into inputs of the model.
-        own_inputs: The same; only where ranks divide samples it takes the parts of this rank.
-        scoring_ops: Where whole outputs are compared with targets.
-        make_decoder: What writes texts with the model, see `mpidl.generation.Engine`; None: this
-            rank alone.
+        inputs: Converts samples to model inputs.
+        own_inputs: Like `inputs`, but selects this rank's part of partitioned samples.
+        scoring_ops: The backend on which outputs are compared with targets.
+        make_decoder: Decoder factory for `mpidl.generation.Engine`; None decodes on this rank.
 
     Raises:
-        CheckpointError: There is no such checkpoint, or it is damaged.
-        SecurityError: It has to be signed by somebody trusted, and is not.
+        CheckpointError: The checkpoint does not exist or is corrupt.
+        SecurityError: A trusted signature is required but missing.
+
+    Example:
+        >>> import numpy as np
+        >>> import mpidl
+        >>> run = mpidl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, epochs=5, verbose=False)
+        >>> predictor = mpidl.Predictor(run.path)
+        >>> predictor.predict({"features": np.float32([[1.0], [-1.0]])})["label"].tolist()
+        [1, 0]
     """
 
     make_decoder: MakeDecoder | None = None
@@ -123,21 +133,24 @@ class Predictor:
             )
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        """Take samples with fields of another size, if the model is the same for them.
+        """Rebuild the model for samples of another grid size, keeping its parameters.
 
         Args:
-            shapes: Shape of each field of some data.
+            shapes: Sample shape of each field in the new data.
 
         Raises:
-            ShapeError: The model depends on the size of its samples.
+            ShapeError: The model's parameters depend on the sample size.
         """
         task = regrid(self.task, shapes)
         if task is self.task or self.meta.quantized is not None:
             return
         with as_stored(self.meta.parameters):
-            model, held = build_for_data(self.config.model, task, self.ops), self.model.parameters
+            model, trained = (
+                build_for_data(self.config.model, task, self.ops),
+                self.model.parameters,
+            )
         refuse_other_parameters(self.model, model)
-        model.parameters.values[...], model.parameters.state[...] = held.values, held.state
+        model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
         model.parameters.untouched = False
         load_python_state(model, python_state_of(self.model))
         self.task, self.spec, self.model = task, task.spec, model
@@ -146,11 +159,11 @@ class Predictor:
 
     @cached_property
     def digest(self) -> str:
-        """Tells the parameters, and how products are computed with them, from others."""
-        held = (self.model.parameters.values, self.model.parameters.state)
-        how = msgspec.json.encode(self.meta.quantized)
-        parts = [compute_digest(np.asarray(self.ops.to_host(array))) for array in held]
-        return "".join([*parts, hashlib.sha256(how).hexdigest()])
+        """Return a fingerprint of the parameters, the layer state and the quantization settings."""
+        buffers = (self.model.parameters.values, self.model.parameters.state)
+        quantization = msgspec.json.encode(self.meta.quantized)
+        parts = [compute_digest(np.asarray(self.ops.to_host(array))) for array in buffers]
+        return "".join([*parts, hashlib.sha256(quantization).hexdigest()])
 
     @property
     def trained_by_0_2(self) -> bool:
@@ -160,48 +173,40 @@ class Predictor:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Shape of the outputs for a sample."""
+        """Return the shape of the model's output for one sample."""
         return self.through.output_shape
 
     def outputs(
         self, arrays: Arrays, out: NDArray[np.float32] | None = None
     ) -> NDArray[np.float32]:
-        """What the model gives, before the task turns it into predictions.
+        """Return the raw model outputs, such as logits, with shape (n, *shape).
 
         Args:
-            arrays: The input fields of samples as in the data set, (n, *field shape).
-            out: Takes the result; None: a new array.
-
-        Returns:
-            (n, *shape).
+            arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
+            out: Array to write the result to (default: a new array).
         """
         self.reject_custom("pass arrays to")
-        found = self.ops.to_host(self.through.forward(self.inputs.features(arrays))[0])
+        outputs = self.ops.to_host(self.through.forward(self.inputs.features(arrays))[0])
         if out is None:
-            return np.array(found, self.task.dtype)  # the next pass reuses the memory
-        out[...] = found
+            return np.array(outputs, self.task.dtype)  # the next pass reuses the memory
+        out[...] = outputs
         return out
 
     def activations(self, arrays: Arrays, layer: str) -> NDArray[np.float32]:
-        """The output of a layer.
+        """Return the output of one layer, with shape (n, ...).
 
         Args:
-            arrays: As of `outputs`.
-
-        Returns:
-            (n, ...).
+            arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
+            layer: Name of the layer.
         """
-        found = self.model.forward(self.inputs.features(arrays), until=layer)[0]
-        return np.array(self.ops.to_host(found), self.task.dtype)
+        outputs = self.model.forward(self.inputs.features(arrays), until=layer)[0]
+        return np.array(self.ops.to_host(outputs), self.task.dtype)
 
     def predict(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
-        """Predictions of the task, such as "label" and "probability", or "value".
+        """Return the task's predictions by name, such as "label" and "probability", or "value".
 
         Args:
-            arrays: As of `outputs`.
-
-        Returns:
-            Arrays (n, ...) by name.
+            arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
         """
         return self.task.predictions(self.outputs(arrays))
 

@@ -1,1 +1,1 @@
-"""Samples as they are given to `mpidl.fit`: the same on all ranks or parts, stored once."""
+"""Converts, validates and stores the samples that are passed to `mpidl.fit`."""

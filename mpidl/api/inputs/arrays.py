@@ -1,4 +1,4 @@
-"""Whatever holds numbers as NumPy arrays: lists, DataFrames, tensors of other frameworks."""
+"""Converts lists, DataFrames and tensors of other frameworks to NumPy arrays."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from mpidl.errors import DataError
 
 
 class NumberColumns(NamedTuple):
-    """The numbers of a DataFrame.
+    """A DataFrame encoded as a numeric matrix.
 
     Attributes:
         values: (n, columns) float32; NaN where a value is missing.
-        notes: What was assumed, for people.
+        notes: Messages for the user about assumptions that were made.
     """
 
     values: NDArray[Any]
@@ -28,51 +28,50 @@ class NumberColumns(NamedTuple):
 
 
 def is_frame(data: Any) -> bool:
-    """Whether this has named columns, as a DataFrame of pandas or polars."""
+    """Return whether `data` is a DataFrame, such as one from pandas or polars."""
     return hasattr(data, "columns") and hasattr(data, "dtypes") and not isinstance(data, np.ndarray)
 
 
 def read_frame(
     frame: Any, known: Mapping[str, Reference] | None = None, stored: Roles = NO_ROLES
 ) -> NumberColumns:
-    """The columns of a DataFrame as numbers.
+    """Encode the columns of a DataFrame as numbers, by the same rules as table files.
 
     Args:
-        frame: The DataFrame.
-        known: The columns that a model was trained on; none: of training data.
-        stored: The reading plan and the training data of that model.
+        known: The columns that a model was trained on, or None for training data.
+        stored: That model's reading plan and training data description.
 
     Raises:
-        DataError: A column cannot become numbers, or lacks a name of its own.
+        DataError: A column cannot be encoded, or has no unique name.
     """
     from mpidl.data.tables.read import read_table
     from mpidl.data.tables.stored import FrameTable
 
     roles = replace(stored, missing=True, known=known or {}, apart=True)
     source = read_table(FrameTable(frame), roles, "x")
-    found = source.read(0, source.samples)
-    if others := [name for name in found if name not in ("features", "id")]:
+    arrays = source.read(0, source.samples)
+    if others := [name for name in arrays if name not in ("features", "id")]:
         raise DataError(
             f"the column {others[0]!r} holds lists, which are not numbers",
             where="x",
             column=others[0],
-            remedy="leave the column out, or give its lists as an array of their own",
+            remedy="drop the column, or pass its lists as a separate array",
         )
-    return NumberColumns(found["features"], source.fields["features"].columns, source.notes)
+    return NumberColumns(arrays["features"], source.fields["features"].columns, source.notes)
 
 
-FEATURES = "features"  # the name of a lone field, as of tables in files
+FEATURES = "features"  # default field name, the same as for table files
 
 
 @dataclass(frozen=True)
 class Features:
-    """The inputs of some samples.
+    """The input arrays of a set of samples.
 
     Attributes:
-        arrays: Field -> (n, *shape).
-        columns: Field -> names of its columns, of a DataFrame.
-        notes: What was assumed, for people.
-        moved: Whether channels were first, and are last now.
+        arrays: An array (n, *shape) for each field.
+        columns: Column names of each field that came from a DataFrame.
+        notes: Messages for the user about assumptions that were made.
+        moved: Whether images were transposed from channels-first to channels-last.
     """
 
     arrays: Arrays
@@ -82,7 +81,7 @@ class Features:
 
 
 def to_host(data: Any) -> Any:
-    """A tensor of PyTorch, an array of CuPy or a sparse matrix as an array in host memory."""
+    """Move a PyTorch tensor or CuPy array to host memory, and densify a sparse matrix."""
     if hasattr(data, "detach") and hasattr(data, "cpu"):
         return data.detach().cpu()
     if type(data).__module__.partition(".")[0] == "cupy":
@@ -93,10 +92,10 @@ def to_host(data: Any) -> Any:
 
 
 def to_numeric_array(data: Any, name: str) -> NDArray[Any]:
-    """Data as an array, whatever it holds.
+    """Convert `data` to a NumPy array of any dtype. Masked values become NaN.
 
     Raises:
-        DataError: Its samples have different shapes.
+        DataError: The samples have different shapes, or `data` is a scalar.
     """
     data = to_host(data)
     try:
@@ -105,7 +104,7 @@ def to_numeric_array(data: Any, name: str) -> NDArray[Any]:
         array = np.asarray(data)
     except (ValueError, TypeError) as error:
         raise DataError(
-            f"cannot become one array: {str(error).partition('. ')[0]}",
+            f"cannot be converted to one array: {str(error).partition('. ')[0]}",
             where=name,
             remedy="give samples of one shape: pad or cut them",
         ) from error
@@ -124,13 +123,13 @@ def read_features(
     tokens: bool = False,
     stored: Roles = NO_ROLES,
 ) -> Features:
-    """The inputs of some samples as numbers.
+    """Convert `x` to numeric arrays.
 
     Args:
-        data: An array, what can become one, a DataFrame, or several by their names.
-        known: Columns that a model was trained on, for a DataFrame.
-        tokens: Whole numbers are tokens, and stay what they are.
-        stored: The reading plan and the training data of that model, for a DataFrame.
+        data: An array-like, a DataFrame, or a dict of arrays by field name.
+        known: For a DataFrame, the columns that a model was trained on.
+        tokens: Keep integers as token IDs instead of converting them to floats.
+        stored: For a DataFrame, that model's reading plan and training data description.
     """
     if is_frame(data):
         table = read_frame(data, known, stored)
@@ -150,7 +149,7 @@ def _place(name: Any) -> str:
 
 
 def _numbers(data: Any, name: str, tokens: bool) -> NDArray[Any]:
-    """(n, *shape) numbers: bytes and tokens as they are, others real."""
+    """Return an array (n, *shape) of floats; uint8 and token IDs keep their dtype."""
     array = to_numeric_array(data, name)
     if array.dtype.kind == "O":
         try:  # None becomes NaN
@@ -173,12 +172,12 @@ def _no_numbers(array: NDArray[Any], name: str) -> DataError:
     return DataError(
         f"holds {first!r}, which is not a number",
         where=name,
-        remedy="turn it into numbers; of a pandas DataFrame columns of words are taken as they are",
+        remedy="convert it to numbers, or pass a DataFrame, whose string columns are encoded",
     )
 
 
 def with_channels_last(features: Features) -> Features:
-    """Images as (height, width, channels), where they seem to have their channels first."""
+    """Transpose images to (height, width, channels) if their shape looks channels-first."""
     first = {
         name
         for name, array in features.arrays.items()

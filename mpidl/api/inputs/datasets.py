@@ -1,4 +1,4 @@
-"""Arguments of `fit` that are read lazily: datasets, their code, or the length of a job."""
+"""Handles arguments of `fit` that are read lazily: dataset objects, dataset code, or a length."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class LazyData:
 
     Attributes:
         settings: The entries of the section [data].
-        objects: The program's objects, by the settings that they stand for.
+        objects: The caller's Python objects, keyed by the setting that each one replaces.
         samples: The length of the training dataset, if it is an object or a number; else 0.
     """
 
@@ -111,10 +111,9 @@ def place_lazily(request: GivenData) -> LazyData:
         if isinstance(argument, str | Path | int | np.integer):
             data.settings[split] = str(argument)
         else:
-            pair = (
-                argument if isinstance(argument, tuple) and len(argument) == 2 else (argument, None)
-            )
-            data.add(split, open_object(*pair, split))
+            is_pair = isinstance(argument, tuple) and len(argument) == 2
+            samples, labels = argument if is_pair else (argument, None)
+            data.add(split, open_object(samples, labels, split))
     return data
 
 

@@ -31,7 +31,7 @@ SHARE = 0.2  # default fraction of the samples that is held out for validation
 
 @dataclass(frozen=True)
 class GivenData:
-    """What `fit` is told of the data, see there."""
+    """The data arguments of `fit`."""
 
     x: Any
     y: Any
@@ -43,13 +43,13 @@ class GivenData:
 def place(
     request: GivenData, wish: SampleOptions, storage: SampleStorage, context: Context
 ) -> SampleFolders:
-    """Folders of data sets with the samples. Collective.
+    """Return the dataset folders for the arguments, storing the samples if necessary. Collective.
 
     Args:
-        wish: What is wanted of samples that have to be stored.
+        wish: How to encode samples that must be stored.
 
     Raises:
-        MpidlError: There is no such data, or they cannot be trained on.
+        MpidlError: The data does not exist or is not suitable for training.
     """
     with context.fail_together("looking at x, y and test"):
         folders = find_folders(request)
@@ -57,9 +57,9 @@ def place(
     used = context.allgather_object(folders is not None, bool)
     if len(set(used)) > 1:
         raise ConfigError(
-            "some ranks give a folder, and others samples",
+            "some ranks passed a folder, but others passed samples",
             where="x",
-            remedy="give all ranks the same",
+            remedy="pass the same kind of x on all ranks",
             agreed=True,
         )
     if folders is not None:
@@ -104,15 +104,19 @@ def is_disabled_split(argument: Any) -> bool:
 
 
 def find_folders(request: GivenData) -> SampleFolders | None:
-    """The data sets that x and test name, if x names one."""
+    """Return the dataset folders if `x` is the path of a stored dataset, else None."""
     if not isinstance(request.x, str | Path):
         return None
     train, splits = find_splits(Path(request.x))
     if not (train / NAME).is_file():
         return None  # raw files
     if request.y is not None:
-        remedy = 'leave out y; data={"label": NAME} chooses among several labels'
-        raise ConfigError("a data set has its own labels", where="y", remedy=remedy)
+        remedy = 'omit y; data={"label": NAME} chooses among several labels'
+        raise ConfigError(
+            "cannot be given with a stored dataset, which has its own labels",
+            where="y",
+            remedy=remedy,
+        )
     if is_disabled_split(request.validation) or (
         is_disabled_split(request.test) and is_default_split(request.validation)
     ):
@@ -135,9 +139,10 @@ def _named_folder(split: str, argument: Any) -> Path | None:
     if isinstance(argument, str | Path):
         return Path(argument)
     raise ConfigError(
-        f"{split} is {argument!r}, but x is a data set, whose samples are not divided again",
+        f"{split} is {argument!r}, but x is a stored dataset, which cannot be split again",
         where=WHERE,
-        remedy=f"name a folder with {split} data, or divide them: mpidl shard --split 0.8,0.2",
+        remedy=f"name a folder with {split} data, or split the raw data: mpidl shard --split "
+        "0.8,0.2",
     )
 
 
@@ -194,7 +199,7 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int)
 
 
 def is_names(y: Any) -> bool:
-    """Whether y is a list of names of columns."""
+    """Return whether `y` is a list of column names."""
     return isinstance(y, list) and all(isinstance(name, str) for name in y)
 
 
@@ -204,5 +209,6 @@ def _invalid_split(split: str, argument: Any) -> ConfigError:
     return ConfigError(
         f"{split} is {shown}",
         where=WHERE,
-        remedy=f"give a share of the samples, as {split}=0.2, or separate samples: {split}=(x, y)",
+        remedy=f"give a fraction of the samples, as {split}=0.2, or separate samples: {split}=(x, "
+        "y)",
     )

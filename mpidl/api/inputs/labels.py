@@ -1,4 +1,4 @@
-"""What is to be learned: classes of any kind and number, or amounts. All ranks agree on it."""
+"""Infers whether labels are classes or regression targets, and encodes them alike on all ranks."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from mpidl.api.inputs.arrays import to_numeric_array
 from mpidl.comm.context import Context
 from mpidl.errors import DataError
 
-LABEL = "label"  # the name of the field, as of tables in files
-TYPE = "type"  # of the labels as they were given, in the reference of the field
-MANY = 20_000  # different values that a rank counts
-FEW = 20  # different whole numbers that may be classes, though they are real numbers
+LABEL = "label"  # field name, the same as for table files
+TYPE = "type"  # key in the field's reference that records the labels' Python type
+MANY = 20_000  # maximum number of distinct values that a rank tracks
+FEW = 20  # integral floats count as classes if they have at most this many distinct values
 Shape = tuple[int, ...]
 
 
 class LabelSummary(msgspec.Struct, frozen=True):
-    """What one rank sees of the labels.
+    """Summary of the labels on one rank.
 
     Attributes:
-        count: Samples.
-        kind: Kind of the values, as of NumPy's dtypes: "U", "b", "i" or "f".
-        shape: Shape of the labels of one sample.
-        values: The different ones, in order, up to `MANY`; of one label for each sample.
-        whole: Whether all are whole numbers.
-        one_hot: Whether each sample has one 1 among zeros.
-        binary: Whether all are 0 or 1.
+        count: Number of samples.
+        kind: NumPy dtype kind: "U", "b", "i" or "f".
+        shape: Shape of one sample's label.
+        values: For scalar labels, the sorted distinct values, truncated after `MANY` + 1.
+        whole: Whether all values are integral.
+        one_hot: Whether all labels are one-hot vectors.
+        binary: Whether all values are 0 or 1.
     """
 
     count: int
@@ -44,7 +44,7 @@ class LabelSummary(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, array: NDArray[Any]) -> LabelSummary:
-        """What there is to see in labels (n, *shape)."""
+        """Summarize a label array of shape (n, *shape)."""
         kind, real = array.dtype.kind.replace("u", "i"), array.dtype.kind == "f"
         shape = array.shape[1:]
         if not len(array):
@@ -60,15 +60,15 @@ class LabelSummary(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Coding:
-    """How labels become what a data set holds.
+    """The encoding of labels in a stored dataset.
 
     Attributes:
-        classes: The labels of the classes in their order; none: there are none, or they are numbers
-            from 0 on.
-        one_hot: Labels are one 1 among zeros for each class.
-        real: Labels are amounts.
-        task: What a model learns; "": the data set tells.
-        note: What was decided, for people.
+        classes: The original label of each class index. Empty for regression, or if the labels
+            already are the indices 0, 1, ...
+        one_hot: The labels are one-hot vectors.
+        real: The labels are regression targets.
+        task: The task to train, or "" to infer it from the dataset.
+        note: A message for the user about what was inferred.
     """
 
     classes: tuple[str | bool | int | float, ...] = ()
@@ -79,19 +79,19 @@ class Coding:
 
     @property
     def names(self) -> tuple[str, ...] | None:
-        """The classes as texts."""
+        """Return the class names as strings, or None."""
         return tuple(map(str, self.classes)) or None
 
     @property
     def kind(self) -> str:
-        """The type of the classes by its name in Python, for `typed`."""
+        """Return the name of the classes' Python type, for `typed`."""
         return type(self.classes[0]).__name__ if self.classes else "int"
 
     def encode(self, array: NDArray[Any]) -> NDArray[Any]:
-        """Labels as they are stored.
+        """Encode labels for storage.
 
         Raises:
-            DataError: One is none of the classes.
+            DataError: A label is not one of the classes.
         """
         if self.real:
             return array.astype(np.result_type(array.dtype, np.float32), copy=False)
@@ -100,7 +100,7 @@ class Coding:
         if not self.classes:
             kinds: dict[str, np.dtype[Any]] = {"b": np.dtype(np.uint8), "f": np.dtype(np.int64)}
             return array.astype(kinds.get(array.dtype.kind, array.dtype), copy=False)
-        numbers = {one: number for number, one in enumerate(self.classes)}
+        numbers = {label: number for number, label in enumerate(self.classes)}
         values, inverse = np.unique(array, return_inverse=True)
         unknown = [value for value in values.tolist() if value not in numbers]
         if unknown:
@@ -115,22 +115,17 @@ class Coding:
 
 
 def typed(names: Sequence[str], kind: str) -> NDArray[Any]:
-    """The labels of classes as they were given.
-
-    Args:
-        names: The classes as texts.
-        kind: `Coding.kind`.
-    """
+    """Convert class names back to labels of the Python type `kind`, as given by `Coding.kind`."""
     if kind == "bool":
         return np.array([name == "True" for name in names])
     return np.array(names).astype({"int": np.int64, "float": np.float64}.get(kind, np.str_))
 
 
 def read_labels(data: Any) -> NDArray[Any]:
-    """Labels as an array (n, *shape) of texts, booleans or numbers.
+    """Convert `y` to an array (n, *shape) of strings, booleans or numbers.
 
     Raises:
-        DataError: There is none for a sample, or they are something else.
+        DataError: A string label is missing, or the type is not supported.
     """
     array = to_numeric_array(data, "y")
     if array.ndim == 2 and array.shape[1] == 1:
@@ -143,13 +138,13 @@ def read_labels(data: Any) -> NDArray[Any]:
         raise DataError(
             f"holds {array.dtype}, which are not labels",
             where="y",
-            remedy="give classes as texts or numbers, or amounts as numbers",
+            remedy="pass classes as strings or numbers, and regression targets as numbers",
         )
     return array.astype(np.float32) if array.dtype == np.float16 else array
 
 
 def _plain(array: NDArray[Any]) -> NDArray[Any]:
-    """Python objects as texts, or as numbers with NaN for missing ones."""
+    """Convert an object array to strings, booleans, or numbers with NaN for missing values."""
     values = array.reshape(-1).tolist()
     lacking = [value is None or value != value or "NA" in type(value).__name__ for value in values]
     kinds = {type(value) for value, lacks in zip(values, lacking, strict=True) if not lacks}
@@ -165,32 +160,29 @@ def _plain(array: NDArray[Any]) -> NDArray[Any]:
         return array.astype(np.bool_)
     if str in kinds:
         others = ", ".join(sorted(kind.__name__ for kind in kinds))
-        raise DataError(
-            f"holds {others} beside each other", where="y", remedy="give labels of one type"
-        )
+        raise DataError(f"mixes the types {others}", where="y", remedy="give labels of one type")
     try:
         real = [np.nan if lacks else value for value, lacks in zip(values, lacking, strict=True)]
-        found = np.array(real)
-        return found.reshape(array.shape)
+        return np.array(real).reshape(array.shape)
     except (TypeError, ValueError) as error:
         raise DataError(
-            "holds something else than labels", where="y", remedy="give texts or numbers"
+            "holds values that are not labels", where="y", remedy="pass strings or numbers"
         ) from error
 
 
-def agree(own: LabelSummary, task: str, context: Context) -> Coding:
-    """How the labels of all ranks are coded. Collective.
+def agree(local: LabelSummary, task: str, context: Context) -> Coding:
+    """Choose one label encoding for all ranks. Collective.
 
     Args:
-        task: What a model is to learn, where the user says so; "" or "auto": the labels decide.
+        task: The task that the user chose; "" or "auto" infers it from the labels.
 
     Raises:
-        DataError: The ranks have unlike labels, or there is nothing to learn.
+        DataError: The ranks have different kinds of labels, or the labels are unusable.
     """
-    seen = [one for one in context.allgather_object(own, LabelSummary) if one.count]
+    seen = [summary for summary in context.allgather_object(local, LabelSummary) if summary.count]
     if not seen:
         return Coding()
-    kinds, shapes = {one.kind for one in seen}, {one.shape for one in seen}
+    kinds, shapes = {summary.kind for summary in seen}, {summary.shape for summary in seen}
     if len(shapes) > 1 or (len(kinds) > 1 and "U" in kinds):
         raise DataError(
             "the ranks have labels of different types or shapes",
@@ -200,33 +192,33 @@ def agree(own: LabelSummary, task: str, context: Context) -> Coding:
         )
     task = "" if task == "auto" else task
     if shapes != {()}:
-        return _several(seen, next(iter(shapes)), kinds, task)
-    return _one(seen, kinds, task)
+        return _array_coding(seen, next(iter(shapes)), kinds, task)
+    return _scalar_coding(seen, kinds, task)
 
 
-def _several(seen: Sequence[LabelSummary], shape: Shape, kinds: set[str], task: str) -> Coding:
-    """Several labels for each sample."""
+def _array_coding(seen: Sequence[LabelSummary], shape: Shape, kinds: set[str], task: str) -> Coding:
+    """Choose the encoding of array-valued labels."""
     if "U" in kinds:
         raise DataError(
-            f"has texts of shape {shape} for each sample",
+            f"has an array of strings of shape {shape} for each sample",
             where="y",
             remedy="give one class for each sample",
             agreed=True,
         )
-    if task in ("", "classification") and all(one.one_hot for one in seen):
+    if task in ("", "classification") and all(summary.one_hot for summary in seen):
         return Coding(one_hot=True, note=f"y has one 1 in each row: {shape[0]} classes")
-    binary = "f" not in kinds and all(one.binary for one in seen)
+    binary = "f" not in kinds and all(summary.binary for summary in seen)
     if len(shape) == 1 and binary and task in ("", "multilabel"):
         return Coding(task="multilabel", note=f"learning {shape[0]} labels of 0 and 1")
     whole = task == "segmentation" or (len(shape) > 1 and "f" not in kinds and not task)
     return Coding(real=not whole)
 
 
-def _one(seen: Sequence[LabelSummary], kinds: set[str], task: str) -> Coding:
-    """One label for each sample."""
-    samples = sum(one.count for one in seen)
-    values = sorted({value for one in seen for value in one.values})
-    whole = all(one.whole for one in seen)
+def _scalar_coding(seen: Sequence[LabelSummary], kinds: set[str], task: str) -> Coding:
+    """Choose the encoding of scalar labels."""
+    samples = sum(summary.count for summary in seen)
+    values = sorted({value for summary in seen for value in summary.values})
+    whole = all(summary.whole for summary in seen)
     if problem := _problem(values, kinds, task, whole):
         what, remedy = problem
         raise DataError(what, where="y", remedy=remedy, agreed=True)
@@ -236,7 +228,11 @@ def _one(seen: Sequence[LabelSummary], kinds: set[str], task: str) -> Coding:
     if kinds == {"f"}:
         values = [int(value) for value in values]
     shown = ", ".join(map(str, values[:5])) + (", ..." if len(values) > 5 else "")
-    hint = "" if "U" in kinds or len(values) <= FEW else '; for amounts add task="regression"'
+    hint = (
+        ""
+        if "U" in kinds or len(values) <= FEW
+        else '; if they are quantities, add task="regression"'
+    )
     note = f"learning {len(values)} classes from y: {shown}{hint}"
     counted = not kinds & {"U", "b"} and values == list(range(len(values)))
     return Coding(classes=() if counted else tuple(values), note=note)
@@ -245,7 +241,7 @@ def _one(seen: Sequence[LabelSummary], kinds: set[str], task: str) -> Coding:
 def _problem(
     values: Sequence[Any], kinds: set[str], task: str, whole: bool
 ) -> tuple[str, str] | None:
-    """What makes labels useless, and what to do about it."""
+    """Return an error message and its remedy if the labels are unusable, else None."""
     classes = "U" in kinds or task == "classification"
     if classes and len(values) > MANY:
         what = f"has more than {MANY:,} classes"
@@ -258,12 +254,12 @@ def _problem(
         return what, "give samples that differ"
     if task == "classification" and not whole:
         what = "holds real numbers, which are not classes"
-        return what, 'leave out task="classification", or give whole numbers or texts'
+        return what, 'omit task="classification", or pass integers or strings'
     return None
 
 
 def _are_classes(values: Sequence[Any], samples: int, kinds: set[str], whole: bool) -> bool:
-    """Whether labels look like classes: texts, or whole numbers that occur again and again."""
+    """Return whether labels look like classes: strings, booleans or often repeated integers."""
     if kinds & {"U", "b"}:
         return True
     count = len(values)

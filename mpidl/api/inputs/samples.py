@@ -1,4 +1,4 @@
-"""The samples that a rank is given, as a source like those of files; iterators are written down."""
+"""Turns a rank's in-memory samples into a `Source`. Iterators are first spooled to disk."""
 
 from __future__ import annotations
 
@@ -33,14 +33,11 @@ from mpidl.storage import temporary_file
 
 ARRAYS = (np.ndarray, list, tuple, Mapping)
 Known = Mapping[str, Reference]
-ADD = (
-    'add missing="mean": the mean of all samples stands for missing values; or leave such samples '
-    "out"
-)
+ADD = 'add missing="mean" to impute missing values with the mean, or remove such samples'
 
 
 class Pair(NamedTuple):
-    """What a rank is given; either may be None."""
+    """The `x` and `y` of one rank; either may be None."""
 
     x: Any
     y: Any
@@ -48,14 +45,14 @@ class Pair(NamedTuple):
 
 @dataclass(frozen=True)
 class SampleOptions:
-    """What is wanted of samples.
+    """Options for encoding samples.
 
     Attributes:
-        task: What is to be learned, or "".
-        missing: Missing values stand for the mean of their column.
-        known: Columns of the model or of the training data, for DataFrames.
-        coding: Coding of the labels, where that is known already.
-        tokens: Whole numbers in x are tokens.
+        task: The task to train, or "" to infer it.
+        missing: Impute missing values with the mean of their column.
+        known: For DataFrames, the columns of the model or of the training data.
+        coding: The label encoding, if it is already fixed.
+        tokens: Integers in x are token IDs.
         integers: Integer arrays in x keep their dtype.
     """
 
@@ -68,12 +65,12 @@ class SampleOptions:
 
 
 def is_streamed(x: Any) -> bool:
-    """Whether this gives its samples one after the other: an iterator, or a Dataset of PyTorch."""
+    """Return whether `x` yields samples one at a time, like an iterator or a PyTorch Dataset."""
     if x is None or isinstance(x, (str, Path, *ARRAYS)) or is_frame(x) or hasattr(x, "__array__"):
         return False
     if hasattr(x, "batch_size") and hasattr(x, "dataset"):
         raise DataError(
-            "is a loader, which gives batches",
+            "is a data loader, but samples are expected instead of batches",
             where="x",
             remedy="give its samples, x=loader.dataset, and batch_size",
         )
@@ -81,7 +78,7 @@ def is_streamed(x: Any) -> bool:
 
 
 def take_column(pair: Pair) -> Pair:
-    """Labels that are columns of a DataFrame, by their names: fit(table, "species")."""
+    """Split off the label columns if `y` names columns of a DataFrame, as in fit(df, "species")."""
     x, y = pair
     names = [y] if isinstance(y, str) else y
     if not is_frame(x) or not isinstance(names, list) or not all(type(n) is str for n in names):
@@ -107,26 +104,26 @@ def write_down(samples: Any, seed: int = 0) -> Pair:
     The reads of a dataset are seeded, so that every rank and every call stores the same samples.
 
     Raises:
-        DataError: They have different shapes.
+        DataError: The samples have different shapes.
     """
-    found: Iterator[Any]
+    iterator: Iterator[Any]
     if is_map_style(samples):
         dataset = CustomDataset(samples, name_object(samples))
-        found = (dataset.read([index], seed=seed)[0] for index in range(len(dataset)))
+        iterator = (dataset.read([index], seed=seed)[0] for index in range(len(dataset)))
     else:
-        found = iter(samples)
-    first = next(found, None)
+        iterator = iter(samples)
+    first = next(iterator, None)
     if first is None:
         return Pair(None, None)
-    both = chain([first], found)
+    all_samples = chain([first], iterator)
     if not is_pair(first):
-        return Pair(_Written(to_numeric_array(first, "x")[None]).all(both, "x"), None)
-    x, labels = _Written(_sample(first[0])[None]), []
+        return Pair(_SpooledArray(to_numeric_array(first, "x")[None]).all(all_samples, "x"), None)
+    x, labels = _SpooledArray(_sample(first[0])[None]), []
 
     def inputs() -> Iterator[Any]:
-        for one, label in both:
+        for features, label in all_samples:
             labels.append(_label(label))
-            yield one
+            yield features
 
     return Pair(x.all(inputs(), "x"), labels)
 
@@ -155,12 +152,12 @@ def _label(label: Any) -> Any:
 
 
 def _sample(value: Any) -> NDArray[Any]:
-    """One sample, which may be a single number."""
+    """Convert one sample, which may be a scalar, to an array."""
     return np.asarray(value) if np.isscalar(value) else to_numeric_array(value, "x")
 
 
-class _Written:
-    """An array that grows in a file without a name: iterators may give more than fits in memory."""
+class _SpooledArray:
+    """An array that is spooled to an anonymous file, since it may not fit in memory."""
 
     def __init__(self, first: NDArray[Any]) -> None:
         self._dtype, self._shape = first.dtype, first.shape[1:]
@@ -173,7 +170,7 @@ class _Written:
             array = _sample(sample)
             if array.shape != self._shape:
                 raise DataError(
-                    f"sample {count} has shape {array.shape}, those before {self._shape}",
+                    f"sample {count} has shape {array.shape}, but earlier ones have {self._shape}",
                     where=name,
                     remedy="give samples of one shape",
                 )
@@ -184,14 +181,13 @@ class _Written:
 
 
 def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Source, Coding]:
-    """The samples of this rank, and how their labels are coded. Collective.
+    """Return this rank's samples and the label encoding that all ranks agree on. Collective.
 
     Args:
-        pair: This rank's; None where it has none.
-        context: The ranks, which agree on the classes.
+        pair: This rank's x and y, which are None if it has no samples.
 
     Raises:
-        DataError: They are no samples, or the labels do not fit.
+        DataError: The samples or labels are invalid.
     """
     features, labels = Features({}), None
     if isinstance(pair.x, str | Path):
@@ -218,7 +214,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 
 
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
-    """Samples in a file, as `mpidl shard` reads it."""
+    """Open a raw file as `mpidl shard` does."""
     real = wish.task == "regression"
     source = open_source(
         [path], label, missing=wish.missing, real_labels=real, known=wish.known or {}
@@ -230,15 +226,11 @@ def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Cod
 def check_complete(
     features: Features, labels: NDArray[Any] | None, *, missing: bool, remedy: str = ADD
 ) -> None:
-    """Refuse missing values, unless means stand for them, and infinities.
+    """Raise `DataError` for the first infinity or disallowed missing value.
 
     Args:
-        labels: Labels of the samples, if there are any.
-        missing: Whether means stand for missing values.
-        remedy: For missing ones.
-
-    Raises:
-        DataError: There is one; the message names it.
+        missing: Whether missing values are allowed.
+        remedy: The remedy to suggest for a missing feature value.
     """
     for name, array in features.arrays.items():
         bad = _find(np.isinf if missing else lambda a: ~np.isfinite(a), array)
@@ -257,13 +249,14 @@ def check_complete(
         raise DataError(
             f"sample {bad[0]} has no label",
             where="y",
-            remedy='leave such samples out; or, of several numbers for each, add missing="mean": '
-            "then missing ones do not count",
+            remedy='remove such samples; for multi-target regression, missing="mean" masks missing '
+            "targets instead",
         )
 
 
 def _find(is_bad: Callable[[NDArray[Any]], Any], array: NDArray[Any]) -> tuple[int, ...] | None:
-    """The place of the first value of a kind, if there is one."""
+    """Return the index of the first value for which `is_bad` holds, or None."""
+    # A finite sum rules out NaN and infinity without allocating a mask.
     if array.dtype.kind != "f" or np.isfinite(array.sum(dtype=np.float64)):
         return None
     bad = np.asarray(is_bad(array))
@@ -281,10 +274,11 @@ def _check_lengths(features: Features, labels: NDArray[Any] | None) -> None:
 
 
 def _count_tokens(features: Features, context: Context) -> int:
-    """The size of the vocabulary, on all ranks together; 0 where samples are real numbers."""
-    whole = [array for array in features.arrays.values() if array.dtype.kind in "iu"]
+    """Return the vocabulary size over all ranks, or 0 if there are no integer arrays."""
+    integer_arrays = [array for array in features.arrays.values() if array.dtype.kind in "iu"]
     return int(
-        largest(context.comm, max((int(one.max(initial=0)) for one in whole), default=-1)) + 1
+        largest(context.comm, max((int(ids.max(initial=0)) for ids in integer_arrays), default=-1))
+        + 1
     )
 
 

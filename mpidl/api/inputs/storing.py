@@ -1,4 +1,9 @@
-"""Stores samples once, as a data set: what a run needs to resume, and other commands to go on."""
+"""Stores the samples of `fit` as a dataset, so that runs can resume and other commands can read
+them.
+
+The folder is named after a hash of the samples, so identical samples are stored only once. The
+ranks may all pass the same samples, or each pass a different partition.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +38,15 @@ PIECE = 32 << 20  # bytes that are read at a time
 
 
 def hash_samples(source: Source) -> str:
-    """The SHA-256 of all samples, with names and types."""
+    """Return the SHA-256 of all samples, including field names and dtypes."""
     first, known = source.read(0, min(1, source.samples)), source.metadata.items()
     step = max(1, PIECE // max(1, sum(array.nbytes for array in first.values())))
     kinds = [(name, array.dtype.str, array.shape[1:]) for name, array in first.items()]
-    columns = {name: one["columns"] for name, one in known if one.get("columns")}
-    references = {name: one["reference"] for name, one in known if one.get("reference")}
-    described = source.class_names, columns, references  # the same in each release: it names files
+    columns = {name: metadata["columns"] for name, metadata in known if metadata.get("columns")}
+    references = {
+        name: metadata["reference"] for name, metadata in known if metadata.get("reference")
+    }
+    described = source.class_names, columns, references  # must not change: it names folders
     digest = hashlib.sha256(repr((kinds, source.samples, *described)).encode())
     for start in range(0, source.samples, step):
         for array in source.read(start, min(start + step, source.samples)).values():
@@ -48,33 +55,33 @@ def hash_samples(source: Source) -> str:
 
 
 def compare_samples(
-    own: str, samples: int, mode: Partitioned, context: Context
+    local: str, samples: int, mode: Partitioned, context: Context
 ) -> tuple[str, bool]:
-    """Find out whether each rank has its own part of the samples, or all have all. Collective.
+    """Determine whether the ranks have identical samples or distinct partitions. Collective.
 
     Args:
-        own: Fingerprint of this rank's samples.
-        mode: Whether parts are expected.
+        local: Hash of this rank's samples.
+        mode: Whether partitions are expected.
 
     Returns:
-        A fingerprint of all samples, and whether ranks have parts of them.
+        A hash of all samples, and whether they are partitioned.
 
     Raises:
-        DataError: Samples would count twice, or it is not clear what is meant.
+        DataError: Two partitions are identical, or the samples differ unexpectedly.
     """
-    held = context.allgather_object((own, samples), tuple[str, int])
-    full = {rank: digest for rank, (digest, count) in enumerate(held) if count}
-    if not full:
+    gathered = context.allgather_object((local, samples), tuple[str, int])
+    digests = {rank: digest for rank, (digest, count) in enumerate(gathered) if count}
+    if not digests:
         raise DataError("there are no samples", where="x", remedy="give some", agreed=True)
     if context.size == 1:
-        return own, False
-    alike = len(set(full.values())) == 1 and len(full) == context.size
-    if alike and mode != "yes":
-        return own, False
-    if mode == "no" and len(full) > 1:
-        raise _unlike(full, held)
+        return local, False
+    identical = len(set(digests.values())) == 1 and len(digests) == context.size
+    if identical and mode != "yes":
+        return local, False
+    if mode == "no" and len(digests) > 1:
+        raise _different_samples(digests, gathered)
     first: dict[str, int] = {}
-    for rank, digest in full.items():
+    for rank, digest in digests.items():
         if digest in first:
             raise DataError(
                 f"ranks {first[digest]} and {rank} have the same samples, which would count twice",
@@ -84,26 +91,27 @@ def compare_samples(
                 agreed=True,
             )
         first[digest] = rank
-    return hashlib.sha256("".join(full.values()).encode()).hexdigest(), True
+    return hashlib.sha256("".join(digests.values()).encode()).hexdigest(), True
 
 
-def _unlike(full: dict[int, str], held: Sequence[tuple[str, int]]) -> DataError:
-    one = min(full)
-    other = next(rank for rank, digest in full.items() if digest != full[one])
+def _different_samples(digests: dict[int, str], gathered: Sequence[tuple[str, int]]) -> DataError:
+    first = min(digests)
+    other = next(rank for rank, digest in digests.items() if digest != digests[first])
     return DataError(
-        f"ranks {one} and {other} have different samples ({held[one][1]:,} and {held[other][1]:,})",
+        f"ranks {first} and {other} have different samples ({gathered[first][1]:,} and "
+        f"{gathered[other][1]:,})",
         where="x",
-        remedy="if each rank has its own part of the data, add partitioned=True; if all are to "
-        "have the same, make them alike: the same files, the same seed",
+        remedy="if each rank has its own part of the data, add partitioned=True; otherwise "
+        "make the samples identical on all ranks: use the same files and the same seed",
         agreed=True,
     )
 
 
 def join_parts(source: Source, context: Context) -> Source:
-    """One source of the samples of all ranks, each of which reads its own only. Collective.
+    """Combine the ranks' partitions into one source, of which each rank reads its part. Collective.
 
     Raises:
-        DataError: The ranks have tables of other columns.
+        DataError: The ranks have different columns.
     """
     counts = context.allgather_object(source.samples, int)
     columns = context.allgather_object(
@@ -124,7 +132,7 @@ def join_parts(source: Source, context: Context) -> Source:
     )
 
     def read(low: int, high: int) -> Arrays:
-        if high <= 1 and context.rank != holder:  # what a sample looks like
+        if high <= 1 and context.rank != holder:  # every rank can read sample 0, for its shape
             return {name: array[low:high] for name, array in first.items()}
         return source.read(low - start, high - start)
 
@@ -140,19 +148,19 @@ def join_parts(source: Source, context: Context) -> Source:
 
 def _check_columns(columns: Sequence[dict[str, tuple[str, ...]]], full: Sequence[int]) -> None:
     for rank in full[1:]:
-        for name, own in columns[full[0]].items():
-            if columns[rank].get(name) != own:
-                differ = sorted({*own} ^ {*columns[rank].get(name, ())}) or own
+        for name, names in columns[full[0]].items():
+            if columns[rank].get(name) != names:
+                differ = sorted({*names} ^ {*columns[rank].get(name, ())}) or names
                 raise DataError(
-                    f"ranks {full[0]} and {rank} have other columns: {', '.join(differ[:5])}",
+                    f"ranks {full[0]} and {rank} differ in the columns {', '.join(differ[:5])}",
                     where="x",
-                    remedy="give all ranks the same columns in the same order; columns of words "
-                    "as categories of pandas, which name all words",
+                    remedy="give all ranks the same columns in the same order; give string "
+                    "columns a pandas categorical dtype that lists all categories",
                     agreed=True,
                 )
 
 
-SHARDS = 4  # files of a data set, so that a few ranks can check and read them at once
+SHARDS = 4  # minimum number of shards, so that several ranks can verify and read in parallel
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
 UNLABELLED = [name for name in TASKS if not TASKS[name].needs_label]
 
@@ -162,9 +170,9 @@ class SampleStorage:
     """Where and how samples are stored.
 
     Attributes:
-        folder: That holds the data sets.
-        amend: Changes what the manifests say, see `WriteOptions`.
-        purpose: What else tells data sets of the same samples apart.
+        folder: Parent folder of the datasets.
+        amend: Function that modifies each manifest before it is written.
+        purpose: Extra text in the folder's hash, to distinguish variants of the same samples.
     """
 
     folder: Path
@@ -174,13 +182,13 @@ class SampleStorage:
 
 @dataclass(frozen=True)
 class SampleFolders:
-    """Data sets on disk.
+    """The stored datasets of a run.
 
     Attributes:
         train: Folder of the training data.
         test: Folder of the test data, if there are any.
-        notes: What was assumed, for people.
-        task: What the labels are for, where they alone would not tell; else "".
+        notes: Messages for the user about assumptions that were made.
+        task: The task, if it cannot be inferred from the stored labels; else "".
         validation: Folder of the validation set, if there is one.
         rows: The indices of the training samples in x; None if the ranks have different parts.
         coding: How the labels were stored.
@@ -199,10 +207,10 @@ class SampleFolders:
 
 @dataclass(frozen=True)
 class GivenSamples:
-    """All that the ranks were given.
+    """The training and held-out samples that were passed on this rank.
 
     Attributes:
-        test: Others to test with, or the share of the samples that is held out for that.
+        test: Test samples, or the fraction of the samples to hold out for testing.
         partitioned: Whether each rank has its own part.
         validation: Validation samples, or the fraction of the samples to hold out for validation.
     """
@@ -216,10 +224,10 @@ class GivenSamples:
 def store_samples(
     given: GivenSamples, wish: SampleOptions, storage: SampleStorage, context: Context
 ) -> SampleFolders:
-    """Store samples, unless the same ones are stored already. Collective.
+    """Store the samples, unless identical samples are already stored. Collective.
 
     Raises:
-        DataError: They cannot be trained on, or it is not clear which ranks have which.
+        DataError: The samples are unsuitable for training, or inconsistent between ranks.
     """
     source, coding = read_samples(given.train, wish, context)
     digest, apart = _compare(source, given.partitioned, context)
@@ -268,7 +276,7 @@ def _check_width(train: Source, held_out: Source, split: str) -> None:
 
 
 def _check_label(source: Source, wish: SampleOptions, context: Context) -> None:
-    """Refuse samples without labels for tasks that need them. Collective."""
+    """Reject unlabeled samples if the task needs labels. Collective."""
     with context.fail_together("looking for labels"):
         needed = source.samples and not wish.tokens and wish.task not in UNLABELLED
         if needed and not source.labels:
@@ -283,8 +291,8 @@ def _check_label(source: Source, wish: SampleOptions, context: Context) -> None:
 
 def _compare(source: Source, mode: Partitioned, context: Context) -> tuple[str, bool]:
     with context.fail_together("comparing the samples of the ranks"):
-        own = hash_samples(source) if source.samples else ""
-    return compare_samples(own, source.samples, mode, context)
+        digest = hash_samples(source) if source.samples else ""
+    return compare_samples(digest, source.samples, mode, context)
 
 
 def _hold_out(
@@ -301,7 +309,7 @@ def _hold_out(
         rows = None if apart else np.arange(source.samples)
         return {TRAIN: join_parts(source, context) if apart else source}, rows
     with context.fail_together("dividing the samples"):
-        # whatever the seed of the run: results compare, and the samples are stored once
+        # Ignore the run's seed, so that runs are comparable and share the stored samples.
         numbers = _divide(source, coding, shares, seed=context.rank if apart else 0)
         parts = {name: subset(source, indices) for name, indices in numbers.items()}
     if not apart:
@@ -338,10 +346,10 @@ def _divide(
 def _write(
     parts: dict[str, Source], name: str, storage: SampleStorage, context: Context, notes: list[str]
 ) -> Path:
-    """The folder with the parts, written if there is none. Collective."""
+    """Write the splits unless they exist, and return their parent folder. Collective."""
     protection = choose_protection(context=context, stored=True)
-    if protection:  # a name that follows from the samples would tell of them
-        name = context.on_root(lambda: secrets.token_hex(6), "naming the data set", str)
+    if protection:  # a content hash in the name would leak information about the samples
+        name = context.on_root(lambda: secrets.token_hex(6), "naming the dataset", str)
     folder = storage.folder / name
 
     def is_there() -> bool:

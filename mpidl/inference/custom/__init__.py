@@ -1,1 +1,1 @@
-"""Prediction and evaluation with modules that have a custom step."""
+"""Prediction and evaluation for PyTorch modules that define their own `training_step`."""

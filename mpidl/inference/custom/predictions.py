@@ -1,6 +1,6 @@
-"""The predictions of a custom step for ranges of samples.
+"""Computes the predictions of a custom step for ranges of samples.
 
-Batches are cut at fixed samples and seeded from them, so the values do not depend on the ranks.
+Batch boundaries and seeds depend only on sample indices, so results do not depend on the ranks.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PROBES = 8  # samples that are also run alone, to learn which axis belongs to th
 
 @dataclass(frozen=True)
 class OutputForm:
-    """How the values of an output belong to samples.
+    """Describes how the values of a batched output map to samples.
 
     Attributes:
         kind: "rows": one row per sample; "list": one tensor per sample; "concatenated": the rows

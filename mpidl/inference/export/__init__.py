@@ -1,4 +1,4 @@
-"""Trained models as files for other programs: the suffix chooses the format."""
+"""Exports trained models for other programs. The file suffix selects the format."""
 
 from pathlib import Path
 
@@ -13,10 +13,10 @@ def choose_exporter(path: Path, input_dtype: str = AUTO) -> Exporter:
 
     Args:
         path: The file to write.
-        input_dtype: See `Exporter`.
+        input_dtype: Input dtype of the exported model, or "auto".
 
     Raises:
-        ConfigError: There is none for its suffix.
+        ConfigError: The suffix is unknown.
     """
     if not path.suffix:
         from mpidl.inference.export.adapter import PeftAdapter

@@ -1,4 +1,4 @@
-"""Attention, embeddings, coordinates and recurrent layers as ONNX operations."""
+"""ONNX converters for experts, spectral convolutions, layer graphs, attention and RNNs."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from mpidl.nn import (
 
 
 def convert_experts(graph: OnnxGraph, layer: MixtureOfExperts, x: Value) -> Value:
-    """All experts for every token; the shares of those that it does not pass are 0.
+    """Convert a mixture of experts by running all experts and zeroing the unselected gates.
 
-    ONNX has no way to let each token pass a few only, without loops.
+    ONNX cannot route tokens sparsely without loops.
     """
     router, up, up_bias, down, down_bias = (
         graph.constant(weights(layer, name))
@@ -51,25 +51,26 @@ Matrix = NDArray[np.float64]
 
 
 def real_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
-    """The lowest modes of a real Fourier transform, and the way back.
+    """Return the matrices of a truncated real Fourier transform and its inverse.
 
     Args:
-        size: Points of the axis.
-        modes: Kept, from 0 on.
+        size: Number of points on the axis.
+        modes: Number of lowest modes to keep.
 
     Returns:
-        (2 * modes, size) real parts above imaginary ones, and (size, 2 * modes) as in irfft.
+        The forward matrix (2 * modes, size) with real parts above imaginary parts, and the inverse
+        matrix (size, 2 * modes) as in irfft.
     """
     angle = 2 * np.pi / size * (np.outer(np.arange(modes), np.arange(size)) % size)
-    there = np.concatenate((np.cos(angle), -np.sin(angle)))
-    # a mode stands for its conjugate too, but for those that are their own
+    forward = np.concatenate((np.cos(angle), -np.sin(angle)))
+    # Each mode also represents its conjugate, except for the zero and Nyquist modes.
     single = (np.arange(modes) == 0) | (2 * np.arange(modes) == size)
-    back = there.T * np.tile(np.where(single, 1.0, 2.0), 2) / size
-    return there, back
+    inverse = forward.T * np.tile(np.where(single, 1.0, 2.0), 2) / size
+    return forward, inverse
 
 
 def complex_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
-    """The lowest modes of a complex Fourier transform, positive then negative, and the way back.
+    """Return the forward and inverse matrices of a truncated complex Fourier transform.
 
     Returns:
         (4 * modes, 2 * size) and (2 * size, 4 * modes); real parts come before imaginary ones.
@@ -77,38 +78,38 @@ def complex_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
     kept = np.concatenate((np.arange(modes), np.arange(size - modes, size)))
     angle = 2 * np.pi / size * (np.outer(kept, np.arange(size)) % size)
     cos, sin = np.cos(angle), np.sin(angle)
-    there = np.block([[cos, sin], [-sin, cos]])
-    return there, there.T / size
+    forward = np.block([[cos, sin], [-sin, cos]])
+    return forward, forward.T / size
 
 
 def convert_spectral(graph: OnnxGraph, layer: SpectralConv, x: Value) -> Value:
-    """A spectral convolution over one or two axes."""
+    """Convert a 1D or 2D spectral convolution to matmuls with truncated Fourier matrices."""
     *outer, size, inputs = x.shape
     modes, outputs = layer.modes, layer.channels
     rows = outer[0] if outer else 1
     kept = 2 * modes if outer else 1  # modes of the outer axis
-    there, back = real_modes(size, modes)
-    value = graph.node("MatMul", [graph.constant(there), x.name])  # (n, [rows,] 2 modes, c)
+    forward, inverse = real_modes(size, modes)
+    value = graph.node("MatMul", [graph.constant(forward), x.name])  # (n, [rows,] 2 modes, c)
     value = graph.reshape(value, -1, rows, 2, modes * inputs)
     value = graph.transpose(value, 0, 2, 1, 3)
     if outer:
-        outer_there, outer_back = complex_modes(rows, modes)
+        outer_forward, outer_inverse = complex_modes(rows, modes)
         value = graph.reshape(value, -1, 2 * rows, modes * inputs)
-        value = graph.node("MatMul", [graph.constant(outer_there), value])
+        value = graph.node("MatMul", [graph.constant(outer_forward), value])
     value = _mix(graph, layer, value, (kept, modes, inputs, outputs))
     if outer:
         value = graph.reshape(value, -1, 2 * kept, modes * outputs)
-        value = graph.node("MatMul", [graph.constant(outer_back), value])
+        value = graph.node("MatMul", [graph.constant(outer_inverse), value])
     value = graph.reshape(value, -1, 2, rows, modes, outputs)
     value = graph.transpose(value, 0, 2, 1, 3, 4)
     value = graph.reshape(value, -1, *outer, 2 * modes, outputs)
-    return Value(graph.node("MatMul", [graph.constant(back), value]), (*outer, size, outputs))
+    return Value(graph.node("MatMul", [graph.constant(inverse), value]), (*outer, size, outputs))
 
 
 def _mix(
     graph: OnnxGraph, layer: SpectralConv, value: str, sizes: tuple[int, int, int, int]
 ) -> str:
-    """The product of each mode with its complex matrix, of (n, 2, kept, modes, channels)."""
+    """Multiply each mode of a (n, 2, kept, modes, channels) tensor by its complex weight matrix."""
     kept, modes, inputs, outputs = sizes
     real, imaginary = weights(layer, "weight").reshape(2, kept * modes, inputs, outputs)
     matrices = np.block([[real, imaginary], [-imaginary, real]])
@@ -124,22 +125,21 @@ Convert = Callable[[OnnxGraph, Layer, Value], Value]
 
 
 def convert_affine(graph: OnnxGraph, layer: Affine, x: Value) -> Value:
-    """One factor and one shift."""
     scaled = graph.apply("Mul", x, graph.constant(np.array(layer.factor, np.float32)))
     return graph.apply("Add", scaled, graph.constant(np.array(layer.shift, np.float32)))
 
 
 def convert_constant(graph: OnnxGraph, layer: Constant, x: Value) -> Value:
-    """The same for each sample of a batch."""
-    held = weights(layer, "weight") if layer.values is None else np.asarray(layer.values)
+    """Broadcast the layer's constant over the batch."""
+    values = weights(layer, "weight") if layer.values is None else np.asarray(layer.values)
     count = graph.node("Gather", [graph.node("Shape", [x.name]), graph.integers(0)], axis=0)
     sizes = graph.node("Concat", [count, graph.integers(*layer.shape)], axis=0)
-    whole = graph.constant(held[None].astype(np.float32))
+    whole = graph.constant(values[None].astype(np.float32))
     return Value(graph.node("Expand", [whole, sizes]), layer.shape)
 
 
 def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
-    """A choice of elements, or a product."""
+    """Convert a fixed linear map along an axis: a Gather if it only selects, else a MatMul."""
     matrix, shape = layer.matrix, layer.output_shape(x.shape)
     if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
         index = graph.integers(*matrix.argmax(axis=1).tolist())
@@ -151,12 +151,7 @@ def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
 
 
 def convert_graph(graph: OnnxGraph, layer: LayerGraph, x: Value, convert: Convert) -> Value:
-    """Each node with what joins its inputs.
-
-    Args:
-        graph: To add to.
-        convert: Adds the operations of a layer.
-    """
+    """Convert each node of a layer graph, using `convert` for the node's layer."""
     results = [x]
     shapes = layer.input_shapes(x.shape)
     for node, (_, part), shape in zip(layer.nodes, layer.children(), shapes, strict=True):
@@ -173,21 +168,21 @@ def _join(graph: OnnxGraph, how: str, parts: Sequence[Value]) -> str:
     if how.endswith("attention"):
         tokens, _, size = parts[0].shape
         return attend(graph, names, tokens, size, causal=how.startswith("causal"))
-    found = names[0]
+    result = names[0]
     for name in names[1:]:
-        found = graph.node(
-            {"add": "Add", "matmul": "MatMul", "multiply": "Mul"}[how], [found, name]
+        result = graph.node(
+            {"add": "Add", "matmul": "MatMul", "multiply": "Mul"}[how], [result, name]
         )
-    return found
+    return result
 
 
-# Order of the gates in ONNX, as numbers of ours
+# ONNX's gate order, as indices into mpidl's order
 LSTM_GATES = (0, 3, 1, 2)  # input, output, forget, cell; ours: input, forget, cell, output
 GRU_GATES = (1, 0, 2)  # update, reset, new; ours: reset, update, new
 
 
 def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
-    """Rows of a table, and the embedding of their positions."""
+    """Convert a table lookup, and add the positional embedding if there is one."""
     table = graph.table(layer, f"{layer.name}.weight")
     ids = graph.cast(x.name, "int64")  # a converted module takes them from rows of floats
     y = Value(graph.node("Gather", [table, ids], axis=0), layer.output_shape(x.shape))
@@ -197,21 +192,21 @@ def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
 
 
 def convert_positions(graph: OnnxGraph, layer: PositionalEmbedding, x: Value) -> Value:
-    """The sum of samples and the embedding of their positions."""
     return graph.apply("Add", x, graph.constant(weights(layer, "weight")))
 
 
 def convert_class_token(graph: OnnxGraph, layer: ClassToken, x: Value) -> Value:
-    """The token, as often as there are samples, before each sequence."""
+    """Prepend the class token to each sequence."""
     first = graph.node("Gather", [x.name, graph.integers(0)], axis=1)
     token = graph.constant(weights(layer, "weight"))
+    # x - x gives zeros with the dynamic batch size, over which the token is broadcast.
     rows = graph.node("Add", [graph.node("Sub", [first, first]), token])
     name = graph.node("Concat", [rows, x.name], axis=1)
     return Value(name, layer.output_shape(x.shape))
 
 
 def convert_coordinates(graph: OnnxGraph, layer: Coordinates, x: Value) -> Value:
-    """The coordinates, as often as there are samples, behind the other channels."""
+    """Append the grid coordinates to the channels of each sample."""
     grid = layer.grid(x.shape[:-1]).astype(np.float32)
     first = graph.node("Gather", [x.name, graph.integers(*[0] * grid.shape[-1])], axis=-1)
     rows = graph.node("Add", [graph.node("Sub", [first, first]), graph.constant(grid)])
@@ -220,15 +215,15 @@ def convert_coordinates(graph: OnnxGraph, layer: Coordinates, x: Value) -> Value
 
 
 def convert_attention(graph: OnnxGraph, layer: SelfAttention, x: Value) -> Value:
-    """Attention by matrix products and a softmax, which runtimes fuse."""
+    """Convert self-attention to matmuls and a softmax, a pattern that runtimes fuse."""
     tokens, width = x.shape
     dim = width // layer.heads
 
     def project(name: str, value: str) -> str:
-        found = graph.node("MatMul", [value, graph.constant(weights(layer, f"{name}.weight"))])
+        projected = graph.node("MatMul", [value, graph.constant(weights(layer, f"{name}.weight"))])
         if not layer.bias:
-            return found
-        return graph.node("Add", [found, graph.constant(weights(layer, f"{name}.bias"))])
+            return projected
+        return graph.node("Add", [projected, graph.constant(weights(layer, f"{name}.bias"))])
 
     packed = graph.reshape(project("qkv", x.name), -1, tokens, 3, layer.heads, dim)
     parts = graph.nodes("Split", [packed], 3, axis=2, num_outputs=3)
@@ -238,7 +233,7 @@ def convert_attention(graph: OnnxGraph, layer: SelfAttention, x: Value) -> Value
 
 
 def attend(graph: OnnxGraph, arrays: Sequence[str], tokens: int, dim: int, *, causal: bool) -> str:
-    """Queries meet keys and values, all (n, tokens, heads, dim), as is the result."""
+    """Add scaled dot-product attention. Q, K, V and the result are (n, tokens, heads, dim)."""
     q, k, v = arrays
     q = graph.node("Mul", [q, graph.constant(np.array(dim**-0.5))])
     # (n, heads, t, dim) and (n, heads, dim, t)
@@ -252,30 +247,33 @@ def attend(graph: OnnxGraph, arrays: Sequence[str], tokens: int, dim: int, *, ca
 
 
 def convert_lstm(graph: OnnxGraph, layer: LSTM, x: Value) -> Value:
-    """The operator LSTM, from states of zero."""
+    """Convert to the LSTM operator with zero initial states."""
     return _recurrent(graph, layer, x, LSTM_GATES)
 
 
 def convert_gru(graph: OnnxGraph, layer: GRU, x: Value) -> Value:
-    """The operator GRU, which applies the reset gate after the recurrent product as we do."""
+    """Convert to the GRU operator, with the reset gate applied after the recurrent matmul."""
     return _recurrent(graph, layer, x, GRU_GATES, linear_before_reset=1)
 
 
 def _recurrent(
     graph: OnnxGraph, layer: LSTM | GRU, x: Value, order: tuple[int, ...], **attributes: int
 ) -> Value:
-    """A recurrent operator; it takes inputs (t, n, c) and gives states (t, 1, n, units)."""
+    """Add a recurrent operator, which maps inputs (t, n, c) to states (t, 1, n, units)."""
 
     def gates(name: str) -> NDArray[np.float32]:
-        """(gates * units, ...) in the order of ONNX."""
-        found = np.split(weights(layer, name), len(order), axis=-1)
-        joined: NDArray[np.float32] = np.concatenate([found[i] for i in order], axis=-1).T
+        """Return a parameter as (gates * units, ...) in ONNX's gate order."""
+        parts = np.split(weights(layer, name), len(order), axis=-1)
+        joined: NDArray[np.float32] = np.concatenate([parts[i] for i in order], axis=-1).T
         return joined
 
     constants = [gates("x.weight"), gates("h.weight")]
     if layer.bias:
         constants.append(np.concatenate([gates("x.bias"), gates("h.bias")]))
-    inputs = [graph.transpose(x.name, 1, 0, 2), *(graph.constant(one[None]) for one in constants)]
+    inputs = [
+        graph.transpose(x.name, 1, 0, 2),
+        *(graph.constant(array[None]) for array in constants),
+    ]
     operator = type(layer).__name__
     states, last = graph.nodes(operator, inputs, 2, hidden_size=layer.units, **attributes)
     shape = layer.output_shape(x.shape)

@@ -1,4 +1,4 @@
-"""The formats of `mpidl export`, one line each."""
+"""The `Exporter` base class and the registry of export formats."""
 
 from __future__ import annotations
 
@@ -14,28 +14,18 @@ if TYPE_CHECKING:
 
 AUTO = "auto"
 NAMES = ("module", "mpidl")
-DTYPES = (
-    "uint8",
-    "int8",
-    "uint16",
-    "int16",
-    "int32",
-    "int64",
-    "float16",
-    "float32",
-    "float64",
-)
+DTYPES = ("uint8", "int8", "uint16", "int16", "int32", "int64", "float16", "float32", "float64")
 
 
 class Exporter(ABC):
-    """A format of exported models.
+    """Base class of export formats.
 
     Args:
         path: The file to write.
-        input_dtype: Dtype of the inputs of the exported program, or "auto".
+        input_dtype: Input dtype of the exported model, or "auto".
 
     Attributes:
-        names: Whose names exported weights have: "module", "mpidl" or "auto".
+        names: Naming scheme of the exported tensors: "module", "mpidl" or "auto".
         samples: A dataset or file on which the export is verified; None: the data of the run.
     """
 
@@ -47,10 +37,10 @@ class Exporter(ABC):
         self.input_dtype = input_dtype
 
     def check(self) -> None:
-        """Refuse what cannot be written, before the checkpoint is read.
+        """Validate the path and options before the checkpoint is read.
 
         Raises:
-            ConfigError: The path cannot be a new file, or an option has no meaning here.
+            ConfigError: The path cannot be written, or an option does not apply to the format.
             PlatformError: A package is missing.
         """
         check_folder(self.path)
@@ -60,7 +50,7 @@ class Exporter(ABC):
         """Write the file, on one rank; it is replaced atomically.
 
         Returns:
-            What was written, for people.
+            A short description of the output, for the user.
 
         Raises:
             MpidlError: The model cannot be exported, or the file cannot be written.

@@ -1,7 +1,7 @@
-"""Layers as ONNX operations: one converter for each class of layers.
+"""ONNX converters for layers, registered by layer class.
 
-Tensors between layers have the axes of mpidl, channels last; operators that want channels first
-stand between two transpositions, which runtimes cancel.
+Tensors between layers are channels-last, as in mpidl. Channels-first operators are wrapped in two
+transposes, which runtimes cancel out.
 """
 
 from __future__ import annotations
@@ -73,22 +73,15 @@ from mpidl.nn import (
     SpectralConv,
 )
 
-# Adds the operations of a layer to a graph: its output for an input.
+# A converter adds a layer's operators to a graph, and returns the output for the given input.
 Converter = Callable[[OnnxGraph, Any, Value], Value]
 
 
 def convert(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
-    """Add the operations of a layer.
-
-    Args:
-        graph: To add to.
-        layer: A layer of a model; its ReLU is added here, where it has one.
-
-    Returns:
-        Its output.
+    """Add a layer's operators, including a fused ReLU, to the graph and return the output.
 
     Raises:
-        ConfigError: There is no converter for its class.
+        ConfigError: The layer's class has no converter.
     """
     converter = _convert_module if layer.kind == "torch" else CONVERTERS.get(type(layer))
     if converter is None:
@@ -114,7 +107,7 @@ def _convert_module(graph: OnnxGraph, layer: Any, x: Value) -> Value:
 
 
 def activate(graph: OnnxGraph, x: Value, name: str) -> Value:
-    """An activation function."""
+    """Apply the activation function `name`."""
     if name == "silu":
         return graph.apply("Mul", x, graph.apply("Sigmoid", x).name)
     operator, attributes = ACTIVATIONS[name]
@@ -138,7 +131,7 @@ def _channels_first(graph: OnnxGraph, x: Value) -> str:
 
 
 def _channels_last(graph: OnnxGraph, name: str, shape: tuple[int, ...]) -> Value:
-    """A tensor (n, c, *positions) as samples of shape (*positions, c)."""
+    """Transpose a tensor (n, c, *positions) to samples of shape (*positions, c)."""
     return Value(graph.transpose(name, 0, *range(2, len(shape) + 1), 1), shape)
 
 
@@ -252,7 +245,7 @@ def _rms_norm(graph: OnnxGraph, layer: RMSNorm, x: Value) -> Value:
 
 
 def _by_root(graph: OnnxGraph, x: Value, eps: float, *axes: int) -> Value:
-    """x / sqrt(mean of x^2 over some axes + eps)."""
+    """Compute x / sqrt(mean(x^2) + eps), with the mean taken over `axes`."""
     square = graph.apply("Mul", x, x.name)
     mean = graph.node("ReduceMean", [square.name, graph.integers(*axes)])
     root = graph.node("Sqrt", [graph.node("Add", [mean, graph.constant(np.array(eps))])])
@@ -297,8 +290,8 @@ def _per_field(graph: OnnxGraph, layer: PerField, x: Value) -> Value:
     for (_, part), row, shape, ids in zip(
         layer.children(), rows, layer.input_shapes(x.shape), layer.branches_take_ids, strict=True
     ):
-        own = graph.as_samples(Value(graph.cast(row, np.int64) if ids else row, ()), shape)
-        parts.append(convert(graph, part, own).name)
+        branch_input = graph.as_samples(Value(graph.cast(row, np.int64) if ids else row, ()), shape)
+        parts.append(convert(graph, part, branch_input).name)
     return Value(graph.node("Concat", parts, axis=-1), layer.output_shape(x.shape))
 
 

@@ -1,4 +1,4 @@
-"""ONNX files: a program from raw samples to predictions that other runtimes execute."""
+"""Exports an ONNX model that maps raw samples to predictions."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ from mpidl.storage import write_output
 from mpidl.task import Task
 
 NONE: Mapping[str, str] = {}
-IR_VERSION = 9  # of the same time
+IR_VERSION = 9  # the IR version that matches OPSET
 MOST_BYTES = (2 << 30) - (16 << 20)  # a protobuf message cannot be larger than 2 GiB
 
 
 class Onnx(Exporter):
-    """The model with the normalization of its inputs and what the task makes of its outputs."""
+    """Exports the model together with its input normalization and the task's postprocessing."""
 
     def check(self) -> None:
         super().check()
@@ -59,9 +59,9 @@ class Onnx(Exporter):
     def write(self, predictor: Predictor) -> str:
         if predictor.meta.quantized is not None:
             raise ConfigError(
-                "a quantized model is not exported to ONNX",
+                "a quantized model cannot be exported to ONNX",
                 file=predictor.path,
-                remedy="export the run that it was made from, and quantize that program",
+                remedy="export the run that it was made from, and quantize the ONNX model",
             )
         fields = _stored_fields(predictor.config.data.folders)
         names = [field.name for field in predictor.spec.features]
@@ -78,7 +78,7 @@ class Onnx(Exporter):
         with writing(self.path):
             write_output(self.path, program.SerializeToString())
         inputs = [f"{input_name(name, predictor.task)} ({dtypes[name]})" for name in names]
-        outputs = [one.name for one in program.graph.output]
+        outputs = [output.name for output in program.graph.output]
         return f"opset {OPSET}, from {', '.join(inputs)} to {', '.join(outputs)}"
 
     def _read_samples(self, predictor: Predictor) -> Arrays | None:
@@ -103,7 +103,7 @@ class Onnx(Exporter):
             return None
 
     def _dtype(self, field: Field | None, *, ids: bool) -> str:
-        """Dtype of an input: as wanted, else as the training data are stored."""
+        """Return an input's dtype: the requested dtype, else the dtype of the training data."""
         if self.input_dtype != AUTO:
             return self.input_dtype
         if field is not None and field.dtype in DTYPES:
@@ -112,7 +112,7 @@ class Onnx(Exporter):
 
 
 def _stored_fields(folders: tuple[str, ...]) -> Mapping[str, Field]:
-    """Fields of the training data; none where they are not at hand."""
+    """Return the fields of the training data, or an empty dict if it is unavailable."""
     try:
         return load_manifest(folders[0]).fields
     except DataError:
@@ -169,11 +169,11 @@ def _too_large(size: int) -> ConfigError:
 
 
 def _check_dtypes(dtypes: Mapping[str, str], *, ids: bool) -> None:
-    """Refuse dtypes of inputs that the model cannot take."""
+    """Reject non-integer input dtypes for a model that takes token IDs."""
     for name, dtype in dtypes.items():
         if ids and np.dtype(dtype).kind not in "iu":
             raise ConfigError(
-                f"{dtype} is impossible for {name!r}, which holds tokens",
+                f"{name!r} holds tokens and must have an integer dtype, got {dtype}",
                 column=name,
                 option="--input-dtype",
                 remedy="choose int64",
@@ -183,11 +183,11 @@ def _check_dtypes(dtypes: Mapping[str, str], *, ids: bool) -> None:
 def describe(
     program: Any, task: Task, about: Mapping[str, str], units: Mapping[str, str] = NONE
 ) -> None:
-    """Write what a user must know into the metadata of a program.
+    """Write the task, field names, class names and units into an ONNX model's metadata.
 
     Args:
         program: An `onnx.ModelProto`; its `metadata_props` are set.
-        about: More entries.
+        about: Additional metadata entries.
         units: Units of the fields that have some, by name.
     """
     spec = task.spec

@@ -1,4 +1,4 @@
-"""Safetensors files: the parameters of a model."""
+"""Exports a model's parameters, or a PyTorch module's `state_dict`, as a safetensors file."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ class Safetensors(Exporter):
             raise ConfigError(
                 "a .safetensors file holds parameters and has no inputs",
                 option="--input-dtype" if self.samples is None else "--samples",
-                remedy="leave it out, or export to a file .onnx",
+                remedy="omit the option, or export to an .onnx file",
             )
 
     def write(self, predictor: Predictor) -> str:
         settings = predictor.config.model.to_tree()
-        settings.pop("weights", None)  # what it began with
+        settings.pop("weights", None)  # the initial weights are irrelevant now
         has_module = find_module_source(predictor.model) is not None
         if self.names == "module" and not has_module:
             raise ConfigError(

@@ -1,7 +1,6 @@
-"""What a task does around its model, as ONNX operations: raw samples in, predictions out.
+"""ONNX converters for the preprocessing and postprocessing of each task.
 
-Inputs have the names, shapes and units of the fields of the data set; outputs those of `mpidl
-predict`.
+Inputs have the names, shapes and units of the dataset's fields. Outputs match `mpidl predict`.
 """
 
 from __future__ import annotations
@@ -25,17 +24,16 @@ Predictions = dict[str, tuple[Value, Any]]  # values and dtypes by name
 
 
 def input_name(name: str, task: Task) -> str:
-    """Name of the input for a field: that of the field, where no output has it."""
+    """Return a field's ONNX input name, with a prefix if it would clash with an output name."""
     return f"input_{name}" if name in (RAW, *_converter(PREDICTORS, task)[1]) else name
 
 
 def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, ids: bool) -> Value:
-    """Inputs of the graph, and the input of the model that is made of them.
+    """Declare the graph inputs, preprocess them, and return the model's input.
 
     Args:
-        graph: To add to.
         dtypes: Dtype of each input, by name of the field.
-        ids: Whether the model takes whole numbers.
+        ids: Whether the model takes integer IDs.
     """
     graph.scope = "inputs"
     convert: Callable[..., Value] = _converter(INPUTS, task)
@@ -49,15 +47,11 @@ def join_rows(graph: OnnxGraph, x: Value) -> Value:
 
 
 def convert_predictions(graph: OnnxGraph, task: Task, outputs: Value) -> Predictions:
-    """What the task makes of the outputs of its model.
-
-    Args:
-        graph: To add to.
-    """
+    """Add the task's postprocessing and return its predictions by name."""
     graph.scope = "predictions"
     convert, names = _converter(PREDICTORS, task)
-    found: Predictions = convert(graph, task, outputs)
-    return {name: found[name] for name in names}
+    predictions: Predictions = convert(graph, task, outputs)
+    return {name: predictions[name] for name in names}
 
 
 def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
@@ -73,7 +67,7 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
 
 
 def _filled(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
-    """With what the model takes for missing values in place of NaN."""
+    """Replace NaN with the field's imputation value."""
     if not field.missing or np.dtype(dtype).kind != "f":
         return raw
     x = graph.cast(raw.name, np.float32)
@@ -82,7 +76,7 @@ def _filled(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value
 
 
 def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
-    """(raw - mean) / std in float32."""
+    """Compute (raw - mean) / std in float32."""
     mean, std = np.array(field.mean), np.array(field.std)
     mean = mean if len(std) > 1 else mean[:1]  # as `Scale` does, with which the model was trained
     x = Value(graph.cast(raw.name, np.float32), raw.shape)
@@ -93,7 +87,7 @@ def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
 
 
 def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
-    """Fields joined along their channels."""
+    """Normalize the input fields and concatenate them along the channel axis."""
     parts: list[Value] = []
     for field in task.spec.features:
         raw = graph.input(input_name(field.name, task), field.shape, dtypes[field.name])
@@ -117,7 +111,7 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
 
 
 def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool) -> Value:
-    """Tokens without the last one of a stored window, which is only a target."""
+    """Declare the token input, which omits the target-only last token of a stored window."""
     (field,) = task.spec.features
     raw = graph.input(input_name(field.name, task), task.input_shape, dtypes[field.name])
     if ids:
@@ -126,14 +120,14 @@ def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], id
 
 
 def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bool) -> Value:
-    """The last frames of a trajectory, joined along their channels."""
+    """Declare the input frames of a rollout and concatenate them along the channel axis."""
     if len(task.spec.features) > 1:
         raise ConfigError(
             f"a rollout of several fields ({task.spec.feature_names}) cannot be exported to ONNX",
             remedy="export its weights to a .safetensors file, or use mpidl predict or serve",
         )
     (field,) = task.spec.features
-    (own,) = task.input_fields
+    (stacked_field,) = task.input_fields
     count = task.options.history
     shape = (count, *field.shape[1:])
     raw = graph.input(input_name(field.name, task), shape, dtypes[field.name])
@@ -142,7 +136,7 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
     last = len(task.frame)
     joined = graph.transpose(frames, 0, *range(2, last + 1), 1, last + 1)
     x = graph.as_samples(Value(joined, ()), task.input_shape)
-    return _normalized(graph, x, own)
+    return _normalized(graph, x, stacked_field)
 
 
 def _classes(graph: OnnxGraph, task: ClassTask, outputs: Value) -> Predictions:
@@ -189,7 +183,7 @@ INPUTS: dict[type[Task], Any] = {
     Rollout: _history,
     Segmentation: _fields,
 }
-# and the names of the outputs
+# The postprocessing converter of each task, and the names of its outputs
 PREDICTORS: dict[type[Task], tuple[Any, tuple[str, ...]]] = {
     Classification: (_classes, ("label", "probability")),
     LanguageModel: (_token, ("token",)),

@@ -1,4 +1,4 @@
-"""A PyTorch module as ONNX operations: PyTorch's own exporter writes them."""
+"""Converts a PyTorch module to ONNX with PyTorch's tracing exporter."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TENSOR_CODE = (
 
 
 class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
-    """A layer with the axes of mpidl.
+    """Wraps a module so that its inputs and outputs are channels-last.
 
     Attributes:
         findings: How the traced pass has used the values of its input.
@@ -74,13 +74,10 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
 
 
 def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
-    """Add the operations of a module.
-
-    Args:
-        graph: To add to.
+    """Trace a PyTorch module and inline its operators into the graph.
 
     Raises:
-        ConfigError: PyTorch cannot export it, or Python code decides what a pass computes.
+        ConfigError: PyTorch cannot export the module, or it has data-dependent control flow.
     """
     try:
         program, findings = _trace(layer, x.shape)

@@ -1,1 +1,1 @@
-"""What a trained model is given: samples of data sets and raw files, and what identifies them."""
+"""Opens datasets and raw files as inputs of a trained model."""

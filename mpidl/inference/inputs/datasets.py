@@ -1,4 +1,4 @@
-"""Opens the custom datasets that a trained model is given."""
+"""Opens custom datasets for prediction and evaluation."""
 
 from __future__ import annotations
 
@@ -133,9 +133,7 @@ class DatasetSamples(CheckedReader):
         self.units: Mapping[str, str] = {}
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
-        """See `SampleSource`."""
         return make_ids(low + np.arange(len(next(iter(arrays.values())))), arrays, "")
 
     def close(self) -> None:
-        """See `SampleSource`."""
         self.reader.close()

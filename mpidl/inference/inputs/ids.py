@@ -1,4 +1,4 @@
-"""What tells the rows of a prediction apart: the number of each sample, and its key."""
+"""The columns that identify each row of a prediction: the sample's index and its key."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ Columns = dict[str, NDArray[Any]]
 
 
 def find_key(kinds: Mapping[str, tuple[tuple[int, ...], str]], taken: Collection[str]) -> str:
-    """The field that holds the key of each sample, by its name, or "".
+    """Return the name of the field that holds the sample keys, or "" if there is none.
 
-    A key is one whole number or one text of fixed length.
+    A key field has a name from `KEY_FIELDS`, and one integer or fixed-length string per sample.
 
     Args:
-        kinds: Shape of a sample, and dtype, of each field.
-        taken: Fields that are inputs or targets.
+        kinds: Sample shape and dtype of each field.
+        taken: The input and target fields, which cannot be keys.
     """
     for name, (shape, dtype) in kinds.items():
         usual = name.lower() in KEY_FIELDS and name not in taken
@@ -32,13 +32,9 @@ def find_key(kinds: Mapping[str, tuple[tuple[int, ...], str]], taken: Collection
 
 
 def encode_key(values: NDArray[Any]) -> NDArray[Any]:
-    """Keys as a file holds them: int64 or uint64, or texts as bytes of UTF-8.
+    """Convert keys of shape (n,) or (n, 1) to a 1D array of int64, uint64 or UTF-8 bytes.
 
-    Args:
-        values: (n,) or (n, 1) of a field from `find_key`.
-
-    Returns:
-        (n,). The number of bytes of a text depends on the dtype of the field alone.
+    The byte width of strings depends only on the dtype, so it is the same for all chunks.
     """
     flat = values.reshape(len(values))
     if flat.dtype.kind in "iu":
@@ -49,26 +45,21 @@ def encode_key(values: NDArray[Any]) -> NDArray[Any]:
 
 
 def encode_names(names: Sequence[str], width: int) -> NDArray[Any]:
-    """Names of files or members as keys.
-
-    Args:
-        names: Names of samples.
-        width: Bytes of the longest name of all samples.
-    """
+    """Encode file or archive member names as keys of `width` bytes."""
     return np.array([name_bytes(name) for name in names], f"S{max(1, width)}")
 
 
 def name_bytes(name: str) -> bytes:
-    """A name as bytes; those of files may be of any encoding."""
+    """Encode a name as UTF-8, preserving the undecodable bytes of file names."""
     return name.encode("utf-8", "surrogateescape")
 
 
 def make_ids(numbers: NDArray[np.int64], arrays: Arrays, key: str) -> Columns:
-    """The columns that tell samples apart.
+    """Return the sample index column, and the key column if there is a key field.
 
     Args:
-        numbers: (n,) of the samples in their data set or files.
-        key: What `find_key` has returned.
+        numbers: Indices (n,) of the samples in their dataset or files.
+        key: Name of the key field, or "".
     """
-    found: Columns = {SAMPLE: numbers}
-    return found | {KEY: encode_key(arrays[key])} if key else found
+    columns: Columns = {SAMPLE: numbers}
+    return columns | {KEY: encode_key(arrays[key])} if key else columns

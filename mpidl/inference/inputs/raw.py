@@ -1,4 +1,4 @@
-"""Raw files as samples for a model: fields by their names, targets too where they are wanted."""
+"""Matches the fields of raw files to a trained model's inputs and targets, and validates them."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from mpidl.task import FieldSpec, Task
 NAME_IT = MessageText(
     "name the field, or the column of a table, with ",
     Option("--label", "NAME"),
-    "; images need folders of their classes, or --masks; or leave out --metrics",
+    "; images need folders of their classes, or --masks; or omit --metrics",
 )
 
 
 class RawSamples:
-    """Raw files as samples; a lone feature takes the name that the model knows, a target too.
+    """A `SampleSource` over raw files. A single feature or target may have any name.
 
     Args:
-        source: The files.
+        source: The opened files.
         scored: Read the targets too.
 
     Raises:
-        DataError: They do not have what the model takes.
+        DataError: The files lack a field that the model needs, or its shape differs.
     """
 
     def __init__(self, source: Source, task: Task, where: str, *, scored: bool = False) -> None:
@@ -47,7 +47,7 @@ class RawSamples:
         self._where = where
         self._fields = first = source.fields
         self.units = {name: field.units for name, field in first.items() if field.units}
-        self._names = self._choose_features()  # ours -> the source's
+        self._names = self._choose_features()  # model's field name -> source's field name
         self._renumbered: NDArray[np.int64] | None = None
         if scored:
             self._names |= self._choose_targets()
@@ -60,22 +60,22 @@ class RawSamples:
         self._width = max(map(len, map(name_bytes, source.keys or ())), default=0)
 
     def _choose_features(self) -> dict[str, str]:
-        """The input fields: our name -> that of the source."""
+        """Map each input field of the model to a field of the source."""
         spec = self._spec
         names = {field.name: field.name for field in spec.features}
         if len(spec.features) == 1:
             names = {spec.features[0].name: self._find_feature(spec.features[0])}
         for field in spec.features:
-            own = names[field.name]
-            found = self._fields.get(own)
-            if found is None or found.shape != field.shape:
-                raise self._misfit(field, own)
-            refuse_other(own, found, field, self._where, "the training data")
+            source_name = names[field.name]
+            actual = self._fields.get(source_name)
+            if actual is None or actual.shape != field.shape:
+                raise self._misfit(field, source_name)
+            refuse_other(source_name, actual, field, self._where, "the training data")
         return names
 
-    def _misfit(self, wanted: FieldSpec, own: str) -> DataError:
-        """Says that there is no such input: of a table, which of its columns are not there."""
-        columns = self._fields[own].columns if own in self._fields else ()
+    def _misfit(self, wanted: FieldSpec, source_name: str) -> DataError:
+        """Return the error for an input with missing columns or the wrong shape."""
+        columns = self._fields[source_name].columns if source_name in self._fields else ()
         lacking = [name for name in wanted.columns if name not in columns]
         if columns and lacking:
             return DataError(
@@ -85,28 +85,28 @@ class RawSamples:
                 column=lacking[0],
                 remedy="add what is missing, with the names that the training data had",
             )
-        found = {name: field.shape for name, field in self._fields.items()}
+        shapes = {name: field.shape for name, field in self._fields.items()}
         return DataError(
-            f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {found}",
+            f"the model takes samples of shape {wanted.shape} in {wanted.name!r}, found {shapes}",
             file=self._where,
             column=wanted.name,
             remedy=MessageText(
-                "give data of that shape, of images with --size and --colors; a "
-                "label among its columns is left out with ",
+                "give data of that shape (for images, use --size and --colors); to "
+                "exclude a label column from the features, name it with ",
                 Option("--label", "NAME"),
             ),
         )
 
     def _find_feature(self, wanted: FieldSpec) -> str:
-        """The source's name of the only feature of the model: the same, or that of its only one."""
+        """Return the source field for the model's only feature, by name or else by shape."""
         fields = self._fields
         if wanted.name in fields and self._known_role(wanted.name) != "other":
             return wanted.name
         labels = {field.name for field in self._spec.target.fields}
-        found = [
-            name for name, one in fields.items() if name not in labels and one.role == "feature"
+        candidates = [
+            name for name, item in fields.items() if name not in labels and item.role == "feature"
         ]
-        fitting = [name for name in found if fields[name].shape == wanted.shape]
+        fitting = [name for name in candidates if fields[name].shape == wanted.shape]
         if len(fitting) > 1:
             raise DataError(
                 f"the model takes {wanted.name!r}, which could be any of "
@@ -116,14 +116,14 @@ class RawSamples:
                 option="--feature",
                 remedy=MessageText("name the right one with ", Option("--feature", "NAME")),
             )
-        return (fitting or found or [wanted.name])[0]
+        return (fitting or candidates or [wanted.name])[0]
 
     def _known_role(self, name: str) -> Role | None:
-        """What a field is used for, where more than its name and shape says so."""
+        """Return a field's explicitly declared role, if it has one."""
         return self._source.metadata.get(name, {}).get("role")
 
     def _choose_targets(self) -> dict[str, str]:
-        """The label fields: those that the user names, of the model's names, or the only label."""
+        """Map each target to a source field: as named by the user, by equal name, or by role."""
         fields, wanted = self._fields, [field.name for field in self._spec.target.fields]
         named = [name for name in self._source.metadata if self._known_role(name) == "label"]
         named = [name for name in named if name in fields]
@@ -143,11 +143,11 @@ class RawSamples:
         return dict(zip(wanted, named, strict=True))
 
     def _target_names(self) -> str:
-        """Those of the columns of the training data, where it was a table; else of the fields."""
+        """Return the names of the training table's label columns, or else of the target fields."""
         return ", ".join((self._spec.plan or OPEN).label_columns) or self._spec.target.names
 
     def _renumber(self) -> NDArray[np.int64] | None:
-        """Number of a class here -> that of the model, where both have words for them."""
+        """Return a lookup table from the source's class indices to the model's, if they differ."""
         ours, theirs = self._spec.target.class_names, self._source.class_names
         if theirs and self._spec.target.classes is None:
             raise DataError(
@@ -164,22 +164,22 @@ class RawSamples:
                 f"the class {unknown[0]!r} is unknown to the model, which has "
                 f"{', '.join(ours[:20])}",
                 file=self._where,
-                remedy="correct the labels, or leave out --metrics",
+                remedy="correct the labels, or omit --metrics",
             )
         return np.array([numbers[word] for word in theirs], np.int64)
 
     def _describe(self) -> dict[str, Field]:
-        """The fields as a data set would describe them; classes are counted sample by sample."""
+        """Describe the fields as a manifest would. Class ranges are checked later, on each read."""
         targets = {field.name: field for field in self._spec.target.fields}
-        found = {}
-        for name, own in self._names.items():
-            field, role = self._fields[own], "label" if name in targets else "feature"
+        fields = {}
+        for name, source_name in self._names.items():
+            field, role = self._fields[source_name], "label" if name in targets else "feature"
             if np.dtype(field.dtype).kind not in "iuf":
-                what = f"{own!r} holds {np.dtype(field.dtype)}, but metrics compare numbers"
-                raise DataError(what, file=self._where, column=own, remedy=NAME_IT)
-            # whole numbers are amounts to a model of real ones
+                what = f"{source_name!r} holds {np.dtype(field.dtype)}, but metrics compare numbers"
+                raise DataError(what, file=self._where, column=source_name, remedy=NAME_IT)
+            # A regression model treats integer targets as floats.
             real = name in targets and self._spec.target.classes is None
-            found[name] = replace(
+            fields[name] = replace(
                 field,
                 dtype="float64" if real else field.dtype,
                 shape=_trim(field.shape, targets[name]) if name in targets else field.shape,
@@ -188,15 +188,14 @@ class RawSamples:
                 class_names=None,
                 fill=None,
             )
-        return found
+        return fields
 
     def __len__(self) -> int:
         return self._source.samples
 
     def read(self, low: int, high: int) -> Arrays:
-        """See `Samples`."""
-        found = self._source.read(low, high)
-        arrays = {name: np.asarray(found[own]) for name, own in self._names.items()}
+        raw = self._source.read(low, high)
+        arrays = {name: np.asarray(raw[source_name]) for name, source_name in self._names.items()}
         for field in self._spec.target.fields:
             if field.name in arrays:
                 arrays[field.name] = self._target(field, arrays[field.name], low)
@@ -207,21 +206,20 @@ class RawSamples:
                 replace_missing(arrays[field.name], field.missing, fill)
             self._check_feature(field.name, arrays[field.name], low)
         if self._key:
-            arrays[self._key] = np.asarray(found[self._key])
+            arrays[self._key] = np.asarray(raw[self._key])
         return arrays
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
-        """See `Samples`."""
         source = self._source
         rows = np.arange(low, low + len(next(iter(arrays.values()))))
         numbers = rows if source.numbers is None else source.numbers[rows]
-        found = make_ids(numbers, arrays, self._key)
+        columns = make_ids(numbers, arrays, self._key)
         if source.keys:
-            found[KEY] = encode_names([source.keys[number] for number in numbers], self._width)
-        return found
+            columns[KEY] = encode_names([source.keys[number] for number in numbers], self._width)
+        return columns
 
     def _target(self, field: FieldSpec, array: NDArray[Any], low: int) -> NDArray[Any]:
-        """A target in the shape and the numbers of the model, checked."""
+        """Validate a target and convert it to the model's shape and class indices."""
         array = array.reshape(len(array), *_trim(array.shape[1:], field))
         classes = self._spec.target.classes
         if classes is None:
@@ -240,14 +238,14 @@ class RawSamples:
         return array if self._renumbered is None else self._renumbered[array.astype(np.int64)]
 
     def _check_real(self, name: str, array: NDArray[Any], low: int, *, missing: bool) -> None:
-        """Refuse targets that are not finite, or no labels of 0 and 1 where these are wanted."""
+        """Reject non-finite targets, and multilabel targets other than 0 and 1."""
         if self._spec.task == "multilabel":
             self._refuse((array != 0) & (array != 1), name, array, low, "must be 0 or 1")
         bad = np.isinf(array) if missing else ~np.isfinite(array)
         self._refuse(bad, name, array, low, "must be finite")
 
     def _check_feature(self, name: str, array: NDArray[Any], low: int) -> None:
-        """Refuse numbers beyond a vocabulary, and what is no value, as a data set does."""
+        """Reject tokens outside the vocabulary, non-finite values and fill values."""
         if self._task.gives_tokens:
             tokens = self._spec.target.classes or 0
             bad = (array < 0) | (array >= tokens)
@@ -256,7 +254,7 @@ class RawSamples:
         if array.dtype.kind == "f":
             self._refuse(~np.isfinite(array), name, array, low, "must be finite")
         if (fill := self._fields[self._names[name]].fill) is not None:
-            rule = "must not be the fill value, which is none"
+            rule = "must not be the fill value, which marks missing data"
             self._refuse(find_fill(array, fill), name, array, low, rule)
 
     def _refuse(
@@ -273,9 +271,9 @@ class RawSamples:
             )
 
     def close(self) -> None:
-        """See `Samples`: importers close their files themselves."""
+        """Do nothing: the importers close their own files."""
 
 
 def _trim(shape: tuple[int, ...], wanted: FieldSpec) -> tuple[int, ...]:
-    """The shape of a target; one number may be an array of one."""
+    """Return the target's shape, treating () and (1,) as interchangeable."""
     return wanted.shape if {shape, wanted.shape} <= {(), (1,)} else shape

@@ -1,4 +1,4 @@
-"""The samples that a model is to see: a data set in shards or in place, or raw files."""
+"""Opens a stored dataset or raw files as a `SampleSource` for a trained model."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ def follow_samples(
     context: Context,
     options: Mapping[str, Any] | None = None,
 ) -> None:
-    """Make a model ready for the samples in some files. Collective.
+    """Adapt a model to the grid size of the samples in `paths`. Collective.
 
     Args:
-        predictor: The model; where ranks divide it, it stays as it is.
-        paths: A data set, or raw files.
+        predictor: The model. A model-parallel predictor is left unchanged.
+        paths: A dataset, or raw files.
         options: Options of `open_source`, for raw files.
 
     Raises:
-        ShapeError: The samples have another size, and the model cannot take it.
+        ShapeError: The samples have a size that the model cannot adapt to.
     """
     if type(predictor) is not Predictor or len(predictor.task.input_shape) < 2:
         return
@@ -57,7 +57,7 @@ def follow_samples(
 
 
 def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) -> Shapes:
-    """The shapes of all fields; none where whoever reads the samples will say what is wrong."""
+    """Return the shape of each field. Errors are ignored here and reported by the later read."""
     with suppress(MpidlError, OSError):
         if is_dataset(paths):
             return {n: field.shape for n, field in load_manifest(paths[0]).fields.items()}
@@ -67,35 +67,30 @@ def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) 
 
 
 class SampleSource(Protocol):
-    """Something with random access to samples."""
+    """Random access to the samples for a prediction."""
 
     @property
     def units(self) -> Mapping[str, str]:
-        """Units of the fields that have some."""
+        """Return the units of the fields that have units."""
 
     def __len__(self) -> int: ...
 
     def read(self, low: int, high: int) -> Arrays:
-        """The samples [low, high) by field, checked: tokens and labels are in their range."""
+        """Return samples [low, high) by field, with tokens and labels checked for range."""
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
-        """What tells samples apart: their numbers in the data, and keys where these have some.
-
-        Args:
-            arrays: As `read` returned them.
-        """
+        """Return the index and key columns for `arrays`, which start at sample `low`."""
 
     def close(self) -> None:
         """Close all files."""
 
 
 class _StoredSamples:
-    """A data set with a manifest. Collective to make.
+    """A `SampleSource` over a stored dataset. The constructor is collective.
 
     Args:
-        folder: Folder of the data set.
         names: The fields to read.
-        context: The ranks, which divide the check of the files.
+        context: The ranks, which verify the files in parallel.
     """
 
     def __init__(
@@ -119,16 +114,13 @@ class _StoredSamples:
         return len(self._reader)
 
     def read(self, low: int, high: int) -> Arrays:
-        """See `SampleSource`."""
         return self._checked.read(low, high)
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
-        """See `SampleSource`."""
         count = len(next(iter(arrays.values())))
         return make_ids(np.arange(low, low + count), arrays, self._key)
 
     def close(self) -> None:
-        """See `SampleSource`."""
         self._reader.close()
 
 
@@ -140,7 +132,7 @@ def open_samples(
     scored: bool = False,
     options: Mapping[str, Any] | None = None,
 ) -> SampleSource:
-    """A data set or raw files, checked against what the model takes. Collective.
+    """Open a dataset or raw files and check them against the model's inputs. Collective.
 
     Args:
         paths: A folder with a manifest, or raw files.
@@ -148,7 +140,7 @@ def open_samples(
         options: Options of `open_source`, for raw files.
 
     Raises:
-        DataError: They do not fit the model, or cannot be read.
+        DataError: The samples do not match the model, or cannot be read.
     """
     where, spec = ", ".join(map(str, paths)), task.spec
     samples: SampleSource
@@ -178,17 +170,17 @@ def open_raw(
     options: Mapping[str, Any] | None = None,
     loud: bool = True,
 ) -> RawSamples:
-    """Raw files as samples for a model, read as its training data were.
+    """Open raw files the same way as the model's training data.
 
     Collective if `options` have a context.
 
     Args:
         scored: The targets are needed too, for metrics.
         options: Options of `open_source`.
-        loud: Tell the user what was assumed.
+        loud: Log notes about assumptions that were made.
 
     Raises:
-        DataError: They do not fit the model, or cannot be read.
+        DataError: The samples do not match the model, or cannot be read.
     """
     where = ", ".join(map(str, paths))
     source = open_as_trained(paths, task.spec, options or {}, scored=scored)
@@ -232,22 +224,18 @@ def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_dataset(paths: Sequence[Path]) -> bool:
-    """Whether a data set with a manifest is meant, not raw files."""
+    """Return whether `paths` is a single stored dataset, as opposed to raw files."""
     return len(paths) == 1 and (paths[0] / MANIFEST).is_file()
 
 
 def identify_samples(paths: Sequence[Path], options: Mapping[str, Any]) -> str:
-    """A digest of data, to go on with an interrupted prediction of the same ones only.
+    """Return a fingerprint of the data, so that a prediction resumes only on the same data.
 
-    Of a data set: its manifest, which has the digests of its files; of raw files: their names,
-    sizes and times.
-
-    Args:
-        paths: As of `open_samples`.
-        options: As of `open_samples`.
+    For a dataset it covers the manifest, which holds the shard digests. For raw files it covers
+    their names, sizes and modification times. The reading `options` are included.
 
     Raises:
-        DataError: A file is out of reach.
+        DataError: A file cannot be accessed.
     """
     digest = hashlib.sha256()
     for path in paths:
@@ -258,8 +246,8 @@ def identify_samples(paths: Sequence[Path], options: Mapping[str, Any]) -> str:
             # links to nowhere hold no samples
             files = filter(Path.exists, sorted(path.rglob("*"))) if path.is_dir() else [path]
             for file in files:
-                found = file.stat()
-                stamp = f"{file.absolute()}\0{found.st_size}\0{found.st_mtime_ns}\0"
+                status = file.stat()
+                stamp = f"{file.absolute()}\0{status.st_size}\0{status.st_mtime_ns}\0"
                 digest.update(stamp.encode(errors="surrogateescape"))
     digest.update(repr(sorted((name, str(value)) for name, value in options.items())).encode())
     return digest.hexdigest()

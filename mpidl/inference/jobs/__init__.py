@@ -1,1 +1,1 @@
-"""Predictions of whole data sets and of arriving files, shared among the ranks."""
+"""Distributed prediction on whole datasets and on files that arrive in a folder."""

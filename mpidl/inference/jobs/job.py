@@ -1,4 +1,4 @@
-"""Predictions of one model: files in, a file out, as often as wanted."""
+"""A reusable prediction job that reads input files and writes one output file per call."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from mpidl.storage import choose_protection
 
 @dataclass(frozen=True)
 class PredictionSettings:
-    """What a user can say of predictions.
+    """The user's options for a prediction.
 
     Attributes:
-        outputs: NAME or NAME:ARGUMENT each; none: what the task predicts.
+        outputs: Outputs as NAME or NAME:ARGUMENT; empty for the task's defaults.
         metrics: Compare with the targets.
         source: Options of `open_source`, for raw files.
         seal_for: Recipients of the results; by default those of the encrypted inputs.
-        ids: Where tables have number, key and class name of samples, see `output.IDS`.
+        ids: Position of the index, key and class name columns in a table: one of `output.IDS`.
         join: Write the rows of the table again, with the predictions as further columns.
         arguments: Keyword arguments of a custom dataset.
     """
@@ -69,10 +69,10 @@ class PredictionSettings:
 
 @dataclass(frozen=True)
 class PredictionOutcome:
-    """What became of a prediction.
+    """The result of `PredictionJob.run`.
 
     Attributes:
-        per_class: Samples of each predicted class, where each sample has one.
+        per_class: Number of samples per predicted class, if each sample has one class.
     """
 
     result: PredictionResult
@@ -80,7 +80,7 @@ class PredictionOutcome:
 
 
 class PredictionJob:
-    """A model and what is wanted of it. Collective.
+    """Runs predictions with one model and fixed settings. Collective.
 
     Raises:
         ConfigError: The model has no such output.
@@ -112,18 +112,18 @@ class PredictionJob:
         restart: bool = False,
         begin: Begin = lambda layout, done: lambda count: None,
     ) -> PredictionOutcome:
-        """Predict. Collective.
+        """Predict for `paths` and write the result to `out`. Collective.
 
         Args:
             paths: A stored dataset, raw files, or the name of a custom dataset.
             out: The file to write; its suffix is one of `output.SUFFIXES`.
-            stop: Says whether a signal has arrived.
-            restart: Leave what an interrupted run has written.
+            stop: Reports whether a stop signal has arrived.
+            restart: Discard the output of an interrupted prediction.
             begin: Called before the first sample.
 
         Raises:
             DataError: Samples cannot be read, or the file cannot be written.
-            ConfigError: There is such a file, or it cannot be.
+            ConfigError: The output file exists, or its path is invalid.
         """
         self.context.on_root(lambda: self._check(paths, out), f"checking {out}")
         return self._predict(paths, out, stop, restart=restart, begin=begin)
@@ -189,7 +189,7 @@ class PredictionJob:
         return PredictionOutcome(result, per_class)
 
     def _check(self, paths: Sequence[Path], out: Path) -> None:
-        """Refuse a file that cannot be written, or is read, before any work."""
+        """Reject an output path that cannot be written or that is also an input."""
         check_target(out)
         if self.settings.join:
             self._check_joined(paths, out)
@@ -197,7 +197,7 @@ class PredictionJob:
         for path in {out, hdf5_beside(out)}:
             if path.exists() and any(path.samefile(other) for other in read):
                 raise ConfigError(
-                    "is read by this prediction, which would replace it",
+                    "is an input of this prediction and cannot also be its output",
                     file=path,
                     option="--out",
                     remedy="choose another --out",
@@ -205,23 +205,23 @@ class PredictionJob:
             refuse_existing(path, overwrite=self.settings.overwrite)
 
     def _check_joined(self, paths: Sequence[Path], out: Path) -> None:
-        """Refuse to write rows again that are no text, or that no table has."""
+        """Check that --join has a table as input and a .csv file as output."""
         if out.suffix != TABLE:
-            what = f"writes a table as text, not a file {out.suffix}"
+            what = f"can write only {TABLE} files, got {out.suffix}"
             raise ConfigError(what, option="--join", remedy=f"name a file {TABLE} with --out")
         if is_dataset(paths) or self._choose(paths).is_custom:
             raise ConfigError(
-                "a data set no longer has the rows of its table",
+                "requires the original table, but the input is a dataset",
                 option="--join",
-                remedy="give the table itself, or leave out --join",
+                remedy="give the table itself, or omit --join",
             )
         choose_importers(paths, **self.settings.source)
 
     def _conclude(
         self, paths: Sequence[Path], out: Path, file: Path, layout: PredictionLayout
     ) -> list[int] | None:
-        """Count the predicted classes, and turn the file into a table where one is wanted."""
-        if file != out and not layout.seal_for:  # until there is a table the prediction goes on
+        """Count the predicted classes, and convert the HDF5 file to the requested format."""
+        if file != out and not layout.seal_for:  # stay resumable until the conversion is done
             file = file.replace(partial_path(file))
         classes = self.predictor.spec.target.classes
         per_class = count_labels(file, classes) if classes else None
@@ -258,5 +258,5 @@ class PredictionJob:
 
 
 def hdf5_beside(out: Path) -> Path:
-    """The HDF5 file that ranks fill; a table is made of it at the end."""
+    """Return the HDF5 file that the ranks write; other formats are converted from it."""
     return out if out.suffix == HDF5 else out.with_name(out.name + HDF5)

@@ -1,8 +1,9 @@
-"""Prediction of a whole data set by all ranks: each takes chunks of samples as it gets free.
+"""Distributed prediction with dynamic load balancing: an idle rank takes the next chunks of
+samples.
 
-Nothing is gathered: what a rank has computed, it writes into the one file (`PredictionFile`).
-Batches are cut at the same samples whoever computes them, so that the file is the same for any
-number of ranks, and after an interruption.
+Each rank writes its results directly into the shared `PredictionFile`; nothing is gathered. Batch
+boundaries do not depend on the rank, so the file is identical for any number of ranks and after an
+interruption.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ from mpidl.inference.results.store import Notes, PredictionFile, PredictionLayou
 from mpidl.nn import Loss
 from mpidl.task import Evaluation
 
-OVER = 1 << 40  # no number of a chunk
+OVER = 1 << 40  # larger than any chunk number
 
 
 class ChunkCounter:
-    """Hands out numbers, each to one rank; can be opened again. Collective.
+    """A reusable shared counter that assigns each chunk number to exactly one rank. Collective.
 
-    The next numbers go to whoever asks; ranks whose messages are encrypted cannot share a counter,
-    and take turns, one number each.
+    Ranks claim numbers with an atomic fetch-and-add. One-sided MPI cannot be encrypted, so ranks
+    with an encrypted channel take numbers round-robin instead.
     """
 
     def __init__(self, context: Context) -> None:
@@ -63,10 +64,8 @@ class ChunkCounter:
             self._context.barrier()
 
     def take(self, most: int = 1) -> range:
-        """The next numbers; none: there are no more.
-
-        Args:
-            most: At most so many; fewer towards the end, as far as this rank knows it.
+        """Claim up to `most` numbers, and fewer near the end. An empty range means that none are
+        left.
         """
         if self._turns:
             number, self._next = self._next, self._next + self._context.size
@@ -79,7 +78,7 @@ class ChunkCounter:
         return range(min(number, self._count), min(number + count, self._count))
 
     def stop(self) -> None:
-        """Hand out no more, to any rank."""
+        """Stop handing out numbers. With a shared counter, this stops all ranks."""
         if self._window is None:
             self._next = OVER
         else:
@@ -87,23 +86,14 @@ class ChunkCounter:
 
 
 def how_many(left: int, ranks: int, most: int) -> int:
-    """How many numbers a rank takes at once: half of its share of what is left.
-
-    Args:
-        left: Numbers that nobody has taken.
-        ranks: That take some.
-        most: At most so many.
+    """Return how many chunks to claim: half of an even share of the `left` chunks, from 1 to
+    `most`.
     """
     return max(1, min(most, left // (2 * ranks)))
 
 
 def join_neighbors(numbers: range, chunks: NDArray[np.int64]) -> Iterator[range]:
-    """The numbers, cut where their chunks do not follow each other.
-
-    Args:
-        numbers: Numbers of chunks.
-        chunks: All of them by number, ascending.
-    """
+    """Split `numbers`, which index the sorted `chunks`, into runs of consecutive chunks."""
     start = numbers.start
     for number in numbers:
         if number + 1 == numbers.stop or chunks[number + 1] != chunks[number] + 1:
@@ -111,24 +101,24 @@ def join_neighbors(numbers: range, chunks: NDArray[np.int64]) -> Iterator[range]
             start = number + 1
 
 
-CHUNK_BYTES = 16 << 20  # of inputs and outputs, at most, if a chunk is more than one pass
-BATCHES = (4, 16)  # of a chunk, the more ...
-CHUNKS = 64  # ... where there are more chunks than this, so that uneven ranks end together
-SUM_BYTES = 1 << 30  # of the sums of all chunks, at most
-AT_ONCE = 4  # chunks that a rank takes, at most ...
-TAKEN_SECONDS = 0.1  # ... for so long: a signal is looked for between them
-Progress = Callable[[int], None]  # told how many samples are done, by all ranks
-# Given the layout, and the samples that an interrupted run has done
+CHUNK_BYTES = 16 << 20  # limit on the inputs and outputs of a chunk with several batches
+BATCHES = (4, 16)  # minimum and maximum number of batches per chunk
+CHUNKS = 64  # target number of chunks, so that ranks of different speed finish together
+SUM_BYTES = 1 << 30  # limit on the metric sums of all chunks
+AT_ONCE = 4  # maximum number of chunks that a rank claims at once
+TAKEN_SECONDS = 0.1  # limit on the work claimed at once; signals are checked between claims
+Progress = Callable[[int], None]  # receives the number of samples that all ranks have finished
+# Receives the layout and the number of samples that an interrupted run has finished
 Begin = Callable[[PredictionLayout, int], Progress]
 
 
 @dataclass(frozen=True)
 class PredictionResult:
-    """What became of a prediction.
+    """Progress and metrics of a prediction.
 
     Attributes:
-        done: Chunks that are done, of `chunks`.
-        evaluation: The metrics, where they were wanted and all is done.
+        done: Number of finished chunks, out of `chunks`.
+        evaluation: The metrics, if they were requested and the prediction is complete.
     """
 
     samples: int
@@ -143,12 +133,12 @@ class PredictionResult:
 
 
 def batch_size(predictor: Predictor) -> int:
-    """Samples of a pass."""
+    """Return the number of samples per forward pass."""
     return pass_size(predictor.model, predictor.through)
 
 
 def chunk_size(predictor: Predictor, samples: int) -> int:
-    """Samples that a rank takes at once: it depends on the model and the data alone."""
+    """Return the number of samples per chunk, which does not depend on the rank count."""
     batch, (few, many) = batch_size(predictor), BATCHES
     numbers = math.prod(predictor.model.input_shape) + math.prod(predictor.shape)
     room = CHUNK_BYTES // (4 * numbers * batch)
@@ -157,19 +147,19 @@ def chunk_size(predictor: Predictor, samples: int) -> int:
 
 
 def chunks_at_once(predictor: Predictor, chunk: int) -> int:
-    """Chunks that a rank may hold together: no more than one large one takes."""
+    """Return how many chunks a rank may claim at once within `CHUNK_BYTES`."""
     numbers = math.prod(predictor.model.input_shape) + math.prod(predictor.shape)
     return max(1, min(AT_ONCE, CHUNK_BYTES // (4 * numbers * chunk)))
 
 
 def layout_of(prediction: Prediction, samples: SampleSource, data: str) -> PredictionLayout:
-    """What the file will hold, found out with one sample.
+    """Determine the layout of the output file by predicting one sample.
 
     Args:
-        data: What identifies them, see `identify`.
+        data: Fingerprint of the data, from `identify_samples`.
 
     Raises:
-        ConfigError: The metrics have too many sums.
+        ConfigError: The per-chunk metric sums would be too large.
     """
     predictor, outputs = prediction.predictor, prediction.outputs
     scored = prediction.loss is not None
@@ -199,16 +189,16 @@ def layout_of(prediction: Prediction, samples: SampleSource, data: str) -> Predi
         raise ConfigError(
             f"the metrics have {sums:,} numbers for each of {layout.chunks:,} chunks",
             option="--metrics",
-            remedy="leave out --metrics, and use 'mpidl evaluate'",
+            remedy="omit --metrics, and use 'mpidl evaluate'",
         )
     return layout
 
 
 class Prediction:
-    """What is computed of samples, on this rank. Collective.
+    """Computes and writes this rank's chunks. Collective.
 
     Args:
-        loss: Loss of the run, for metrics; None: no metrics are wanted.
+        loss: The run's loss function, or None if metrics are not requested.
     """
 
     def __init__(
@@ -235,11 +225,11 @@ class Prediction:
         """Compute and write chunks until there are no more, or a signal arrives. Collective.
 
         Args:
-            stop: Says whether a signal has arrived.
-            progress: Told how many samples of the data are done, by all ranks.
+            stop: Reports whether a stop signal has arrived.
+            progress: Receives the number of samples that all ranks have finished.
 
         Returns:
-            Chunks that all ranks have done now.
+            The number of chunks that all ranks finished in this call.
         """
         shares = self._shares = self._shares or ChunkCounter(self.context)
         shares.open(len(store.pending))
@@ -268,7 +258,7 @@ class Prediction:
                     seconds = (time.monotonic() - begin) / len(chunks)
                     most = min(limit, int(TAKEN_SECONDS / max(seconds, 1e-9)))
             except BaseException:
-                shares.stop()  # the other ranks need not go on to the end
+                shares.stop()  # let the other ranks stop early too
                 raise
             finally:
                 store.close()
@@ -277,7 +267,7 @@ class Prediction:
     def _chunks(
         self, arrays: Arrays, count: int, chunk: int
     ) -> tuple[Columns, NDArray[np.float64] | None]:
-        """Predictions of chunks, and what each adds to the metrics."""
+        """Return the predictions of `count` chunks and each chunk's metric sums."""
         passed = Passed(self.predictor, arrays, self._batch)
         columns = compute(self.outputs, passed)
         if self.loss is None:
@@ -285,7 +275,7 @@ class Prediction:
         return columns, self._score(passed, self.loss, count, chunk)
 
     def _score(self, passed: Passed, loss: Loss, count: int, chunk: int) -> NDArray[np.float64]:
-        """What each of `count` chunks adds to the metrics, (count, sums)."""
+        """Return the metric sums of each chunk, with shape (count, sums)."""
         task, ops = self.predictor.task, self.predictor.scoring_ops
         sums = np.zeros((count, task.sums))
         for rows, arrays in passed.batches():
@@ -302,9 +292,9 @@ def _read_ahead(
     store: PredictionFile,
     pool: ThreadPoolExecutor,
 ) -> Iterator[tuple[range, Arrays]]:
-    """Runs of chunks that this rank takes, by their numbers among the pending ones.
+    """Yield runs of claimed chunks with their samples, prefetching the next run in a thread.
 
-    While one is computed, the next is read.
+    Each run is a range of indices into `store.pending`.
     """
     waiting: deque[range] = deque()
 
@@ -339,21 +329,20 @@ def predict_chunks(
     overwrite: bool = False,
     begin: Begin = lambda layout, done: lambda count: None,
 ) -> PredictionResult:
-    """Predict a whole data set into the HDF5 file `out`. Collective.
+    """Predict a whole dataset into the HDF5 file `out`. Collective.
 
-    SIGUSR1 and SIGTERM stop all ranks after the chunks at hand; the same call goes on later.
+    SIGUSR1 and SIGTERM stop all ranks after their current chunks. Repeat the call to resume.
 
     Args:
         out: The file; while it is incomplete, it has the suffix .partial.
-        layout: What `layout_of` has returned.
-        stop: Says whether a signal has arrived.
-        restart: Leave what an interrupted run has written.
-        overwrite: Replace a file of the final name.
+        layout: The result of `layout_of`.
+        stop: Reports whether a stop signal has arrived.
+        restart: Discard the output of an interrupted prediction.
+        overwrite: Replace an existing file at `out`.
         begin: Called before the first sample.
 
     Raises:
-        DataError: Samples cannot be read, or the file cannot be written, or another one has its
-            final name by now.
+        DataError: Reading or writing fails, or another process has created `out` meanwhile.
     """
     context = prediction.context
     kind = SealedStore if layout.seal_for else PredictionFile

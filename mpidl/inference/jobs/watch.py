@@ -1,7 +1,7 @@
-"""Scores files as an instrument writes them into a folder, each once, until told to stop.
+"""Watches a folder and predicts once for each new file, until it is stopped.
 
-Rank 0 looks into the folder; all ranks predict one file after the other. `predictions.jsonl` in the
-folder of the results has a line for each file, so that a later job goes on where this one ended.
+Rank 0 polls the folder, and all ranks process one file at a time. Each file is logged in
+`predictions.jsonl` in the output folder, so that a later job skips the finished files.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ MARK = ".predictions"  # in the names of results: scan.npz.predictions.h5
 UNFINISHED = (".partial", ".part", ".tmp", ".temp", ".swp")
 TRIES = 3  # for a file that cannot be read now
 POLL_SECONDS = 0.5
-LINE_BYTES = 1 << 16  # of the report; a longer line is none of ours
+LINE_BYTES = 1 << 16  # maximum length of a valid report line
 
 
 class FileReport(msgspec.Struct, frozen=True):
     """A line of the report.
 
     Attributes:
-        mtime_ns: When it was modified, in nanoseconds since 1970.
-        out: Name of the result.
-        error: Why it could not be scored.
+        mtime_ns: Modification time of the input file, in nanoseconds since 1970.
+        out: Name of the output file.
+        error: The error message, if the prediction failed.
     """
 
     file: str
@@ -61,7 +61,7 @@ class FileReport(msgspec.Struct, frozen=True):
 
     @property
     def stamp(self) -> Stamp:
-        """The state of the file that was scored."""
+        """Return the size and modification time of the processed file."""
         return Stamp(self.bytes, self.mtime_ns)
 
 
@@ -74,21 +74,21 @@ class Ready:
 
 
 class Inbox:
-    """The folder of an instrument, as rank 0 sees it.
+    """Tracks the files in the watched folder. Used on rank 0 only.
 
-    A file is complete when size and time have not changed for `settle` seconds by our own clock:
-    the clocks of file servers differ. Hidden files and those with the suffix of an unfinished one
-    are left alone until they are renamed. A file that changes after it was scored is a new one.
+    A file is complete when its size and modification time are unchanged for `settle` seconds. That
+    time is measured locally, because file server clocks may be skewed. Hidden files and files with
+    a temporary suffix are ignored. A file that changes after it was processed is processed again.
 
     Args:
-        folder: Where files arrive.
-        out: Folder of results and report; may be the same.
-        pattern: Pattern of file names, as in a shell.
-        settle: Seconds without a change.
-        clock: Seconds from any beginning.
+        folder: The folder to watch.
+        out: Folder for the results and the report; may equal `folder`.
+        pattern: Glob pattern of the file names.
+        settle: Seconds that a file must be unchanged.
+        clock: Function that returns a monotonic time in seconds.
 
     Raises:
-        ConfigError: There is no such folder.
+        ConfigError: A folder does not exist.
         DataError: The report cannot be read.
     """
 
@@ -103,7 +103,7 @@ class Inbox:
     ) -> None:
         for path in {folder, out}:
             if not path.is_dir():
-                raise ConfigError("is no folder", file=path, remedy="make the folder first")
+                raise ConfigError("is not a folder", file=path, remedy="make the folder first")
         self.folder = folder
         self.report = out / REPORT
         self._pattern = pattern
@@ -118,10 +118,10 @@ class Inbox:
         return (self.folder / STOP).exists()
 
     def ready(self) -> list[Ready]:
-        """Complete files that were not scored, the oldest first.
+        """Return the complete, unprocessed files, oldest first.
 
         Raises:
-            UnreadableError: The folder is out of reach now.
+            UnreadableError: The folder cannot be accessed.
         """
         now = self._clock()
         present: dict[str, tuple[Stamp, float]] = {}
@@ -135,12 +135,12 @@ class Inbox:
                     same = before is not None and before[0] == stamp
                     present[path.name] = stamp, before[1] if before and same else now
         self._seen = present
-        found = [
+        files = [
             Ready(self.folder / name, stamp)
             for name, (stamp, since) in present.items()
             if now - since >= self._settle and self._known.get(as_unicode(name)) != stamp
         ]
-        return sorted(found, key=lambda one: (one.stamp.mtime_ns, one.path.name))
+        return sorted(files, key=lambda file: (file.stamp.mtime_ns, file.path.name))
 
     def _is_input(self, path: Path) -> bool:
         name = path.name
@@ -150,7 +150,7 @@ class Inbox:
         return matches and not ours and not hidden and path.is_file()
 
     def record(self, record: FileReport) -> None:
-        """Add a line to the report: this file is not looked at again while it is the same.
+        """Append a record to the report, so that the file is skipped until it changes.
 
         Raises:
             DataError: The report cannot be written.
@@ -161,26 +161,26 @@ class Inbox:
 
 
 def read_report(path: Path) -> list[FileReport]:
-    """The lines of a report; one that is none, as after a crash, is left out.
+    """Return the records of a report, skipping invalid lines such as a crash may leave.
 
     Raises:
-        UnreadableError: It is out of reach now.
+        UnreadableError: The report cannot be accessed.
     """
-    found: list[FileReport] = []
+    records: list[FileReport] = []
     if not path.exists():
-        return found
+        return records
     with reading(path), open(path, "rb") as file:
         while line := file.readline(LINE_BYTES):
             with suppress(*UNDECODABLE):
-                found.append(msgspec.json.decode(line, type=FileReport))
-    return found
+                records.append(msgspec.json.decode(line, type=FileReport))
+    return records
 
 
 class Watch:
     """Scores the files of a folder with all ranks. Collective.
 
     Args:
-        inbox: The folder; None but on rank 0.
+        inbox: The watched folder on rank 0; None on other ranks.
         out: Folder of the results.
         suffix: Suffix of the results.
     """
@@ -195,15 +195,15 @@ class Watch:
         self._tries: dict[Ready, int] = {}
 
     def run(self, stop: StopRequest) -> bool:
-        """Until a signal arrives on any rank, or there is a file STOP.
+        """Process files until a signal arrives on any rank or a file named STOP appears.
 
         Returns:
-            Whether a file was left unfinished; the next job goes on with it.
+            Whether a file was left unfinished, which the next job resumes.
         """
         while not self._stops(stop):
             ready = self.context.on_root(self._look, "looking for files", list[Ready])
-            for one in ready:
-                result = self._score(one, stop)
+            for file in ready:
+                result = self._score(file, stop)
                 if result is not None and not result.complete:
                     return True
                 if self._stops(stop):
@@ -219,48 +219,48 @@ class Watch:
         told = self._inbox is not None and self._inbox.told_to_stop
         return any(self.context.allgather_object(told or stop.stop_requested, bool))
 
-    def _score(self, one: Ready, stop: StopRequest) -> PredictionResult | None:
+    def _score(self, file: Ready, stop: StopRequest) -> PredictionResult | None:
         """Predict one file; a bad one is recorded and does not end the watch."""
-        out = self._out / f"{one.path.name}{MARK}{self._suffix}"
+        out = self._out / f"{file.path.name}{MARK}{self._suffix}"
         try:
             try:
-                result = self.job.run([one.path], out, stop).result
+                result = self.job.run([file.path], out, stop).result
             except OtherPrediction:  # the file has changed after an interruption
-                result = self.job.run([one.path], out, stop, restart=True).result
+                result = self.job.run([file.path], out, stop, restart=True).result
         except (DataError, ConfigError) as error:
             if not error.agreed or str(out) in error.where:
                 raise  # not the fault of this file: the results cannot be written
-            self._fail(one, out, error)
+            self._fail(file, out, error)
             return None
         if result.complete:
             self.done += 1
-            self._record(one, "done", out=out.name, samples=result.samples)
-            logger.status(f"{one.path.name}: {result.samples:,} samples, {out.name}")
+            self._record(file, "done", out=out.name, samples=result.samples)
+            logger.status(f"{file.path.name}: {result.samples:,} samples, {out.name}")
         return result
 
-    def _fail(self, one: Ready, out: Path, error: MpidlError) -> None:
-        self._tries[one] = self._tries.get(one, 0) + 1
-        if isinstance(error, UnreadableError) and self._tries[one] < TRIES:
+    def _fail(self, file: Ready, out: Path, error: MpidlError) -> None:
+        self._tries[file] = self._tries.get(file, 0) + 1
+        if isinstance(error, UnreadableError) and self._tries[file] < TRIES:
             time.sleep(POLL_SECONDS)
             return
         self.failed += 1
-        del self._tries[one]
+        del self._tries[file]
         partial = partial_path(hdf5_beside(out))
         self.context.on_root(lambda: partial.unlink(missing_ok=True), f"removing {partial}")
-        self._record(one, "failed", error=str(error))
-        logger.status(f"{one.path.name}: {error}")
+        self._record(file, "failed", error=str(error))
+        logger.status(f"{file.path.name}: {error}")
 
     def _record(
         self,
-        one: Ready,
+        file: Ready,
         status: Literal["done", "failed"],
         *,
         out: str = "",
         samples: int = 0,
         error: str = "",
     ) -> None:
-        stamp = one.stamp
-        name, out, error = map(as_unicode, (one.path.name, out, error[:2000]))
+        stamp = file.stamp
+        name, out, error = map(as_unicode, (file.path.name, out, error[:2000]))
         record = FileReport(name, stamp.bytes, stamp.mtime_ns, status, out, samples, error)
         inbox = self._inbox
         self.context.on_root(

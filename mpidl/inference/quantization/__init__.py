@@ -1,1 +1,1 @@
-"""Models with int8 or 16-bit parameters for prediction, and with fewer layers than in training."""
+"""Post-training quantization to int8 or 16-bit floats, pruning, and layer fusion."""

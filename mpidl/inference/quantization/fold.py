@@ -1,7 +1,7 @@
-"""Layers that follow a convolution, in one pass with it.
+"""Int8 matmuls and layer fusion for inference.
 
-Batch norms are folded into the convolutions before them, which is exact; max-pooling follows an
-int8 convolution while its outputs are in the cache of the processor.
+Batch norms are folded into the preceding convolution, which is exact. Max pooling is fused into an
+int8 convolution, so that it runs while the outputs are still in the CPU cache.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from mpidl.nn.layer import Backward, Shape
 
 
 def use_int8(layer: Layer, w: Array, known: Int8Weights) -> None:
-    """Let a layer multiply by an int8 matrix.
+    """Make a layer use int8 kernels for one of its weight matrices.
 
     Args:
-        layer: Bound to a model.
-        w: Its parameter, a view that its storage keeps.
-        known: What `w` holds.
+        layer: A layer that is bound to a model.
+        w: The layer's persistent view of the weight, which serves as the lookup key.
+        known: The packed int8 form of `w`.
     """
     if not multiplies_int8(layer):
         layer.ops = cast(Ops, Int8Products(layer.ops))
@@ -40,26 +40,25 @@ def multiplies_int8(layer: Layer) -> bool:
 
 
 class Int8Products:
-    """The operations of one layer, its products with known matrices by int8 kernels.
+    """Wraps a layer's `Ops` to run matmuls with registered weights on int8 kernels.
 
     Args:
-        ops: What does all else.
+        ops: The backend that handles all other operations.
     """
 
     def __init__(self, ops: Ops) -> None:
         self._ops = ops
-        # by the identity of the view of the parameter, which its storage keeps
+        # Keyed by id() of the parameter view, which the model's storage keeps alive.
         self._weights: dict[int, Int8Weights] = {}
 
     def add(self, w: Array, known: Int8Weights) -> None:
-        """Multiply by `known` where `w` is asked for."""
+        """Register `known` as the int8 form of the weight `w`."""
         self._weights[id(w)] = known
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._ops, name)
 
     def dense_forward(self, x: Array, w: Array, b: Array | None, out: Array, *, relu: bool) -> None:
-        """As `DenseOps.dense_forward`."""
         known = self._weights.get(id(w))
         if known is None:  # attention has two matrices, of which a file may hold one as int8
             self._ops.dense_forward(x, w, b, out, relu=relu)
@@ -77,7 +76,7 @@ class Int8Products:
         relu: bool = False,
         pool: int = 1,
     ) -> None:
-        """As `ConvOps.conv_forward`, with `pool` of `Int8Ops.int8_conv`."""
+        """Run an int8 convolution, fused with max pooling if `pool` is above 1."""
         self._ops.int8_conv(x, self._weights[id(w)], b, out, g, relu=relu, pool=pool)
 
 
@@ -85,14 +84,14 @@ Convolution = Conv1D | Conv2D | Conv3D
 
 
 class _JoinedConv(Layer):
-    """A convolution and what follows it, in one pass; for inference only.
+    """A convolution fused with the following batch norm and max pooling, for inference only.
 
-    Its output and its name are those of the last.
+    The fused layer takes the name of the last layer that it replaces.
 
     Args:
-        conv: Bound to a model, as the next two.
-        norm: What was folded into it: its bias is left, and its ReLU. None: nothing was.
-        pool: A max-pooling; the convolution is one of int8. None: there is none.
+        conv: The convolution, bound to a model.
+        norm: A folded batch norm, of which only the bias and ReLU remain, or None.
+        pool: A max pooling layer, or None. Requires an int8 convolution.
     """
 
     kind = "joined_conv"
@@ -118,8 +117,8 @@ class _JoinedConv(Layer):
         conv = self.conv
         size = (x.shape[0], *self.output_shape(x.shape[1:]))
         y = conv.workspace.get("y", size, x.dtype)
-        own = conv if conv.bias else None
-        holder = own if self.norm is None else self.norm
+        biased_conv = conv if conv.bias else None
+        holder = biased_conv if self.norm is None else self.norm
         bias = None if holder is None else holder.value("bias")
         conv.convolve(x, y, bias, **({} if self.pool is None else {"pool": self.pool.kernel}))
 
@@ -140,7 +139,7 @@ def _pairs(layers: list[Layer]) -> Iterator[tuple[Convolution, BatchNorm]]:
 
 
 def _sequences(model: Model) -> Iterator[list[Layer]]:
-    """All chains of layers, in which each takes the output of the one before it."""
+    """Yield every sequential list of layers in the model."""
     yield model.layers
     for layer in model.walk():
         if isinstance(layer, Sequential):
@@ -148,16 +147,10 @@ def _sequences(model: Model) -> Iterator[list[Layer]]:
 
 
 def fold(model: Model) -> int:
-    """Fold batch norms into the convolutions before them.
+    """Fold batch norms into the preceding convolutions in place, and return how many were folded.
 
-    The convolution gets the scale, the batch norm keeps a bias and otherwise does nothing: the
-    parameters still are those of the model.
-
-    Args:
-        model: Its parameters are changed.
-
-    Returns:
-        How many were folded.
+    The convolution absorbs the scale, and the batch norm is reduced to adding a bias. The parameter
+    layout of the model is unchanged.
     """
     ops, count = model.ops, 0
     for layers in _sequences(model):
@@ -170,9 +163,9 @@ def fold(model: Model) -> int:
             shift = host["bias"] - host["running_mean"] * scale
             parameters = model.parameters
             if conv.bias:
-                own = parameters.value(f"{conv.name}.bias")
-                shift = shift + np.asarray(ops.to_host(own)).astype(np.float64) * scale
-                own[...] = 0
+                bias = parameters.value(f"{conv.name}.bias")
+                shift = shift + np.asarray(ops.to_host(bias)).astype(np.float64) * scale
+                bias[...] = 0
             weight = parameters.value(f"{conv.name}.weight")
             scaled = np.asarray(ops.to_host(weight)).astype(np.float64) * scale
             weight[...] = ops.to_device(scaled.astype(weight.dtype))
@@ -183,18 +176,19 @@ def fold(model: Model) -> int:
                 "running_var": 1.0 - norm.eps,
             }
             for name, value in neutral.items():
-                held = parameters.value(f"{norm.name}.{name}")
-                held[...] = ops.to_device(np.broadcast_to(value, held.shape).astype(held.dtype))
+                target = parameters.value(f"{norm.name}.{name}")
+                target[...] = ops.to_device(
+                    np.broadcast_to(value, target.shape).astype(target.dtype)
+                )
             count += 1
     return count
 
 
 def join_convolutions(model: Model, *, norms: bool) -> None:
-    """Replace convolutions and what one pass can do with them by one layer; for inference only.
+    """Replace convolutions and their fusable successors with fused layers, for inference only.
 
     Args:
-        model: Its layers are changed.
-        norms: Whether batch norms were folded.
+        norms: Whether the batch norms have been folded.
     """
     for layer in list(model.walk()):
         if isinstance(layer, Sequential):
@@ -205,7 +199,7 @@ def join_convolutions(model: Model, *, norms: bool) -> None:
 
 def _joined(layers: list[Layer], *, norms: bool) -> list[Layer]:
     folded = {id(conv): norm for conv, norm in _pairs(layers)} if norms else {}
-    found: list[Layer] = []
+    result: list[Layer] = []
     rest = deque(layers)
     while rest:
         layer = rest.popleft()
@@ -219,5 +213,5 @@ def _joined(layers: list[Layer], *, norms: bool) -> list[Layer]:
                 pool = after
             if norm is not None or pool is not None:
                 layer = _JoinedConv(layer, norm, pool)
-        found.append(layer)
-    return found
+        result.append(layer)
+    return result

@@ -1,4 +1,4 @@
-"""Makes a smaller model of a trained one, and compares the two."""
+"""Quantizes a trained model, and measures its accuracy and speed."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
 from mpidl.task import Evaluation
 
-ROUNDS = 9  # of the measurement, each model once in each
+ROUNDS = 9  # timing rounds; each round runs every model once
 ENOUGH = 0.05  # seconds of forward passes in a round
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """What is done to a model.
+    """Quantization settings.
 
     Attributes:
-        mode: See `mpidl.checkpoint.QuantizedStorage`, as the next.
-        storage: Dtype of what is not int8.
-        fold: Fold batch norms.
-        prune: Share of the elements of matrices.
+        mode: "dynamic", "weight_only" or "none"; see `mpidl.checkpoint.QuantizedStorage`.
+        storage: Dtype of the parameters that are not int8.
+        fold: Fold batch norms into convolutions.
+        prune: Fraction of each weight matrix to set to zero.
     """
 
     mode: Any
@@ -50,13 +50,9 @@ class Recipe:
 def quantize(
     predictor: Predictor, recipe: Recipe, out: Path, context: Context
 ) -> ckpt.QuantizedStorage:
-    """Write a smaller model. Collective.
+    """Write a quantized model to `out` and return its storage description. Collective.
 
-    Args:
-        predictor: The model; its parameters are changed.
-
-    Returns:
-        How it is stored.
+    Folding and pruning modify the predictor's parameters in place.
     """
     model = predictor.model
     folded = bool(recipe.fold and fold(model))
@@ -108,11 +104,11 @@ def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:
 def measure(
     predictors: Sequence[Predictor], folder: str, batch: int, context: Context
 ) -> list[float]:
-    """Samples a second of forward passes on this rank, medians of rounds that take turns.
+    """Return each model's inference speed in samples/s, as the median of interleaved rounds.
 
     Args:
         folder: The dataset or raw file whose first samples are used.
-        batch: Samples of a pass.
+        batch: Batch size.
     """
     with context.fail_together("measuring"):
         arrays = first_samples(predictors[0], folder, batch)
@@ -130,6 +126,6 @@ def measure(
         times = [max(1, math.ceil(ENOUGH / max(seconds, 1e-6))) for seconds in first]
         seconds: list[list[float]] = [[] for _ in predictors]
         for _ in range(ROUNDS):
-            for own, predictor, number in zip(seconds, predictors, times, strict=True):
-                own.append(passes(predictor, number))
-        return [count / median(own) for own in seconds]
+            for timings, predictor, number in zip(seconds, predictors, times, strict=True):
+                timings.append(passes(predictor, number))
+        return [count / median(timings) for timings in seconds]

@@ -1,8 +1,8 @@
-"""Smaller models for inference: how they are stored, and how they compute.
+"""The storage format of quantized models, and their loading.
 
-A quantized model is a checkpoint whose metadata say how its parameters are stored
-(`mpidl.checkpoint.QuantizedStorage`): "int8" and "scales" hold the matrices `names` one after
-another, "parameters" the other parameters in the order of the flat buffer, both without gaps.
+A quantized model is a checkpoint with `mpidl.checkpoint.QuantizedStorage` metadata. The buffers
+"int8" and "scales" hold the concatenated matrices listed in `names`. "parameters" holds all other
+parameters in flat buffer order. The buffers have no padding.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from mpidl.errors import CheckpointError
 from mpidl.inference.quantization.fold import join_convolutions, use_int8
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
 
-FEWEST_INPUTS = 9  # of a matrix that is worth int8: those of a 3x3 convolution of gray images
+FEWEST_INPUTS = 9  # smallest fan-in that benefits from int8: a 3x3 convolution on one channel
 STORAGE: dict[str, np.dtype[Any]] = {
     "float32": np.dtype(np.float32),
     "float16": np.dtype(np.float16),
@@ -38,9 +38,9 @@ MATRICES: dict[type[Layer], tuple[str, ...]] = {
 
 
 def matrices(model: Model) -> Iterator[tuple[Layer, str]]:
-    """The parameters that can be int8: a layer, and the name of its parameter.
+    """Yield (layer, parameter name) for each weight matrix that can be stored as int8.
 
-    An embedding that the output layer is tied to is not among them: its rows are looked up too.
+    Tied embeddings are excluded, because their rows are also looked up.
     """
     for layer in model.walk():
         if getattr(layer, "groups", 1) > 1 or getattr(layer, "tied", None) is not None:
@@ -53,12 +53,7 @@ def matrices(model: Model) -> Iterator[tuple[Layer, str]]:
 
 
 def prune(model: Model, share: float) -> None:
-    """Set the elements of smallest magnitude in each matrix to 0.
-
-    Args:
-        model: Its matrices are changed.
-        share: Share of their elements, from 0 to below 1.
-    """
+    """Zero the fraction `share` (in [0, 1)) of each weight matrix, smallest magnitudes first."""
     for _, name in matrices(model):
         weight = model.parameters.value(name)
         flat = np.abs(np.asarray(model.ops.to_host(weight)).reshape(-1))
@@ -70,11 +65,11 @@ def prune(model: Model, share: float) -> None:
 
 
 def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers:
-    """The datasets of a quantized model.
+    """Return the checkpoint buffers of a quantized model.
 
     Args:
-        model: Already folded and pruned.
-        about: How to store it; `names` say what becomes int8.
+        model: The model, already folded and pruned.
+        about: The storage format; `names` lists the matrices to store as int8.
 
     Raises:
         CheckpointError: A parameter is not finite, or too large for the storage.
@@ -98,24 +93,21 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
             scales.append(steps)
         else:
             rest.append(rounded.reshape(-1))
-    found: ckpt.Buffers = {"parameters": np.concatenate(rest)}
+    buffers: ckpt.Buffers = {"parameters": np.concatenate(rest)}
     if about.storage == "bfloat16":
-        found["parameters"] = found["parameters"].view(np.uint16)  # HDF5 has no such number
+        buffers["parameters"] = buffers["parameters"].view(np.uint16)  # HDF5 has no such number
     if numbers:
-        found |= {"int8": np.concatenate(numbers), "scales": np.concatenate(scales)}
+        buffers |= {"int8": np.concatenate(numbers), "scales": np.concatenate(scales)}
     if model.parameters.state.size:
-        found["state"] = np.array(model.ops.to_host(model.parameters.state))
-    return found
+        buffers["state"] = np.array(model.ops.to_host(model.parameters.state))
+    return buffers
 
 
 def load(saved: ckpt.Checkpoint, model: Model) -> None:
-    """Give a model the parameters of a checkpoint, quantized or not.
-
-    Args:
-        model: Made from its configuration.
+    """Load a plain or quantized checkpoint into a model built from its configuration.
 
     Raises:
-        CheckpointError: They do not fit each other.
+        CheckpointError: The checkpoint does not match the model.
     """
     about, parameters = saved.meta.quantized, model.parameters
     _check(saved, model)
@@ -131,7 +123,7 @@ def load(saved: ckpt.Checkpoint, model: Model) -> None:
 
 
 def _check(saved: ckpt.Checkpoint, model: Model) -> None:
-    """Refuse buffers of other sizes or dtypes than the model has."""
+    """Reject buffers whose sizes or dtypes do not match the model."""
     about, parameters, buffers = saved.meta.quantized, model.parameters, saved.buffers
     wanted: dict[str, tuple[int, np.dtype[Any]]] = {}
     if about is None:
@@ -151,23 +143,23 @@ def _check(saved: ckpt.Checkpoint, model: Model) -> None:
     if parameters.state.size:
         wanted["state"] = parameters.state.size, parameters.state.dtype
     for name, (size, dtype) in wanted.items():
-        held = buffers.get(name)
+        buffer = buffers.get(name)
         # Releases up to 0.3.0 stored float64 modules in float32.
         dtypes = (np.float32, dtype) if dtype == np.float64 else (dtype,)
-        if held is None or held.shape != (size,) or held.dtype not in dtypes:
+        if buffer is None or buffer.shape != (size,) or buffer.dtype not in dtypes:
             raise _misfit(saved)
 
 
 def _misfit(saved: ckpt.Checkpoint) -> CheckpointError:
     return CheckpointError(
-        "does not fit its own model",
+        "does not fit the model that its own settings describe",
         file=saved.path,
         remedy="use the mpidl that wrote it",
     )
 
 
 def _taker(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
-    """Takes the next elements of a buffer."""
+    """Return a function that reads the next `count` elements of a buffer on each call."""
     place = 0
 
     def take(count: int) -> NDArray[Any]:
@@ -179,7 +171,7 @@ def _taker(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
 
 
 def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> None:
-    """Set all parameters in float32; where products are int8, the layers compute by those."""
+    """Dequantize all parameters to float32, and enable int8 kernels in "dynamic" mode."""
     rest, numbers, scales = (_taker(buffers, name) for name in ("parameters", "int8", "scales"))
     owners = {name: layer for layer, name in matrices(model)}
     fast = about.mode == "dynamic" and model.ops.name == "numpy"
@@ -187,9 +179,9 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
         shape = slot.spec.shape
         value = model.parameters.value(name)
         if name not in about.names:
-            held = rest(math.prod(shape))
-            kind = STORAGE[about.storage] if about.storage == "bfloat16" else held.dtype
-            value[...] = model.ops.to_device(held.view(kind).astype(np.float32).reshape(shape))
+            stored = rest(math.prod(shape))
+            kind = STORAGE[about.storage] if about.storage == "bfloat16" else stored.dtype
+            value[...] = model.ops.to_device(stored.view(kind).astype(np.float32).reshape(shape))
             continue
         whole, steps = numbers(math.prod(shape)).reshape(-1, shape[-1]), scales(shape[-1])
         value[...] = model.ops.to_device((whole * steps).astype(np.float32).reshape(shape))
@@ -200,7 +192,7 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
 
 
 def _runs(layer: Layer) -> int:
-    """See `ConvGeometry.runs`."""
+    """Return the layer's `ConvGeometry.runs`, or 1 if it is not a convolution."""
     if not isinstance(layer, Conv1D | Conv2D | Conv3D):
         return 1
     lines = layer.kernel_size if layer.dilation[-1] > 1 else layer.kernel_size[:-1]

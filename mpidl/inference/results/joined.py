@@ -1,4 +1,4 @@
-"""Predictions as further columns of the table that they were made of, written row by row."""
+"""Implements `--join`: streams a copy of the input table with added prediction columns."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from mpidl.inference.results.output import write_result
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 
-SEPARATORS = ",", ";", "\t"  # that are kept; spaces and others become commas
+SEPARATORS = ",", ";", "\t"  # preserved in the output; other separators become commas
 _MARK = next(mark for mark, encoding in MARKS.items() if encoding == "utf-8")
-_PREDICTED = "value", "label"  # what a target has one of
+_PREDICTED = "value", "label"  # the outputs whose columns get the suffix "predicted"
 _QUOTED = r"""["\r\n]|^\s|\s$"""
-# Spreadsheets compute texts that begin so ...
+# Spreadsheets evaluate cells that start with these characters as formulas ...
 _FORMULA = r"^[=+@\t-]"
-# ... but for numbers, dates and telephone numbers
+# ... except for numbers, dates and telephone numbers
 _NUMBER = r"(?i)^[+-]?([\d\s.,:/eE+-]*|inf|infinity|nan)%?$"
 _COMMA, _POINT = r"^[+-]?\d+,\d+$", r"^[+-]?\d+\.\d+$"
 
@@ -47,14 +47,14 @@ def join_predictions(
     overwrite: bool,
     seal_for: SealFor = (),
 ) -> None:
-    """Write the table that predictions were made of, with these as further columns.
+    """Write the input table with the predictions as additional columns.
 
     Args:
         source: The HDF5 file with the predictions.
         path: The file to write.
-        names: Names of its datasets that are wanted.
-        files: The files of the table in their order, all rows of each.
-        spec: What the model was trained for.
+        names: The HDF5 datasets to include.
+        files: The input table's files, in order and unfiltered.
+        spec: The model's inputs and targets.
         seal_for: The recipients, see `choose_protection`.
 
     Raises:
@@ -64,17 +64,17 @@ def join_predictions(
     with hdf5.open_file(source) as file:
         shapes = {name: file[name].shape[1:] for name in names if name not in (SAMPLE, KEY)}
         columns = name_columns(shapes, spec, table.names)
-        text = table.write([one.name for one in columns], PredictedRows(file, columns))
+        text = table.write([column.name for column in columns], PredictedRows(file, columns))
         write_result(path, text, source, overwrite=overwrite, seal_for=seal_for)
 
 
 class PredictedColumn(NamedTuple):
-    """A column that a table gets.
+    """A prediction column of the output table.
 
     Attributes:
         array: Name of the predicted array.
-        element: Which of the numbers that it has for a sample.
-        words: Names of classes, in place of their numbers.
+        element: Index into the flattened values of a sample.
+        words: Class names to write instead of class indices.
     """
 
     name: str
@@ -86,15 +86,15 @@ class PredictedColumn(NamedTuple):
 def name_columns(
     shapes: Mapping[str, tuple[int, ...]], spec: InputSpec, taken: Iterable[str]
 ) -> list[PredictedColumn]:
-    """The columns of some predicted arrays, named after the target.
+    """Return the columns for the predicted arrays, named after the target.
 
     Args:
-        shapes: Array -> its shape, without the samples.
-        spec: What the model was trained for.
-        taken: Names of the columns that the table has.
+        shapes: Per-sample shape of each array.
+        spec: The model's inputs and targets.
+        taken: The table's existing column names.
     """
     targets, classes = _target_columns(spec), spec.target.class_names or ()
-    known, found = set(taken), []
+    known, columns = set(taken), []
     for array, shape in shapes.items():
         size = math.prod(shape)
         what = "predicted" if array in _PREDICTED else array
@@ -106,38 +106,38 @@ def name_columns(
             names = [f"{names[0]}_{part}" for part in parts]
         is_class = array == "top_label" or (array == "label" and not shape)
         for element, name in enumerate(names):
-            free = _free(name, known)
+            free = _unique_name(name, known)
             known.add(free)
-            found.append(PredictedColumn(free, array, element, classes if is_class else ()))
-    return found
+            columns.append(PredictedColumn(free, array, element, classes if is_class else ()))
+    return columns
 
 
 def _target_columns(spec: InputSpec) -> list[str]:
-    """What the training data called the target: columns of a table, or fields."""
+    """Return the target's column or field names in the training data."""
     fields = [name for field in spec.target.fields for name in field.columns or (field.name,)]
     labels = list((spec.plan or OPEN).label_columns)
     return labels if len(labels) == len(fields) == 1 else fields or [spec.task]
 
 
-def _free(name: str, taken: set[str]) -> str:
-    """The name, with a number behind it where there is such a column."""
+def _unique_name(name: str, taken: set[str]) -> str:
+    """Return `name`, with a numeric suffix if it is already taken."""
     numbered = (f"{name}_{number}" for number in range(2, len(taken) + 3))
-    return name if name not in taken else next(one for one in numbered if one not in taken)
+    return (
+        name
+        if name not in taken
+        else next(candidate for candidate in numbered if candidate not in taken)
+    )
 
 
 class PredictedRows:
-    """Predictions by the rows of the table, in ascending order.
-
-    Args:
-        file: The HDF5 file, open.
-    """
+    """Reads the predictions of an open HDF5 file in the row order of the input table."""
 
     def __init__(self, file: Any, columns: Sequence[PredictedColumn]) -> None:
         self._columns = columns
         self._numbers: Any = file[SAMPLE]
-        self._arrays: dict[str, Any] = {one.array: file[one.array] for one in columns}
+        self._arrays: dict[str, Any] = {column.array: file[column.array] for column in columns}
         self._done = 0
-        if not self._ascend():  # as samples of several series, which are in memory anyway
+        if not self._ascend():  # happens with multiple time series, which fit in memory anyway
             order = np.argsort(self._numbers[...], kind="stable")
             self._numbers = self._numbers[...][order]
             self._arrays = {name: array[...][order] for name, array in self._arrays.items()}
@@ -153,9 +153,9 @@ class PredictedRows:
         return self._done == len(self._numbers)
 
     def take(self, start: int, stop: int) -> list[Any]:
-        """The cells of the rows [start, stop) as texts, an Arrow array a column.
+        """Return the cells of rows [start, stop) as one Arrow string array per column.
 
-        Rows without a prediction, as the first steps of a series, have empty ones.
+        Rows without a prediction, such as the first steps of a time series, get empty cells.
         """
         low = self._done
         numbers = self._numbers[low : low + stop - start]
@@ -165,27 +165,27 @@ class PredictedRows:
         places[numbers[:count] - start] = np.arange(count)
         at, gap = to_arrow(places), arrow.nulls(1, arrow.int64())[0]
         at = compute.if_else(to_arrow(places < 0), gap, at)
-        held = {name: array[low:high].reshape(count, -1) for name, array in self._arrays.items()}
-        cells = (_spell(held[one.array][:, one.element], one.words) for one in self._columns)
+        arrays = {name: array[low:high].reshape(count, -1) for name, array in self._arrays.items()}
+        cells = (_spell(arrays[c.array][:, c.element], c.words) for c in self._columns)
         return [compute.fill_null(column.take(at), one("")) for column in cells]
 
 
 def _spell(values: NDArray[Any], words: Sequence[str]) -> Any:
-    """Numbers in the fewest digits, or the classes that they stand for."""
+    """Format values as class names if `words` is given, else as shortest round-trip numbers."""
     if words:
         return to_texts(words).take(to_arrow(values.astype(np.int64)))
     return to_arrow(values).cast(arrow.string())
 
 
 class JoinedTable:
-    """Files of one table, whose rows are written again with further cells.
+    """Rewrites the files of a table as one CSV stream with additional columns.
 
     Args:
-        files: All rows of each.
-        names: Name of a column in a file -> that which a user gives it.
+        files: The table's files, unfiltered.
+        names: Column renames, from the name in a file to the user's name.
 
     Attributes:
-        names: The columns: those of the first file, then what others have besides.
+        names: The columns of the first file, followed by any new columns of later files.
     """
 
     def __init__(self, files: Sequence[TableFile], names: Mapping[str, str]) -> None:
@@ -193,14 +193,14 @@ class JoinedTable:
         first = dict.fromkeys(files[0].names, "")
         self._origins = [{name: name for name in first}]  # of each file: common name -> its own
         for file in files[1:]:
-            found = match_names(file.names, first, names)
-            self._origins.append({found.get(name, name): name for name in file.names})
+            matched = match_names(file.names, first, names)
+            self._origins.append({matched.get(name, name): name for name in file.names})
         self.names = list(dict.fromkeys(name for names in self._origins for name in names))
 
     def write(self, added: Sequence[str], rows: PredictedRows) -> Iterator[bytes]:
-        """The text in pieces: cells as they are in the files, and the predictions behind them.
+        """Yield the CSV in chunks, with the original cells followed by the predictions.
 
-        A text that a spreadsheet would compute gets an apostrophe in front.
+        Cells that a spreadsheet would evaluate as formulas are prefixed with an apostrophe.
 
         Args:
             added: Names of the predicted columns.
@@ -211,15 +211,15 @@ class JoinedTable:
         separator = self._files[0].separator
         separator = separator if separator in SEPARATORS else ","
         header = [_cell(to_texts([name]), separator) for name in (*self.names, *added)]
-        yield (_MARK if _is_of_excel(self._files[0]) else b"") + _lines(header, separator)
+        yield (_MARK if _is_from_excel(self._files[0]) else b"") + _lines(header, separator)
         has_commas, start = None if separator != "," else False, 0
         for cells in self._rows():
             stop = start + len(cells[0])
-            found = rows.take(start, stop)
+            predicted = rows.take(start, stop)
             has_commas = _have_commas(cells) if has_commas is None else has_commas
             if has_commas:
-                found = [compute.replace_substring(one, ".", ",") for one in found]
-            yield _lines([_cell(one, separator) for one in (*cells, *found)], separator)
+                predicted = [compute.replace_substring(column, ".", ",") for column in predicted]
+            yield _lines([_cell(column, separator) for column in (*cells, *predicted)], separator)
             start = stop
         if not rows.is_done:
             raise DataError(
@@ -229,50 +229,50 @@ class JoinedTable:
             )
 
     def _rows(self) -> Iterator[list[Any]]:
-        """The cells of all columns as texts, some rows at a time."""
+        """Yield batches of rows as one string array per column."""
         for file, origins in zip(self._files, self._origins, strict=True):
             for _, batch in file.pieces(file.names):
                 empty = to_texts([""] * batch.num_rows)
                 yield [
-                    _texts(batch.column(origins[name])) if name in origins else empty
+                    _to_strings(batch.column(origins[name])) if name in origins else empty
                     for name in self.names
                 ]
 
 
-def _texts(column: Any) -> Any:
-    """The cells of a column as texts; what is missing is empty."""
+def _to_strings(column: Any) -> Any:
+    """Convert a column to strings; missing values become empty strings."""
     kind = column.type
     if arrow.types.is_dictionary(kind):
         column = column.dictionary.take(column.indices)
     try:
         column = column.cast(arrow.string())
     except arrow.ArrowException:  # lists, and bytes that are no text
-        column = to_texts(["" if one is None else str(one) for one in column.to_pylist()])
+        column = to_texts(["" if cell is None else str(cell) for cell in column.to_pylist()])
     return compute.fill_null(column, one(""))
 
 
-def _cell(texts: Any, separator: str) -> Any:
-    """Texts as cells (RFC 4180): in quotes where they need them."""
-    begins = compute.match_substring_regex(texts, _FORMULA)
+def _cell(strings: Any, separator: str) -> Any:
+    """Escape formulas, and quote the strings that need it (RFC 4180)."""
+    begins = compute.match_substring_regex(strings, _FORMULA)
     if to_numpy(begins).any():
         formula = compute.and_(
-            begins, compute.invert(compute.match_substring_regex(texts, _NUMBER))
+            begins, compute.invert(compute.match_substring_regex(strings, _NUMBER))
         )
-        safe = compute.binary_join_element_wise(one("'"), texts, one(""))
-        texts = compute.if_else(formula, safe, texts)
+        safe = compute.binary_join_element_wise(one("'"), strings, one(""))
+        strings = compute.if_else(formula, safe, strings)
     quoted = compute.or_(
-        compute.match_substring_regex(texts, _QUOTED), compute.match_substring(texts, separator)
+        compute.match_substring_regex(strings, _QUOTED), compute.match_substring(strings, separator)
     )
     if not to_numpy(quoted).any():
-        return texts
-    inner = compute.replace_substring(texts, '"', '""')
+        return strings
+    inner = compute.replace_substring(strings, '"', '""')
     return compute.if_else(
-        quoted, compute.binary_join_element_wise(one('"'), inner, one('"'), one("")), texts
+        quoted, compute.binary_join_element_wise(one('"'), inner, one('"'), one("")), strings
     )
 
 
 def _lines(columns: Sequence[Any], separator: str) -> bytes:
-    """The rows of some cells, each with its end."""
+    """Join columns of cells into newline-terminated rows."""
     if not len(columns[0]):
         return b""
     rows = compute.binary_join_element_wise(*columns, one(separator))
@@ -284,14 +284,14 @@ def _lines(columns: Sequence[Any], separator: str) -> bytes:
 def _have_commas(columns: Sequence[Any]) -> bool:
     """Whether numbers have decimal commas."""
     commas, points = (
-        sum(int(to_numpy(compute.match_substring_regex(one, mark)).sum()) for one in columns)
+        sum(int(to_numpy(compute.match_substring_regex(column, mark)).sum()) for column in columns)
         for mark in (_COMMA, _POINT)
     )
     return commas > points
 
 
-def _is_of_excel(file: TableFile) -> bool:
-    """Whether a file has the encoding that Excel writes: it takes UTF-8 with a mark only."""
+def _is_from_excel(file: TableFile) -> bool:
+    """Return whether a file's encoding suggests Excel, which needs a BOM to read UTF-8."""
     if not isinstance(file, TextTable):
         return False
     rows = file.every[0].part.rows

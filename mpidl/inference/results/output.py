@@ -1,4 +1,4 @@
-"""Predictions as files: the suffix chooses the format. Tables and archives are for small ones."""
+"""Converts predictions to the format of the file suffix. CSV and NPZ are for small outputs only."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from mpidl.storage import SealFor, choose_protection, write_stream
 
 Columns = dict[str, NDArray[Any]]
 HDF5, TABLE = ".h5", ".csv"
-ABOUT = "prediction"  # attribute of an HDF5 file: what the predictions are of, in JSON
-MOST_BYTES = 256 << 20  # of a table or an archive
-ROWS = 1 << 20  # that are read at once
-# Where a table has what is no prediction: number, key and name of the class of each sample
+ABOUT = "prediction"  # HDF5 attribute with JSON metadata on the model, data and outputs
+MOST_BYTES = 256 << 20  # size limit of CSV and NPZ output
+ROWS = 1 << 20  # rows per read
+# Positions of the sample index, key and class name columns in a table
 IDS = ("last", "first", "none")
-_BEFORE = "0.1.0"  # what releases called themselves that began tables with numbers and keys
-_FORMATS = dict.fromkeys("iub", "%d")  # others as they are: reals in the fewest exact digits
+_BEFORE = "0.1.0"  # version string of the releases that put the index and key columns first
+_FORMATS = dict.fromkeys("iub", "%d")  # floats use "%s", the shortest round-trip form
 
 
 def check_target(path: Path) -> None:
-    """Refuse a file that could not be written, before any work.
+    """Validate the output path before any work is done.
 
     Raises:
-        ConfigError: Its suffix is none of `SUFFIXES`, or its folder does not exist.
+        ConfigError: The suffix is unknown, or the folder does not exist.
     """
     if path.suffix not in SUFFIXES:
         raise ConfigError(
@@ -46,7 +46,7 @@ def check_target(path: Path) -> None:
 
 
 def check_size(path: Path, size: int) -> None:
-    """Refuse a table or an archive that would be too large for rank 0."""
+    """Reject CSV or NPZ output that is too large for rank 0 to write alone."""
     if path.suffix != HDF5 and size > MOST_BYTES:
         raise ConfigError(
             f"{size / 2**20:,.0f} MiB of predictions are too many for a file {path.suffix}, which "
@@ -60,16 +60,17 @@ def publish_result(partial: Path, final: Path, kept: Path, *, overwrite: bool) -
     """Give a complete file its final name.
 
     Args:
-        kept: Where the predictions are, should there be a file of that name by now.
+        kept: The file that still holds the predictions if `final` already exists.
 
     Raises:
-        DataError: There is one; it is left as it is.
+        DataError: `final` exists and `overwrite` is false. It is left unchanged.
     """
     if overwrite:
         publish(partial, final)
     elif not publish_new(partial, final):
         raise DataError(
-            f"was made by somebody else meanwhile; the predictions are complete in {kept.name}",
+            "was created by another process meanwhile; the predictions are complete in "
+            f"{kept.name}",
             file=final,
             remedy=f"rename {kept.name}",
         )
@@ -85,27 +86,27 @@ def export_predictions(
     seal_for: SealFor = (),
     ids: str = "",
 ) -> None:
-    """Write some datasets of an HDF5 file as a table or an archive.
+    """Convert datasets of an HDF5 file to CSV or NPZ.
 
     Args:
         source: The HDF5 file.
         path: The file; its suffix is one of `WRITERS`. A table has one column for each element.
         names: Names of the datasets.
-        class_names: Names of classes that are words; a table has them beside the numbers.
+        class_names: Class names, which a table lists in addition to the class indices.
         seal_for: The recipients, see `choose_protection`.
-        ids: One of `IDS`; empty: last, or as an earlier release would have it that has begun.
+        ids: One of `IDS`. If empty, "last", or "first" if an old release started the prediction.
 
     Raises:
-        DataError: The file cannot be written, or there is one.
+        DataError: The file cannot be written, or already exists.
     """
     with hdf5.open_file(source) as file:
         columns = {name: file[name][...] for name in names}
         ids = ids or ("first" if _began(file) == _BEFORE else "last")
     named = _named(columns, class_names) if path.suffix == TABLE and class_names else {}
     columns = _arrange(columns, named, ids)
-    held = io.BytesIO()  # of at most `MOST_BYTES`, or about
-    WRITERS[path.suffix](held, columns)
-    write_result(path, [held.getbuffer()], source, overwrite=overwrite, seal_for=seal_for)
+    buffer = io.BytesIO()  # roughly bounded by `MOST_BYTES`
+    WRITERS[path.suffix](buffer, columns)
+    write_result(path, [buffer.getbuffer()], source, overwrite=overwrite, seal_for=seal_for)
 
 
 def write_result(
@@ -116,15 +117,15 @@ def write_result(
     overwrite: bool,
     seal_for: SealFor = (),
 ) -> None:
-    """Write a file that is made of predictions.
+    """Write a converted prediction file atomically.
 
     Args:
-        pieces: Its content, which is made while it is written.
+        pieces: The content, which may be generated lazily.
         source: The HDF5 file with the predictions.
         seal_for: The recipients, see `choose_protection`.
 
     Raises:
-        DataError: The file cannot be written, or there is one.
+        DataError: The file cannot be written, or already exists.
     """
     partial = partial_path(path)
     try:
@@ -137,7 +138,7 @@ def write_result(
 
 
 def _began(file: Any) -> str:
-    """The version of mpidl that has begun a prediction, as it called itself; empty if unknown."""
+    """Return the version of mpidl that started a prediction, or "" if it is unknown."""
     try:
         return str(json.loads(file.attrs[ABOUT])["version"])
     except (KeyError, TypeError, ValueError, RecursionError):
@@ -145,7 +146,7 @@ def _began(file: Any) -> str:
 
 
 def _named(columns: Columns, class_names: Sequence[str]) -> Columns:
-    """Columns with the names of predicted classes, by that of their numbers."""
+    """Return class name columns, keyed by the name of the matching class index column."""
     words = np.array([name.encode() for name in class_names])
     return {
         name: words[array]
@@ -155,30 +156,26 @@ def _named(columns: Columns, class_names: Sequence[str]) -> Columns:
 
 
 def _arrange(columns: Columns, named: Columns, ids: str) -> Columns:
-    """The columns of a table in their order.
+    """Order the columns of a table according to `ids`.
 
-    Programs read tables by position too: predictions come first, as they have from the start.
+    Predictions come first by default, because programs may read columns by position.
     """
-    own = {name: columns[name] for name in (SAMPLE, KEY) if name in columns}
-    found = {name: array for name, array in columns.items() if name not in own}
+    leading = {name: columns[name] for name in (SAMPLE, KEY) if name in columns}
+    predicted = {name: array for name, array in columns.items() if name not in leading}
     classes = {name.replace("label", "class"): array for name, array in named.items()}
     if ids == "none":
-        return found
+        return predicted
     if ids == "last":
-        return found | classes | own
-    for name, array in found.items():  # names of classes behind their numbers
-        own[name] = array
+        return predicted | classes | leading
+    for name, array in predicted.items():  # each class name follows its index
+        leading[name] = array
         if name in named:
-            own[name.replace("label", "class")] = named[name]
-    return own
+            leading[name.replace("label", "class")] = named[name]
+    return leading
 
 
 def count_labels(source: Path, classes: int) -> list[int] | None:
-    """Samples of each predicted class; None where there is no class for each sample.
-
-    Args:
-        source: The HDF5 file.
-    """
+    """Count the samples per predicted class in an HDF5 file; None without one class per sample."""
     with hdf5.open_file(source) as file:
         if "label" not in file or file["label"].ndim != 1:
             return None
@@ -189,7 +186,7 @@ def count_labels(source: Path, classes: int) -> list[int] | None:
 
 
 def _write_npz(file: IO[bytes], columns: Columns) -> None:
-    # without the notes of h5py on the dtypes of texts, of which NumPy would warn
+    # Strip h5py's metadata from string dtypes, about which NumPy would warn.
     plain = {name: array.view(array.dtype.str) for name, array in columns.items()}
     np.savez(file, allow_pickle=False, **plain)
 
@@ -205,7 +202,7 @@ def write_csv(file: IO[bytes], columns: Columns) -> None:
         formats += [_FORMATS.get(array.dtype.kind, "%s")] * size
         flat = array.reshape(len(array), size)
         parts.extend(_quoted(flat).T if array.dtype.kind == "S" else flat.T)
-    # a record holds each column in its own dtype: large numbers stay whole
+    # A record array keeps each column's dtype, so large integers stay exact.
     kinds = np.dtype([(str(index), part.dtype) for index, part in enumerate(parts)])
     table = np.rec.fromarrays(parts, dtype=kinds)
     header = ",".join(names)
@@ -214,9 +211,9 @@ def write_csv(file: IO[bytes], columns: Columns) -> None:
     )
 
 
-def _quoted(texts: NDArray[Any]) -> NDArray[Any]:
-    """Texts as cells of a table: in quotes, which may hold commas and line ends (RFC 4180)."""
-    words = np.char.replace(np.char.decode(texts, "utf-8", "backslashreplace"), '"', '""')
+def _quoted(strings: NDArray[Any]) -> NDArray[Any]:
+    """Quote byte strings as CSV cells, which may contain commas and newlines (RFC 4180)."""
+    words = np.char.replace(np.char.decode(strings, "utf-8", "backslashreplace"), '"', '""')
     return np.char.add(np.char.add('"', words), '"')
 
 

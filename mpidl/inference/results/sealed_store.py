@@ -1,10 +1,10 @@
-"""The file of a sealed prediction, which all ranks fill.
+"""An encrypted prediction file that all ranks write in parallel.
 
-While it is filled it has the layout of a plain one, but what a chunk has of a dataset is encrypted
-in its place, by AES-GCM under a random nonce; nonce and tag are in the dataset `seals`. Classes and
-units, which tell of the data, are left out. The key is that of a sealed file; rank 0 tells it to
-the others, and its header is kept for a run that goes on. When all chunks are done rank 0 writes
-the sealed file.
+The incomplete file has the layout of a plain `PredictionFile`, but each chunk of each dataset is
+encrypted in place with AES-GCM and a random nonce. Nonces and tags are stored in the dataset
+`seals`. Class names and units are omitted because they would leak information. Rank 0 broadcasts
+the key, and stores its wrapped form so that the prediction can resume. When all chunks are done,
+rank 0 writes the final sealed file.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SEALS, HEADER = "seals", "sealed header"
 
 
 class SealedStore(PredictionFile):
-    """As `PredictionFile`."""
+    """A `PredictionFile` whose chunks are encrypted."""
 
     def __init__(
         self, final: Path, layout: PredictionLayout, context: Context, *, restart: bool
@@ -39,7 +39,7 @@ class SealedStore(PredictionFile):
         self._cipher = ChunkCipher(self._secret)
 
     def _prepare(self, restart: bool) -> dict[str, int]:
-        found = super()._prepare(restart)
+        offsets = super()._prepare(restart)
         with writing(self.path), hdf5.open_file(self.path) as file:
             stored = file[HEADER][...].tobytes()
         self._secret, readers = ChunkCipher.open_secret(stored, self.path)
@@ -50,7 +50,7 @@ class SealedStore(PredictionFile):
                 option="--restart",
                 remedy="start again with --restart",
             )
-        return found
+        return offsets
 
     def _shapes(self) -> dict[str, tuple[tuple[int, ...], str]]:
         shapes = super()._shapes()
@@ -66,7 +66,7 @@ class SealedStore(PredictionFile):
         file.attrs[ABOUT] = self._about()
 
     def _part(self, name: str) -> int:
-        """The number of a dataset among those that are encrypted."""
+        """Return the index of a dataset among the encrypted datasets."""
         return [*self.layout.columns, SUMS].index(name)
 
     def _put(self, name: str, chunks: NDArray[np.int64], array: NDArray[Any], offset: int) -> None:
@@ -78,7 +78,7 @@ class SealedStore(PredictionFile):
             offset += part.nbytes
 
     def _seal(self, name: str, chunk: int, array: NDArray[Any], offset: int) -> None:
-        """Encrypt what a chunk has of a dataset, and write it."""
+        """Encrypt and write one chunk of a dataset."""
         if not array.nbytes:
             return
         plain = array.reshape(-1).view(np.uint8).data
@@ -89,15 +89,15 @@ class SealedStore(PredictionFile):
         self._write(np.frombuffer(seal, np.uint8), self._offsets[SEALS] + place)
 
     def _get(self, file: Any, name: str, chunk: int) -> NDArray[Any]:
-        held = np.ascontiguousarray(super()._get(file, name, chunk))
-        if not held.nbytes:
-            return held
+        stored = np.ascontiguousarray(super()._get(file, name, chunk))
+        if not stored.nbytes:
+            return stored
         seal = file[SEALS][chunk, self._part(name)].tobytes()
-        plain = self._decode(name, chunk, seal + held.tobytes())
-        return np.frombuffer(plain, held.dtype).reshape(held.shape)
+        plain = self._decode(name, chunk, seal + stored.tobytes())
+        return np.frombuffer(plain, stored.dtype).reshape(stored.shape)
 
     def _encode(self, name: str, chunk: int, data: bytes) -> bytes:
-        encrypted, seal = self._cipher.encrypt(data, f"{chunk} {name}")
+        encrypted, seal = self._cipher.encrypt(memoryview(data), f"{chunk} {name}")
         return bytes(seal) + bytes(encrypted)
 
     def _decode(self, name: str, chunk: int, data: bytes) -> bytes:

@@ -1,10 +1,10 @@
-"""One HDF5 file that all ranks fill, each its own chunks of samples; an interrupted run goes on.
+"""A resumable HDF5 prediction file that all ranks write in parallel.
 
-Rank 0 makes the file with all of its space: datasets are contiguous and lie where HDF5 says. Ranks
-then write rows at these offsets, with no HDF5 and no MPI between them, so that a killed rank leaves
-a file that can be opened. The dataset `done` has a byte for each chunk, which becomes 1 once the
-chunk is on disk. The file has its final name when all of them are. Variable-size outputs go to
-part files first (`PartFiles`); rank 0 then writes the complete file.
+Rank 0 creates the file with contiguous, preallocated datasets. Ranks then write rows directly at
+their byte offsets, without HDF5 or MPI, so a killed rank cannot corrupt the file. The dataset
+`done` has one byte per chunk, which is set to 1 after the chunk is on disk. The file gets its final
+name when all chunks are done. Variable-size outputs go to `PartFiles` first, and rank 0 merges them
+at the end.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ Columns = Mapping[str, NDArray[Any]]
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"
 PLACES = "part places"  # for each chunk and variable-size output: where its values are
 LENGTHS, OFFSETS = "_lengths", "_offsets"  # suffixes of the name of a variable-size output
-SYNC_SECONDS = 5.0  # a chunk counts as done after it was forced to disk: not more often
+SYNC_SECONDS = 5.0  # minimum time between syncs; a chunk counts as done only after a sync
 
 
 @dataclass(frozen=True)
 class Notes:
-    """What the file says to its readers.
+    """Descriptive metadata of a prediction file.
 
     Attributes:
-        class_names: Names of classes that are words, written as the dataset of that name.
+        class_names: Class names, written as the dataset "class_names".
         units: Units of columns, written as their attribute "units".
     """
 
@@ -56,16 +56,16 @@ class Notes:
 
 @dataclass(frozen=True)
 class PredictionLayout:
-    """What the file holds.
+    """The datasets and chunking of a prediction file.
 
     Attributes:
-        chunk: Samples that are written together.
-        columns: Shape and dtype of each array, without the samples.
-        sums: Numbers that each chunk adds to the metrics.
-        about: What the predictions are of, compared before a run goes on.
-        notes: For readers.
-        seal_for: Recipients of the sealed file; none: it is not sealed.
-        ragged: Shape and dtype of a row of each variable-size output. `columns` has its lengths.
+        chunk: Number of samples per chunk.
+        columns: Per-sample shape and dtype of each array.
+        sums: Number of metric sums per chunk.
+        about: Identifies the model, data and outputs. It must match for a prediction to resume.
+        notes: Descriptive metadata.
+        seal_for: Recipients of the encrypted file; empty if it is not encrypted.
+        ragged: Row shape and dtype of each variable-size output, whose lengths are in `columns`.
     """
 
     samples: int
@@ -84,45 +84,45 @@ class PredictionLayout:
 
     @property
     def chunks(self) -> int:
-        """Their number."""
+        """Return the number of chunks."""
         return -(-self.samples // self.chunk)
 
     @property
     def row_bytes(self) -> int:
-        """Bytes of a sample."""
+        """Return the size of one sample's columns in bytes."""
         return sum(
             int(np.prod(shape, dtype=np.int64)) * np.dtype(dtype).itemsize
             for shape, dtype in self.columns.values()
         )
 
     def rows(self, chunk: int) -> tuple[int, int]:
-        """The samples of a chunk."""
+        """Return the sample range [start, stop) of a chunk."""
         return chunk * self.chunk, min((chunk + 1) * self.chunk, self.samples)
 
     def count(self, chunks: NDArray[np.int64]) -> int:
-        """Samples of some chunks together, given in ascending order."""
+        """Return the total number of samples in `chunks`, which must be in ascending order."""
         full = len(chunks) * self.chunk
         ends = len(chunks) and chunks[-1] == self.chunks - 1  # the last may have fewer
         return full - (self.chunks * self.chunk - self.samples if ends else 0)
 
 
 class OtherPrediction(DataError):
-    """What an interrupted run has left is another prediction."""
+    """Raised if an existing partial file belongs to a different prediction."""
 
 
 class PredictionFile:
-    """The file of a prediction. Collective.
+    """Creates or reopens a prediction file on all ranks. Collective.
 
     Args:
-        final: Its name when it is complete.
-        restart: Leave what an interrupted run has written, and begin anew.
+        final: Path of the complete file.
+        restart: Discard the output of an interrupted prediction.
 
     Attributes:
         pending: Chunks that are still to be computed, ascending.
-        done: Samples that an interrupted run has done.
+        done: Number of samples that an interrupted prediction has finished.
 
     Raises:
-        DataError: The file cannot be written, or an interrupted run was of other data.
+        DataError: The file cannot be written, or belongs to a different prediction.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class PredictionFile:
             self._handle = os.open(self.path, os.O_RDWR)
             if context.is_root:
                 _lock(self._handle, self.path)
-        # all ranks see the same ones: rank 0 says which
+        # Use rank 0's view of the file, so that all ranks agree on the pending chunks.
         pending = np.flatnonzero(self._read_done(self._handle) != 1)
         self.pending: NDArray[np.int64] = context.bcast_object(pending, np.ndarray)
         self.done = layout.samples - layout.count(self.pending)
@@ -148,11 +148,11 @@ class PredictionFile:
         self._synced = time.monotonic()
 
     def _read_done(self, handle: int) -> NDArray[np.uint8]:
-        """For each chunk 1, where it is done."""
+        """Return the done flag of each chunk."""
         return np.frombuffer(os.pread(handle, self.layout.chunks, self._offsets[DONE]), np.uint8)
 
     def _prepare(self, restart: bool) -> dict[str, int]:
-        """Make the file, or take up that of an interrupted run; the offsets of its datasets."""
+        """Create the file or validate a partial one, and return each dataset's byte offset."""
         if self.path.exists():
             with open(self.path, "rb+") as file:
                 _lock(file.fileno(), self.path)
@@ -166,13 +166,13 @@ class PredictionFile:
             return {name: self._offset(file, name) for name in self._shapes()}
 
     def _offset(self, file: Any, name: str) -> int:
-        """Where the rows of a dataset begin, if it is what this run has made."""
+        """Return a dataset's byte offset, after checking its shape and dtype."""
         shape, dtype = self._shapes()[name]
         dataset = hdf5.trusted_dataset(file, name, self.path)
         offset = dataset.id.get_offset()
         if offset is None or dataset.shape != shape or dataset.dtype != np.dtype(dtype):
             raise OtherPrediction(
-                f"the dataset {name!r} of an interrupted prediction is another one",
+                f"the dataset {name!r} of an interrupted prediction has a different layout",
                 file=self.path,
                 column=name,
                 remedy="start again with --restart",
@@ -199,7 +199,7 @@ class PredictionFile:
 
     def _make(self) -> None:
         columns = self.layout.columns
-        # the first chunk that is marked forces all of it to disk: until then nothing is lost
+        # No sync is needed here: marking the first chunk as done syncs the whole file.
         with write_atomically(self.path, durable=False) as temporary:
             with hdf5.open_file(temporary, "w") as file:
                 for name, (shape, dtype) in self._shapes().items():
@@ -212,31 +212,31 @@ class PredictionFile:
         self._describe(file)
 
     def _describe(self, file: Any) -> None:
-        """Write what is known besides the predictions."""
+        """Write the attributes, units and class names."""
         notes = self.layout.notes
         for key, value in notes.attributes.items():
             file.attrs[key] = value
         for name, value in notes.units.items():
             file[name].attrs["units"] = value
-        if notes.class_names:  # no attribute: those must be small
+        if notes.class_names:  # a dataset, since HDF5 attributes are limited in size
             names = np.array([name.encode() for name in notes.class_names])
             allocate(file, CLASS_NAMES, names.shape, names.dtype, zeros=True)
             file[CLASS_NAMES][...] = names
         file.attrs[ABOUT] = self._about()
 
     def _about(self) -> str:
-        """What must be the same before an interrupted run goes on."""
+        """Return the JSON metadata that must match for a prediction to resume."""
         layout = self.layout
         columns = {name: [list(shape), dtype] for name, (shape, dtype) in layout.columns.items()}
         cut = {"chunk": layout.chunk, "columns": columns, "sealed": bool(layout.seal_for)}
         return json.dumps(dict(layout.about) | cut, sort_keys=True)
 
     def _read_about(self) -> dict[str, Any]:
-        """What an interrupted run has written of itself."""
+        """Read the metadata of an interrupted prediction."""
         try:
             with hdf5.open_file(self.path) as file:
-                found = file.attrs.get(ABOUT)
-            known = json.loads(found) if isinstance(found, str) else None
+                attribute = file.attrs.get(ABOUT)
+            known = json.loads(attribute) if isinstance(attribute, str) else None
         except UnreadableError:
             raise
         except (DataError, OSError, ValueError, RecursionError):
@@ -272,9 +272,9 @@ class PredictionFile:
         """Write the predictions of chunks.
 
         Args:
-            chunks: Their numbers, which follow each other.
+            chunks: Consecutive chunk numbers.
             columns: Arrays (samples of the chunks, ...); concatenated rows if they are ragged.
-            sums: What each adds to the metrics, (chunks, sums).
+            sums: The metric sums of each chunk, with shape (chunks, sums).
         """
         low, high = self.layout.rows(int(chunks[0]))[0], self.layout.rows(int(chunks[-1]))[1]
         with writing(self.path):
@@ -292,7 +292,7 @@ class PredictionFile:
                 self._mark()
 
     def _put(self, name: str, chunks: NDArray[np.int64], array: NDArray[Any], offset: int) -> None:
-        """Write what chunks have of a dataset."""
+        """Write the rows of `chunks` to one dataset."""
         self._write(array, offset)
 
     def _put_ragged(self, chunks: NDArray[np.int64], columns: Columns) -> None:
@@ -330,7 +330,7 @@ class PredictionFile:
         self._synced = time.monotonic()
 
     def close(self) -> None:
-        """Mark what this rank has written."""
+        """Sync this rank's chunks, mark them as done, and close the file."""
         with writing(self.path):
             try:
                 if self._unsynced:
@@ -340,29 +340,31 @@ class PredictionFile:
                 self._parts.close()
 
     def sums(self) -> NDArray[np.float64]:
-        """The sums of all chunks together, in their order; on every rank. Collective."""
+        """Return the metric sums, added in chunk order for reproducibility. Collective."""
 
         def read() -> NDArray[np.float64]:
             with hdf5.open_file(self.path) as file:
                 total = np.zeros(self.layout.sums)
-                for chunk in range(self.layout.chunks):  # as many as memory has room for: one
+                for chunk in range(self.layout.chunks):  # one at a time, to bound memory
                     total += self._get(file, SUMS, chunk)
                 return total
 
-        found: NDArray[np.float64] = self._context.on_root(read, f"reading {self.path}", np.ndarray)
-        return found
+        result: NDArray[np.float64] = self._context.on_root(
+            read, f"reading {self.path}", np.ndarray
+        )
+        return result
 
     def _get(self, file: Any, name: str, chunk: int) -> NDArray[Any]:
-        """Read what a chunk has of a dataset."""
+        """Read one chunk of a dataset."""
         low, high = (chunk, chunk + 1) if name == SUMS else self.layout.rows(chunk)
-        held: NDArray[Any] = file[name][low:high]
-        return held[0] if name == SUMS else held
+        rows: NDArray[Any] = file[name][low:high]
+        return rows[0] if name == SUMS else rows
 
     def finish(self, *, overwrite: bool) -> None:
         """Give the file its final name. For rank 0, once all ranks have closed it.
 
         Raises:
-            DataError: Chunks are missing; or there is such a file by now, which is left as it is.
+            DataError: Chunks are missing, or the final file exists and `overwrite` is false.
         """
         with reading(self.path), open(self.path, "rb") as file:
             missing = np.flatnonzero(self._read_done(file.fileno()) != 1)
@@ -440,7 +442,7 @@ class PredictionFile:
 
 
 def _lock(handle: int, path: Path) -> None:
-    """Keep other jobs out, where the file system has locks; until the handle is closed.
+    """Lock the file against other jobs until it is closed, if the file system supports locks.
 
     Raises:
         DataError: Another job writes the file.
@@ -460,7 +462,7 @@ def _lock(handle: int, path: Path) -> None:
 def allocate(
     file: Any, name: str, shape: tuple[int, ...], dtype: np.dtype[Any], *, zeros: bool
 ) -> None:
-    """Make a contiguous dataset whose space is allocated now; bytes are texts in UTF-8."""
+    """Create a contiguous HDF5 dataset with its space allocated. Byte strings are marked UTF-8."""
     if dtype.kind == "S" and name != CLASS_NAMES:
         dtype = h5py.string_dtype("utf-8", dtype.itemsize)
     plist = h5py.h5p.create(h5py.h5p.DATASET_CREATE)

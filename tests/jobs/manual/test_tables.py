@@ -56,8 +56,8 @@ def test_a_run_of_another_folder_gives_its_tables_back(
     plain = np.loadtxt("plain.csv", delimiter=",", skiprows=1)
     assert [float(line[2]) for line in lines[1:201]] == plain[:, 0].tolist()
     for data, out, words in (
-        ("a.csv", "p.h5", "as text"),
-        ("train", "p.csv", "the rows"),
+        ("a.csv", "p.h5", "only .csv"),
+        ("train", "p.csv", "original table"),
     ):
         job = mpidl(2, "predict", "../run", data, "--join", "--out", out)
         assert job.status == 1 and words in job.err, job.err
