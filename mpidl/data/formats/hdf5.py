@@ -361,11 +361,11 @@ def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _file_source(
-    found: ExaminedFile, opened: Callable[[Path], dict[str, Any]], packings: Mapping[str, Packing]
+    file: ExaminedFile, opened: Callable[[Path], dict[str, Any]], packings: Mapping[str, Packing]
 ) -> Source:
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
-        with reading(found.path):
-            values: NDArray[Any] = opened(found.path)[name][start:stop]
+        with reading(file.path):
+            values: NDArray[Any] = opened(file.path)[name][start:stop]
         packing = packings.get(name)
         if packing is None or (packing.unpacked is None and packing.meant == packing.stored):
             return values
@@ -373,6 +373,6 @@ def _file_source(
         return packing.signed(values) if packing.unpacked is None else packing.decode(values)
 
     def read(start: int, stop: int) -> Arrays:
-        return {name: column(name, start, stop) for name in opened(found.path)}
+        return {name: column(name, start, stop) for name in opened(file.path)}
 
-    return Source(found.samples, read, column=column)
+    return Source(file.samples, read, column=column)

@@ -186,7 +186,7 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     check_alike(files)
     notes: list[str] = []
     fields, chosen = _roles(files[0], options, notes)
-    files = [found.only(chosen) for found in files]
+    files = [file.only(chosen) for file in files]
     plan = options.plan.with_words(_describe_axes(files[0], fields))
     rows = _select_rows([file.samples for file in files], options.rows)
     shards = tuple(files[number].shard(low, high) for number, low, high in rows)

@@ -111,15 +111,15 @@ def _describe_array(array: ArrayPlan) -> tuple[str, str]:
 
 
 def _describe_series(plan: ReadingPlan) -> list[str]:
-    found = plan.series
-    if found is None:
+    series = plan.series
+    if series is None:
         return []
     parts = {
-        "in the order of": ", ".join(found.order),
-        "a series for each": ", ".join(found.by),
+        "in the order of": ", ".join(series.order),
+        "a series for each": ", ".join(series.by),
     }
     text = "; ".join(f"{key} {value}" for key, value in parts.items() if value)
-    return [f"series: {text}{f' ({found.why})' if found.why else ''}"] if text else []
+    return [f"series: {text}{f' ({series.why})' if series.why else ''}"] if text else []
 
 
 KINDS: tuple[Kind, ...] = get_args(Kind)

@@ -157,10 +157,10 @@ def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
         yield source.read_field(name, start, min(start + rows, source.samples))
 
 
-def _one_hot_rows(found: NDArray[Any]) -> NDArray[np.bool_]:
+def _one_hot_rows(labels: NDArray[Any]) -> NDArray[np.bool_]:
     """Return a mask of the vectors along the last axis that are one-hot."""
-    ones = found == 1
-    return np.asarray((ones.sum(axis=-1) == 1) & ((found == 0) | ones).all(axis=-1))
+    ones = labels == 1
+    return np.asarray((ones.sum(axis=-1) == 1) & ((labels == 0) | ones).all(axis=-1))
 
 
 def _has_signs(source: Source, name: str) -> bool:

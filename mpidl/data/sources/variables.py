@@ -57,11 +57,11 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[np.f
     # The fallback covers unknown calendar names, and year 0, which the standard calendar lacks.
     for name in (calendar.lower() or "standard", "proleptic_gregorian"):
         with suppress(ValueError), warnings.catch_warnings(action="ignore"):
-            zero, one = cftime.num2date(
+            zero, later = cftime.num2date(
                 [0, 1], f"{'day' if days else match[1]} since {origin}", name
             )
             start = float(cftime.date2num(zero, "seconds since 1970-01-01", name))
-            unit: float = (one - zero).total_seconds() * (days or 1)
+            unit: float = (later - zero).total_seconds() * (days or 1)
             return start + hours * 3600 + minutes * 60 + seconds + values * unit
     return values
 

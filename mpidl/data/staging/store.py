@@ -240,7 +240,7 @@ class Store:
         """
         with self._errors(), hold_lock(self.folder / "lock"):
             names = (f"{original.key}-{number}" for number in count(1))
-            return next(held for name in names if (held := self._hold(original, name)))
+            return next(copy for name in names if (copy := self._hold(original, name)))
 
     def _hold(self, original: Original, name: str) -> HeldCopy | None:
         """Lock the copy `name`, recreating it if invalid; None if it is invalid but in use."""

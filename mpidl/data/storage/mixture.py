@@ -75,7 +75,7 @@ class Mixture:
         *,
         threads: int = 1,
     ) -> Arrays:
-        """See `Reader.read`; collective with the driver "mpio-collective"."""
+        """Read like `Reader.read`. Collective with the driver "mpio-collective"."""
         arrays = self.readers[0].allocate(sum(stop - start for start, stop in pieces), memory)
         ragged: dict[str, list[Ragged]] = {}
         row = 0

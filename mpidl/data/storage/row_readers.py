@@ -204,7 +204,7 @@ class SealedRows:
         chunk_rows: int,
         threads: int = 1,
     ) -> None:
-        """See `mpidl.data.storage.native.read_rows`."""
+        """Read and decrypt row ranges; for the arguments see `native.read_rows`."""
         rows = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
         if self._bound is not None:
             binder, function = self._bound
