@@ -22,8 +22,13 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
-from mpidl.inference.inputs.raw import RawSamples
-from mpidl.inference.inputs.samples import SampleSource, as_trained, follow_samples, open_samples
+from mpidl.inference.inputs.samples import (
+    RawSamples,
+    SampleSource,
+    as_trained,
+    follow_samples,
+    open_samples,
+)
 from mpidl.inference.predict import Predictor
 from mpidl.task import FieldSpec, InputSpec
 
@@ -76,8 +81,7 @@ class Trained:
             objects: The Python objects that were passed to `fit` in this process.
         """
         from mpidl.inference.custom.data import open_batches
-        from mpidl.inference.custom.outputs import VALUE
-        from mpidl.inference.custom.predictions import StepPredictions
+        from mpidl.inference.custom.predictions import VALUE, StepPredictions
 
         choice = _choose(Pair(x, None))
         with (

@@ -14,12 +14,11 @@ import json
 import os
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import mpidl
 from mpidl.cli.command import Command, describe_command
-from mpidl.cli.completion import SHELLS, write_completion
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment
@@ -28,6 +27,44 @@ from mpidl.log import highlight_error, logger, print_traceback
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
+
+SHELLS = ("bash", "zsh", "tcsh")
+
+
+def write_completion(
+    commands: Mapping[str, str], load_command: Callable[[str], type[Command]], shell: str
+) -> str:
+    """Return the completion script for a shell.
+
+    Args:
+        commands: Help text of each command, by name.
+        shell: One of `SHELLS`.
+
+    Raises:
+        PlatformError: shtab is not installed.
+    """
+    from mpidl.extras import load_extra
+
+    shtab = load_extra("shtab", "completion in shells")
+    parser = argparse.ArgumentParser(prog="mpidl")
+    chosen = parser.add_subparsers()
+    for name, text in commands.items():
+        load_command(name).add_arguments(chosen.add_parser(name, help=text.replace("%", "%%")))
+    for action in _actions(parser):
+        if action.choices is None and action.nargs != 0:
+            action.complete = shtab.FILE
+    return str(shtab.complete(parser, shell))
+
+
+def _actions(parser: argparse.ArgumentParser) -> Iterator[Any]:
+    """Yield the argparse actions of all commands and subcommands."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for inner in action.choices.values():
+                yield from _actions(inner)
+        else:
+            yield action
+
 
 HEAD_START = 2.0  # seconds in which rank 0 prints its message, before others may end the job
 BROKEN_PIPE = 141  # exit status of a process killed by SIGPIPE

@@ -57,6 +57,7 @@ mpidl.checkpoint.code mpidl.checkpoint.origin
 mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
 mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
 mpidl.checkpoint.stores.complete mpidl.checkpoint.stores.partner
+mpidl.cli.completion mpidl.cli.main
 mpidl.cli.plan_machine mpidl.cli.plan
 mpidl.cluster.mpirun mpidl.cluster.script
 mpidl.cluster.probe.folders mpidl.cluster.probe.facts
@@ -217,6 +218,7 @@ mpidl.inference.export.joined mpidl.inference.export.composite
 mpidl.inference.export.sequence mpidl.inference.export.composite
 mpidl.inference.export.spectral mpidl.inference.export.composite
 mpidl.inference.inputs.grid mpidl.inference.inputs.samples
+mpidl.inference.inputs.raw mpidl.inference.inputs.samples
 mpidl.inference.jobs.shares mpidl.inference.jobs.sharded
 mpidl.inference.quantization.int8 mpidl.inference.quantization.fold
 mpidl.migrations.data_set_3 mpidl.migrations

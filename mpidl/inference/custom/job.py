@@ -19,8 +19,7 @@ from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.custom.data import evaluate_custom, open_batches
-from mpidl.inference.custom.outputs import output_error
-from mpidl.inference.custom.predictions import StepPredictions
+from mpidl.inference.custom.predictions import StepPredictions, output_error
 from mpidl.inference.inputs.ids import SAMPLE, Columns
 from mpidl.inference.jobs.job import PredictionJob, PredictionOutcome
 from mpidl.inference.jobs.sharded import BATCHES, CHUNKS, Begin, Prediction

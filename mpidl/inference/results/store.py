@@ -13,12 +13,13 @@ import fcntl
 import json
 import math
 import os
+import shutil
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,9 +30,69 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError, UnreadableError
 from mpidl.files import partial_path, reading, reserve, sync, write_atomically, writing
 from mpidl.inference.results.output import ABOUT, publish_result
-from mpidl.inference.results.parts import PartFiles
 from mpidl.log import logger
 from mpidl.storage import SealFor
+
+Place = tuple[int, int, int]  # rank, offset and size in bytes
+
+
+class PartFiles:
+    """The append-only part files of a prediction, one per rank.
+
+    Args:
+        partial: The incomplete prediction file.
+    """
+
+    def __init__(self, partial: Path, rank: int) -> None:
+        self.folder = partial.with_name(f"{partial.name}.parts")
+        self._rank = rank
+        self._file: IO[bytes] | None = None
+
+    def append(self, data: bytes) -> Place:
+        """Write to this rank's file, after whatever an interrupted run has left in it."""
+        if self._file is None:
+            self.folder.mkdir(exist_ok=True)
+            self._file = (self.folder / str(self._rank)).open("ab")
+            sync(self.folder)
+            sync(self.folder.parent)
+        offset = self._file.tell()
+        self._file.write(data)
+        return self._rank, offset, len(data)
+
+    def sync(self) -> None:
+        """Force the appended data to disk."""
+        if self._file is not None:
+            self._file.flush()
+            os.fdatasync(self._file.fileno())
+
+    def close(self) -> None:
+        """Close this rank's file."""
+        if self._file is not None:
+            self._file.close()
+
+    def read(self, rank: int, offset: int, size: int) -> bytes:
+        """Return the data that `append` has written.
+
+        Raises:
+            DataError: The part file is missing or too short.
+        """
+        path = self.folder / str(rank)
+        with reading(path):
+            if not path.is_file() or not 0 <= offset <= offset + size <= path.stat().st_size:
+                raise self.damaged()
+            with path.open("rb") as file:
+                file.seek(offset)
+                return file.read(size)
+
+    def damaged(self) -> DataError:
+        """Return the error for part files that do not match the prediction file."""
+        what = "the variable-size outputs of an interrupted prediction are missing or damaged"
+        return DataError(what, file=self.folder, remedy="start again with --restart")
+
+    def remove(self) -> None:
+        """Delete the files of all ranks."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+
 
 Columns = Mapping[str, NDArray[Any]]
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"

@@ -12,7 +12,7 @@ from mpidl.data.formats import open_source
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from mpidl.inference.inputs.raw import RawSamples
+from mpidl.inference.inputs.samples import RawSamples
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
 from tests.raising import raises
