@@ -16,8 +16,6 @@ from mpidl.models.defaults import shorten
 from mpidl.models.weights import check_weights, save_tensors, save_weights
 from mpidl.models.weights.module import find_converted, find_module_source, refresh_module
 from mpidl.nn import Model
-from mpidl.nn.torch.tensors import find_aliases, from_numpy, tensor_to_numpy
-from mpidl.nn.verify.attributes import find_differences, list_causes, take_snapshot
 
 
 def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
@@ -25,6 +23,9 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
 
     Warns about state that the file does not carry.
     """
+    from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy
+    from mpidl.nn.verify.attributes import list_causes
+
     module = refresh_module(model)
     state, names = module.state_dict(), find_aliases(module)
     tensors = {name: np.array(tensor_to_numpy(state[name].to_dense()), order="C") for name in names}
@@ -41,6 +42,9 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
 
 def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any]) -> list[str]:
     """Load the tensors into a new module, and describe how it differs from the trained one."""
+    from mpidl.nn.torch.tensors import from_numpy
+    from mpidl.nn.verify.attributes import find_differences, take_snapshot
+
     lost = [f"the entry {name!r}" for name in state if name not in tensors and name != "_metadata"]
     if find_converted(model) is not None:
         return lost
