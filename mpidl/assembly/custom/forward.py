@@ -301,6 +301,7 @@ class ForwardPasses:
         try:
             with self._layer.gathering():
                 this = self._layer.run(self._method, batch, context, gather, clone=self._clone)
+                self._where = this.where  # also names the step
                 if count < len(self.gathers):
                     raise diverged((PassEvent.GATHER, 0), (PassEvent.RETURN, 0), self._where)
                 terms = parse_result(this.result, context.samples, this.where)

@@ -226,7 +226,7 @@ class TorchLoss(Loss, PythonState):
         try:
             with self._device.seeded(*key, STREAM, *variant), torch.enable_grad():
                 yield
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if not failures.is_user_error(error):
                 raise
             remedy = "correct the code at the line shown"

@@ -464,7 +464,7 @@ class TorchModule(Layer, PythonState):
         try:
             with seeding:
                 yield
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             # Steps may read files, so an OSError is theirs too.
             if not failures.is_user_error(error) and not isinstance(error, OSError):
                 raise

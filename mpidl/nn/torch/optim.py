@@ -192,7 +192,7 @@ class BoundOptimizers:
         try:
             with self._device.working(), seeding:
                 yield
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if not failures.is_user_error(error):
                 raise
             raise MpidlError(

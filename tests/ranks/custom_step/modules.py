@@ -183,6 +183,8 @@ class Broken(Mean):
         is_hit = step.current().epoch == 1 and 5 in batch["id"]
         if is_hit and self.fault == "raises":
             raise KeyError("unknown species")
+        if is_hit and self.fault == "exits":
+            raise SystemExit("loss is too large")
         loss = self.whole(batch)
         if self.fault == "gathers":
             return loss if is_hit else step.gather(loss[None]).mean()

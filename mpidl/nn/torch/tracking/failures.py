@@ -19,7 +19,7 @@ _SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of 
 _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")
 
 
-def is_user_error(error: Exception) -> bool:
+def is_user_error(error: BaseException) -> bool:
     """Return whether an exception is the module's own, and not one of MPI or of the machine."""
     import torch  # `describe_failure` also serves datasets, which may not use PyTorch
 
@@ -28,7 +28,7 @@ def is_user_error(error: Exception) -> bool:
     return not type(error).__module__.startswith("mpi4py")
 
 
-def is_shape_mismatch(error: Exception) -> bool:
+def is_shape_mismatch(error: BaseException) -> bool:
     """Return whether an exception of PyTorch concerns the shape of a tensor."""
     return isinstance(error, RuntimeError | ValueError | IndexError) and bool(
         _SHAPE.search(str(error))

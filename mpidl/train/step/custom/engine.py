@@ -282,7 +282,7 @@ class CustomStep(TrainingStep):
             raise diverged((PassEvent.RETURN, 1), (PassEvent.GATHER, 0), self._where) from None
         state = PassEvent.RETURN, len(micro_pass.terms.loss)
         if state[1] != 1:
-            raise diverged((PassEvent.RETURN, 1), state, self._where)
+            raise diverged((PassEvent.RETURN, 1), state, micro_pass.step_pass.where)
         if self._exchange.is_expected:
             self._exchange.agree(state, self._where)
         self._end_forward()

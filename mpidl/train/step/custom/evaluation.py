@@ -76,11 +76,13 @@ class StepEvaluator(Evaluator):
         names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
         for setting, name in self.needed.items():
             if name not in names:
+                remedy = f"return it under the key {name!r}, or set {setting}"
                 raise ConfigError(
-                    f"{setting} needs the term {name!r}, but the validation step returns "
+                    f"{setting} needs the term {name!r}, but the validation step "
+                    "(validation_step, or else training_step) returns "
                     f"{', '.join(names) or 'no term'}",
                     setting=setting,
-                    remedy=f"return it, or set {setting}; {nearest(name, names)}",
+                    remedy=f"{remedy}; {nearest(name, names)}" if names else remedy,
                     agreed=True,
                 )
         if self.final_test is not None:
