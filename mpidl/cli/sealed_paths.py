@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from mpidl.comm.context import init
-from mpidl.errors import DataError
+from mpidl.errors import DataError, MpidlError
 from mpidl.security.sealing.files import JOURNAL
+from mpidl.storage import current_operation
 
 Done = bool | str | tuple[str, ...]  # result of processing one file
 
@@ -36,7 +38,7 @@ def each_file(
     """
     context = init()
     files = context.on_root(
-        lambda: _numbered(_files(paths)), "looking for files", list[tuple[int, str, str]]
+        lambda: _numbered(_files(paths, out)), "looking for files", list[tuple[int, str, str]]
     )
     done = []
     with context.fail_together(doing):
@@ -66,9 +68,9 @@ def _numbered(files: Iterable[tuple[Path, Path]]) -> list[tuple[int, str, str]]:
     return numbered
 
 
-def _files(paths: Sequence[Path]) -> Iterator[tuple[Path, Path]]:
+def _files(paths: Sequence[Path], out: Path | None) -> Iterator[tuple[Path, Path]]:
     """Yield each file with its path relative to the given folder."""
-    for path in paths:
+    for path in (*paths, *_frozen_to_copy(paths, out)):
         if path.is_dir():
             for file in sorted(path.rglob("*")):
                 below = file.relative_to(path)
@@ -80,3 +82,27 @@ def _files(paths: Sequence[Path]) -> Iterator[tuple[Path, Path]]:
             yield path, Path(path.name)
         else:
             raise DataError("the file does not exist", file=path, remedy="check the path")
+
+
+def _frozen_to_copy(paths: Sequence[Path], out: Path | None) -> list[Path]:
+    """Return the files of frozen weights that copies of the named checkpoints need.
+
+    Without `out`, they get a note instead: a change in place could lock other checkpoints.
+    """
+    from mpidl.checkpoint.file.frozen import PATTERN
+    from mpidl.checkpoint.file.reader import frozen_files
+
+    shared: set[Path] = set()
+    for path in paths:
+        if path.suffix == ".h5" and any(path.parent.glob(PATTERN)):
+            with suppress(MpidlError):  # the command reports a file that it cannot open
+                shared.update(frozen_files(path)[:1])
+    others = sorted(shared.difference(paths))
+    if out is not None:
+        return others
+    for file in others:
+        current_operation().note(
+            f"the frozen weights in {file} are skipped, because all checkpoints of the run share "
+            "them: name that file too, or its folder"
+        )
+    return []

@@ -159,3 +159,16 @@ def test_program_that_leaves_an_encrypted_dataset_open_exits_cleanly():
         "ctypes.pythonapi.Py_IncRef(ctypes.py_object(reader))"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+def test_a_copy_of_a_checkpoint_includes_its_frozen_weights(capsys):
+    model = {"name": "mlp", "hidden": [6000], "frozen": ["dense1"]}
+    run = mpidl.fit(*_samples(), output="run", **QUIET | {"model": model})
+    (frozen,) = Path("run/checkpoints").glob("frozen-*.h5")
+    assert main(["seal", "run/checkpoints/best.h5", "--for", "ada", "--out", "sealed"]) == 0
+    assert recipients("sealed" / Path(frozen.name)) == ("ada",)
+    assert main(["unseal", "sealed/best.h5", "--out", "plain"]) == 0
+    assert mpidl.load("plain/best.h5").evaluate(*_samples()) == run.evaluate(*_samples())
+    capsys.readouterr()
+    assert main(["seal", "run/checkpoints/best.h5", "--for", "bob"]) == 0
+    assert not is_sealed(frozen) and frozen.name in capsys.readouterr().err
