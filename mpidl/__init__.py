@@ -31,6 +31,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.parallel.pipeline.schedule import PIPELINE_SCHEDULES as PIPELINE_SCHEDULES
     from mpidl.parallel.pipeline.simulate import simulate_pipeline as simulate_pipeline
     from mpidl.parallel.ranks import Division as Division
+    from mpidl.parallel.ranks import ModelParallel as ModelParallel
     from mpidl.parallel.section import ParallelConfig as ParallelConfig
     from mpidl.train.step.divided import DividedStep as DividedStep
     from mpidl.train.step.engine import StepBatch as StepBatch
@@ -47,6 +48,7 @@ _PUBLIC = {
     "Context": "mpidl.comm.context",
     "DividedStep": "mpidl.train.step.divided",
     "Division": "mpidl.parallel.ranks",
+    "ModelParallel": "mpidl.parallel.ranks",
     "MpidlError": "mpidl.errors",
     "ONNX_CONVERTERS": "mpidl.inference.export.layers",
     "PIPELINE_SCHEDULES": "mpidl.parallel.pipeline.schedule",
@@ -81,22 +83,20 @@ def __getattr__(name: str) -> Any:
     if name not in _PUBLIC:
         raise AttributeError(f"module 'mpidl' has no attribute {name!r}")
     module = _PUBLIC[name]
-    found = getattr(import_module(module), name) if module else import_module(f"mpidl.{name}")
-    globals()[name] = found
-    return found
+    value = getattr(import_module(module), name) if module else import_module(f"mpidl.{name}")
+    globals()[name] = value
+    return value
 
 
 def __dir__() -> list[str]:
-    """What `dir` and editors show."""
     return sorted({*globals(), *_PUBLIC} - {"TYPE_CHECKING", "Any", "import_module", "sys"})
 
 
 class _MpiBeforeHdf5:
-    """Loads MPI right before anybody's first `import h5py`, see `mpidl.comm.mpi`."""
+    """Import hook that loads MPI just before h5py; see `mpidl.comm.mpi`."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> None:
-        """Called for each import; finds nothing itself."""
         if name == "h5py":
             from mpidl.comm.mpi import preload
 
@@ -107,11 +107,10 @@ sys.meta_path.insert(0, _MpiBeforeHdf5)  # type: ignore[arg-type]
 
 
 class _InstalledKernels:
-    """Finds `mpidl._kernels` where the usual ways do not, see `mpidl.installed`."""
+    """Fallback import hook for `mpidl._kernels`; see `mpidl.installed`."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        """Called for imports that nothing else has found."""
         if name != "mpidl._kernels":
             return None
         from mpidl.installed import find_kernels
@@ -123,25 +122,24 @@ sys.meta_path.append(_InstalledKernels)  # type: ignore[arg-type]
 
 
 class _FormerPackage:
-    """Finds `mpidl.train.checkpoint` before Python does: a clone that was upgraded has its folder.
+    """Import hook that redirects `mpidl.train.checkpoint` before the standard finders run.
 
-    Compiled files are left in it, so that Python would take it for a package without modules.
+    An upgraded clone may still have that directory, with only bytecode in it, which Python would
+    import as an empty namespace package.
     """
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        """Called for each import."""
         if name != "mpidl.train.checkpoint":
             return None
         return _FormerModules.find_spec(name)
 
 
 class _FormerModules:
-    """Finds modules where earlier releases had them, see `mpidl.former.modules`."""
+    """Fallback import hook for deprecated module paths; see `mpidl.former.modules`."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        """Called for imports that nothing else has found."""
         if not name.startswith("mpidl.") or name.startswith("mpidl._"):
             return None
         from mpidl.former.modules import find_module

@@ -1,7 +1,6 @@
-"""The environment variables that mpidl reads: one table; docs/reference/settings.md lists it.
+"""The MPIDL_* environment variables, from which docs/reference/settings.md is generated.
 
-Variables of other programs (OMP_NUM_THREADS, SLURM_*, HDF5_USE_FILE_LOCKING) are read where they
-are obeyed.
+Variables of other programs (OMP_NUM_THREADS, SLURM_*) are read by the modules that use them.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from dataclasses import dataclass
 
 from mpidl.errors import ConfigError
 
-# In which launchers tell a process its rank
+# Variables in which launchers pass a process its rank
 RANK_VARIABLES = (
     "OMPI_COMM_WORLD_RANK",
     "PMI_RANK",
@@ -20,9 +19,9 @@ RANK_VARIABLES = (
     "FLUX_TASK_RANK",
     "JSM_NAMESPACE_RANK",
 )
-# In which schedulers report the id of a batch job
+# Variables in which schedulers report the id of a batch job
 JOB_ID_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "FLUX_ENCLOSING_ID", "FLUX_JOB_ID")
-# What launchers tell the ranks of one job begins so; settings of the user begin otherwise
+# Prefixes of the per-job variables that launchers set; excludes the user's MPI settings
 _JOB_PREFIXES = (
     *("OMPI_COMM", "OMPI_UNIVERSE", "OMPI_WORLD", "OMPI_NUM", "OMPI_ARGV", "OMPI_FIRST_RANKS"),
     *("OMPI_APP_CTX", "OMPI_FILE_LOCATION", "OMPI_MCA_num_procs", "OMPI_MCA_initial_wdir"),
@@ -32,10 +31,10 @@ _JOB_PREFIXES = (
 
 
 def outside_job(*more: str) -> dict[str, str]:
-    """The environment for a process that a rank starts, and that is no rank of the job itself.
+    """Return the environment without launcher variables, for a subprocess of a rank.
 
     Args:
-        more: Prefixes of further variables to leave out.
+        more: Prefixes of further variables to omit.
     """
     prefixes = (*_JOB_PREFIXES, *more)
     return {key: value for key, value in os.environ.items() if not key.startswith(prefixes)}
@@ -46,10 +45,9 @@ class Variable:
     """An environment variable.
 
     Attributes:
-        name: As it is spelled in the environment.
-        default: What holds where it is not set, or empty.
-        meaning: For people.
-        choices: All values, where they can be listed.
+        default: The value to use if the variable is unset or empty.
+        meaning: Description for the manual.
+        choices: The allowed values; empty allows any.
     """
 
     name: str
@@ -59,15 +57,11 @@ class Variable:
 
     @property
     def value(self) -> str:
-        """Its value now.
-
-        Raises:
-            ConfigError: It is none of the choices.
-        """
+        """The current value. Raises ConfigError if it is not one of the choices."""
         value = os.environ.get(self.name) or self.default
         if value and self.choices and value not in self.choices:
             remedy = f"choose one of {', '.join(self.choices)}"
-            raise ConfigError(f"{value!r} has no meaning", where=self.name, remedy=remedy)
+            raise ConfigError(f"invalid value {value!r}", where=self.name, remedy=remedy)
         return value
 
 
@@ -81,31 +75,36 @@ BACKEND = Variable(
 BIND = Variable(
     "MPIDL_BIND",
     "auto",
-    "`none`: leave the affinity of processes alone; otherwise the cores that the launcher allows "
+    "`none`: do not change CPU affinity; otherwise the cores that the launcher allows "
     "are divided among the ranks of a node",
     ("auto", "none"),
 )
-WATCHDOG = Variable("MPIDL_WATCHDOG", "", "as `sync.watchdog`, where that is not set")
+WATCHDOG = Variable("MPIDL_WATCHDOG", "", "default of `sync.watchdog`")
 GUARD = Variable(
-    "MPIDL_GUARD", "auto", "as `sync.guard`, outside of training runs", ("auto", "on", "off")
+    "MPIDL_GUARD",
+    "auto",
+    "the equivalent of `sync.guard` outside training runs",
+    ("auto", "on", "off"),
 )
 TUNE = Variable(
-    "MPIDL_TUNE", "", "the table of `mpidl tune`, in place of `~/.config/mpidl/tune.json`"
+    "MPIDL_TUNE",
+    "",
+    "the tuning table written by `mpidl tune`; default: `~/.config/mpidl/tune.json`",
 )
 GPU_AWARE = Variable(
     "MPIDL_GPU_AWARE",
     "",
-    "`1` or `0`: whether MPI can read device memory, in place of a trial",
+    "`1` or `0`: whether MPI is CUDA-aware; skips the automatic test",
     ("1", "0"),
 )
 GPU_TRIALS = Variable(
     "MPIDL_GPU_TRIALS",
     "on",
-    "`off`: use a GPU without trying the kernels on it, once for each machine and version",
+    "`off`: skip the GPU kernel self-test, which otherwise runs once per machine and version",
     ("on", "off"),
 )
 NCCL = Variable(
-    "MPIDL_NCCL", "1", "`0`: GPUs exchange by messages, also where NCCL could do it", ("1", "0")
+    "MPIDL_NCCL", "1", "`0`: use MPI between GPUs even if NCCL is available", ("1", "0")
 )
 WINOGRAD = Variable(
     "MPIDL_WINOGRAD",
@@ -116,8 +115,8 @@ WINOGRAD = Variable(
 BFLOAT16 = Variable(
     "MPIDL_BFLOAT16",
     "",
-    "`amx`, `avx512`, `plain`: how a CPU multiplies with `train.precision = "
-    '"bfloat16"`, in place of the fastest way that it has; each has its own rounding errors',
+    "`amx`, `avx512`, `plain`: the CPU matmul kernel for `train.precision = "
+    '"bfloat16"`; default: the fastest available. The kernels round differently',
     ("amx", "avx512", "plain"),
 )
 CPU_LEVEL = Variable(
@@ -126,42 +125,44 @@ CPU_LEVEL = Variable(
     "`v2`, `v3`, `v4`: use this level of the C kernels only; `none`: pure NumPy",
     ("v2", "v3", "v4", "generic", "none"),
 )
-KEYS = Variable("MPIDL_KEYS", "~/.config/mpidl/keys", "the folder of identities")
+KEYS = Variable(
+    "MPIDL_KEYS",
+    "~/.config/mpidl/keys",
+    "the directory of identities (private keys and certificates)",
+)
 SITE = Variable(
     "MPIDL_SITE",
     "~/.config/mpidl/site",
-    "the public folder of a site: its root, its list of revoked certificates, its policy",
+    "the site's public directory: root certificate, revocation list (CRL) and policy",
 )
 CHANNEL = Variable(
     "MPIDL_CHANNEL",
     "off",
-    "`nodes` or `all`: encrypt messages between ranks from the start on, as "
+    "`nodes` or `all`: encrypt messages between ranks from startup, like "
     '`security.channel = "tls-like"` with that scope',
 )
-JOB_CERTIFICATE = Variable(
-    "MPIDL_JOB_CERTIFICATE", "", "as `security.channel.certificate`, where that is not set"
-)
+JOB_CERTIFICATE = Variable("MPIDL_JOB_CERTIFICATE", "", "default of `security.channel.certificate`")
 PASSPHRASE_FILE = Variable(
     "MPIDL_PASSPHRASE_FILE",
     "",
-    "a file of mode 0600 with the passphrase of private keys, where nobody can be asked",
+    "a file of mode 0600 with the passphrase of private keys, for non-interactive jobs",
 )
 PASSPHRASE_COMMAND = Variable(
     "MPIDL_PASSPHRASE_COMMAND",
     "",
-    "a command that prints the passphrase of private keys: of an agent, a keyring, a password "
-    "manager; asked once a process",
+    "a command that prints the passphrase of private keys, such as a keyring or password "
+    "manager; run once per process",
 )
 SECURITY = Variable(
     "MPIDL_SECURITY",
     "",
-    "a TOML file with a section `[security]` that holds for every command; runs cannot weaken it",
+    "a TOML file with a section `[security]` that applies to every command; runs cannot weaken it",
 )
 
 CLUSTER = Variable(
     "MPIDL_CLUSTER",
     "",
-    "what `mpidl doctor --cluster` found, in place of `~/.config/mpidl/cluster.toml`",
+    "the profile written by `mpidl doctor --cluster`; default: `~/.config/mpidl/cluster.toml`",
 )
 JOBS = Variable(
     "MPIDL_JOBS", "~/.local/state/mpidl/jobs", "the folder of scripts and records of submitted jobs"

@@ -1,4 +1,4 @@
-"""One family of exceptions: every message says what is wrong, where, and what to do about it."""
+"""The exception hierarchy. Each error states the problem, its location and a remedy."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ import msgspec
 
 from mpidl.messages import MessageText, SettingName
 
-# What msgspec raises for bytes that are none of the wanted type, and for texts nested too deeply
+# Raised by msgspec for malformed, mistyped or too deeply nested input
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
-LOST = 76  # exit status of a job whose ranks have waited in vain for others
+LOST = 76  # exit status of a job that timed out waiting for a rank
 
 # What each exit status of `mpidl` means; docs/reference/commands.md lists them
 STATUSES = {
     0: "success",
     1: "an error, with one message on stderr; or `check`, `doctor`, `keys show`, `audit verify` "
     "or `reproduce` has found a problem",
-    2: "a wrong command line",
+    2: "invalid command line",
     3: "`policy check`: not allowed",
-    STOPPED: "stopped by a signal after saving: `train --resume` continues, `predict` by itself",
-    LOST: "ranks have waited in vain for others, which the message names",
+    STOPPED: "saved and stopped on a signal: continue with `train --resume`, or rerun `predict`",
+    LOST: "timed out waiting for other ranks, which the message lists",
     130: "ended by Ctrl-C",
-    141: "the reader of the output has gone, as in `mpidl look DATA | head`",
+    141: "broken pipe, as in `mpidl look DATA | head`",
 }
 
 
@@ -123,7 +123,7 @@ class MpidlError(Exception):
         return self
 
     def __str__(self) -> str:
-        """One line for the head (what, where) and one for the remedy."""
+        """Return the location and the problem, with the remedy on a second line."""
         head = f"{self.where}: {self.what}" if self.where else str(self.what)
         return f"{head}\n  what to do: {self.remedy}" if self.remedy else head
 
@@ -133,7 +133,7 @@ class ConfigError(MpidlError):
 
 
 class DataError(MpidlError):
-    """A data set, shard or sample cannot be used."""
+    """A dataset, shard or sample is invalid."""
 
 
 class UnreadableError(DataError):
@@ -161,11 +161,11 @@ class BackendError(MpidlError):
 
 
 class ShapeError(MpidlError):
-    """Shapes that must fit do not; names the layer and both shapes."""
+    """Shapes do not match. The message names the layer and both shapes."""
 
 
 class SecurityError(MpidlError):
-    """Somebody or something is not trusted: a signature, a certificate, a log, a right."""
+    """A signature, certificate, audit log or permission check failed."""
 
 
 class ExpiredError(SecurityError):
@@ -176,10 +176,10 @@ class PlatformError(MpidlError):
     """MPI, HDF5, or another part of the machine is missing or unusable."""
 
 
-# Of the Linux kernel, without a name in POSIX: the answer of NFS without locks.
+# Linux-specific code without a POSIX name, returned by NFS mounts without locking.
 ENOTSUPP = 524
 _LOCKS = (
-    "close the program that holds a lock on it; where the file system has no working locks, set "
+    "close the program that holds a lock on it; if the file system has no working locks, set "
     "HDF5_USE_FILE_LOCKING=FALSE in the environment of the job, or ask for a mount with locks "
     "(Lustre: -o flock)"
 )
@@ -211,7 +211,7 @@ _UNREACHABLE = {
     errno.EMFILE: "raise the limit of open files (ulimit -n)",
     errno.ENFILE: "this machine has too many open files: close programs, "
     "or ask for a higher fs.file-max",
-    errno.ENOMEM: "this machine is out of memory: use fewer ranks a node",
+    errno.ENOMEM: "this machine is out of memory: use fewer ranks per node",
     errno.EBUSY: "another program uses it: start again when it is free",
     errno.EINTR: "start again",
     errno.ETIMEDOUT: _NETWORK,
@@ -232,12 +232,12 @@ _REMEDIES = _UNREACHABLE | {
     errno.ENOTDIR: "a part of that path is a file, not a folder: check the path",
     errno.EISDIR: "that path is a folder: name a file",
     errno.ENAMETOOLONG: "choose a shorter path",
-    errno.ELOOP: "its links lead in a circle: check the path",
+    errno.ELOOP: "the path has a symbolic link loop: check the path",
 }
 
 
 def as_unicode(text: str) -> str:
-    r"""A text with `\udcfc` and the like written out: names of files may be no Unicode."""
+    """Escape lone surrogates, which occur in file names that are not valid UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
@@ -246,20 +246,19 @@ FEWER_SAMPLES = MessageText(
     SettingName("train.global_batch"),
     " or data.window_bytes, raise train.micro_batches, or use more nodes",
 )
-MEMORY = {  # what was going on -> what needs less
-    "the model": "choose a smaller one (options of [model]), or more nodes, which divide it: "
+MEMORY = {  # substring of the activity -> remedy for running out of memory
+    "the model": "choose a smaller model in [model], or shard it over more nodes with "
     "sync.strategy = 'zero', or a section [parallel]",
-    "configuration": "look whether it is the right file",
-    "opening": "look whether it is the right file; convert a large table to Parquet",
+    "configuration": "check that this is the right file",
+    "opening": "check that this is the right file; convert a large table to Parquet",
 }
 
 
 def wrap(error: Exception, activity: str) -> MpidlError:
-    """An MpidlError for any exception.
+    """Convert any exception to an MpidlError; an MpidlError is returned unchanged.
 
     Args:
-        error: Returned as it is if it is an MpidlError.
-        activity: What was going on ("reading shards"), for the message.
+        activity: The failed operation, such as "reading shards", for the message.
     """
     if isinstance(error, MpidlError):
         return error
@@ -279,18 +278,18 @@ def wrap(error: Exception, activity: str) -> MpidlError:
 
 
 def errno_of(error: Exception) -> int:
-    """The error number of the operating system, 0 for none.
+    """Return the OS error number of an exception, or 0.
 
     HDF5 has it in its text only, and may not raise an OSError.
     """
     if isinstance(error, OSError) and error.errno:
         return error.errno
-    found = re.search(r"errno = (\d+)|\(os error (\d+)\)", str(error))
-    return int(found[1] or found[2]) if found else 0
+    match = re.search(r"errno = (\d+)|\(os error (\d+)\)", str(error))
+    return int(match[1] or match[2]) if match else 0
 
 
 def os_words(error: Exception) -> str:
-    """The text of an error in one line, without the memory addresses that HDF5 appends."""
+    """Return an error's message on one line, without the memory addresses that HDF5 appends."""
     code, text = errno_of(error), str(error)
     if "errno = " not in text:
         return text
@@ -298,19 +297,19 @@ def os_words(error: Exception) -> str:
 
 
 def strerror(code: int) -> str:
-    """What an error number means, in words."""
+    """Return the description of an OS error number."""
     return "file locks are not supported" if code == ENOTSUPP else os.strerror(code)
 
 
 def os_remedy(code: int) -> str:
-    """What to do about an error number of the operating system."""
+    """Return the remedy for an OS error number."""
     return _REMEDIES.get(code, "check the path and the file system")
 
 
 def unreadable(
     code: int, where: str, *, file: str | os.PathLike[str] = ""
 ) -> UnreadableError | None:
-    """The error for a file that cannot be read now; None if `code` is no such error.
+    """Return an UnreadableError if `code` means that a file is inaccessible, or else None.
 
     Args:
         code: Error number of the operating system.
@@ -320,7 +319,7 @@ def unreadable(
         return None
     locked = " (a lock)" if _UNREACHABLE[code] is _LOCKS else ""
     return UnreadableError(
-        f"cannot be read now: {strerror(code)}{locked}; nothing says that the file is damaged",
+        f"cannot be read now: {strerror(code)}{locked}; the file may be intact",
         where=where,
         file=file or where,
         remedy=_UNREACHABLE[code],
@@ -328,7 +327,7 @@ def unreadable(
 
 
 def at_place(error: Exception) -> tuple[str, ...]:
-    """Message and path of a msgspec error: ("expected ...", "fields.x.shape")."""
+    """Split a msgspec error into message and path: ("expected ...", "fields.x.shape")."""
     what, _, path = str(error).partition(" - at ")
     what = what[:1].lower() + what[1:].replace("`", "")
     place = re.sub(r"^\$\.?", "", path.strip("`")).replace("[...]", ".*")
@@ -336,10 +335,10 @@ def at_place(error: Exception) -> tuple[str, ...]:
 
 
 def nearest(word: str, known: Iterable[str], before: str = "") -> str:
-    """The remedy for a misspelt word: the nearest known word, and all of them.
+    """Return a "did you mean" remedy with the closest known name, followed by all choices.
 
     Args:
-        before: Written in front of each, and not compared.
+        before: Prefix to show before each name; ignored for matching.
     """
     names = list(known)
     close = difflib.get_close_matches(word, names, 1, cutoff=0.53)

@@ -1,4 +1,4 @@
-"""Packages that only some uses need: imported late, with the pip command where they are missing."""
+"""Imports optional dependencies lazily, and suggests the pip command if they are missing."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def load_extra(module: str, activity: str) -> Any:
     """Import an optional dependency.
 
     Args:
-        module: Its full name, such as "matplotlib.pyplot".
-        activity: What needs it, for the message: "drawing curves".
+        module: Full module name, such as "matplotlib.pyplot".
+        activity: The operation that needs the module, for the error message.
 
     Raises:
         PlatformError: It is not installed; the remedy is the pip command.
@@ -71,19 +71,16 @@ def load_extra(module: str, activity: str) -> Any:
 
 
 def pip_install(*extras: str) -> str:
-    """The command that installs optional dependencies, however mpidl itself came here.
+    """Return the pip command that installs the given extras of pyproject.toml.
 
-    It names the packages, not `mpidl[...]`: no index has a package of that name.
-
-    Args:
-        extras: Names of pyproject.toml.
+    The command lists the packages instead of `mpidl[...]`, because mpidl is not on a package index.
     """
-    wanted = dict.fromkeys(one for extra in extras for one in _requirements(extra))
-    return " ".join(["pip install", *(f"'{one}'" for one in wanted)])
+    wanted = dict.fromkeys(package for extra in extras for package in _requirements(extra))
+    return " ".join(["pip install", *(f"'{package}'" for package in wanted)])
 
 
 def _requirements(extra: str) -> list[str]:
-    """The packages of an extra with their limits: of the clone that runs, or as installed."""
+    """Return an extra's requirements, from the clone or else the installed metadata."""
     clone = _read_extras(Path(__file__).parents[1] / "pyproject.toml")
     if extra in clone:
         return clone[extra]
@@ -92,15 +89,15 @@ def _requirements(extra: str) -> list[str]:
     listed: list[str] = []
     with suppress(importlib.metadata.PackageNotFoundError):
         listed = importlib.metadata.requires("mpidl") or []
-    own = re.compile(rf"""extra\s*==\s*["']{extra}["']""")
-    marked = [one.partition(";") for one in listed]
-    found = [package.strip() for package, _, marker in marked if own.search(marker)]
-    return found or [package for package, of in EXTRAS.items() if of == extra]
+    pattern = re.compile(rf"""extra\s*==\s*["']{extra}["']""")
+    marked = [line.partition(";") for line in listed]
+    packages = [package.strip() for package, _, marker in marked if pattern.search(marker)]
+    return packages or [package for package, of in EXTRAS.items() if of == extra]
 
 
 @cache
 def _read_extras(path: Path) -> dict[str, list[str]]:
-    """The packages of each extra of mpidl; none, if this is another project's file."""
+    """Return the extras of a pyproject.toml, or {} if it belongs to another project."""
     import tomllib
 
     with suppress(OSError, ValueError):

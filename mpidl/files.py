@@ -1,4 +1,4 @@
-"""Writes files so that they are complete or absent; tells unreadable files from damaged ones."""
+"""Atomic file writes, TOML reading, and the conversion of I/O errors to mpidl errors."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ LONG_KEY = re.compile(rb"(?:\.\s*+[\w\"'-]++\s*+){%d}" % (MOST_DOTS + 1))
 
 
 def node_folder(setting: str, key: str) -> Path:
-    """A folder on a disk of this node, such as "$TMPDIR", which each node may have elsewhere.
+    """Expand a node-local directory such as "$TMPDIR" with this node's environment.
 
     Args:
-        setting: Its path, with variables of the environment.
-        key: Key of the setting, for the message.
+        setting: The path, which may contain environment variables.
+        key: Name of the setting, for the error message.
 
     Raises:
         ConfigError: A variable is not set on this node.
@@ -47,27 +47,25 @@ def node_folder(setting: str, key: str) -> Path:
 
 
 def is_own(folder: Path) -> bool:
-    """Whether it is a folder, no link, that only this user can write to."""
+    """Return whether a path is a directory (not a symlink) that only this user can write to."""
     try:
-        found = folder.lstat()
+        status = folder.lstat()
     except OSError:
         return False
-    own = found.st_uid == os.geteuid() and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return stat.S_ISDIR(found.st_mode) and own
+    is_private = status.st_uid == os.geteuid() and not status.st_mode & (
+        stat.S_IWGRP | stat.S_IWOTH
+    )
+    return stat.S_ISDIR(status.st_mode) and is_private
 
 
 @contextmanager
 def write_atomically(path: Path | str, *, durable: bool = True) -> Iterator[Path]:
-    """A temporary path to write to, published as `path` at the end of the block.
+    """Yield a temporary path, and rename it to `path` at the end of the block.
 
-    No reader ever sees half of a file, and an error in the block leaves nothing behind.
+    Readers never see a partial file. If the block raises, the temporary file is removed.
 
     Args:
-        path: The final name.
-        durable: Wait until the disk has it, which a power failure does not undo then.
-
-    Raises:
-        OSError: The file system refuses.
+        durable: Call fsync, so that the file survives a power failure.
     """
     final = Path(path)
     partial = partial_path(final)
@@ -90,30 +88,19 @@ def write_file(path: Path | str, content: bytes | memoryview) -> None:
 
 
 def partial_path(path: Path) -> Path:
-    """Where a file or folder is written before it is published."""
+    """Return the temporary path used while `path` is being written."""
     return path.with_name(path.name + ".partial")
 
 
 def publish(partial: Path, final: Path) -> None:
-    """Force a complete file or folder to disk, and rename it to its final name.
-
-    Raises:
-        OSError: The file system refuses; `final` is as it was.
-    """
+    """Fsync a complete file or directory and rename it. On OSError, `final` is unchanged."""
     sync(partial)
     partial.replace(final)
     sync(final.parent)
 
 
 def publish_new(partial: Path, final: Path) -> bool:
-    """As `publish`, if there is no `final`, which is checked as it is made.
-
-    Returns:
-        Whether it was published; else both are as they were.
-
-    Raises:
-        OSError: The file system refuses.
-    """
+    """Publish a file only if `final` does not exist, and return whether it was published."""
     sync(partial)
     try:
         os.link(partial, final)
@@ -122,7 +109,7 @@ def publish_new(partial: Path, final: Path) -> bool:
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK):
             raise
-        if final.exists():  # a file system without links: what is made just now is replaced
+        if final.exists():  # no hard links here, so the check and the rename are not atomic
             return False
         partial.replace(final)
     else:
@@ -132,7 +119,7 @@ def publish_new(partial: Path, final: Path) -> bool:
 
 
 def sync(path: Path) -> None:
-    """Force a file, or the entries of a folder, to disk."""
+    """Fsync a file or directory."""
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
@@ -141,10 +128,10 @@ def sync(path: Path) -> None:
 
 
 def check_folder(path: Path) -> None:
-    """Refuse a path that cannot be a new file, before any work.
+    """Check that a file can be created at `path`.
 
     Raises:
-        ConfigError: It is a folder, or its folder does not exist or is read-only.
+        ConfigError: The path is a directory, or its parent is missing or read-only.
     """
     if path.is_dir():
         raise ConfigError("is a folder", file=path, remedy="name a file in it")
@@ -158,11 +145,10 @@ def check_folder(path: Path) -> None:
 
 
 def refuse_existing(path: Path, *, overwrite: bool, option: str = "--out") -> None:
-    """Refuse to replace a file, before any work, unless the user says so.
+    """Raise ConfigError if `path` exists and `overwrite` is false.
 
     Args:
-        path: The file that is to be written.
-        option: What names the file.
+        option: The command-line option that gave the path, for the error message.
     """
     if path.exists() and not overwrite:
         remedy = f"choose another {option}, or add --overwrite"
@@ -171,7 +157,7 @@ def refuse_existing(path: Path, *, overwrite: bool, option: str = "--out") -> No
 
 
 def reserve(path: Path | str, size: int) -> None:
-    """Allocate `size` bytes of disk for a file, where the file system can; it is at least as long.
+    """Extend a file to at least `size` bytes, preallocating disk space if that is supported.
 
     Raises:
         OSError: The disk is full.
@@ -184,9 +170,9 @@ def reserve(path: Path | str, size: int) -> None:
 
 
 def _allocates(descriptor: int) -> bool:
-    """Whether the file system allocates blocks by itself, as NFS does from version 4.2 on.
+    """Return whether the file system supports fallocate natively, as NFS 4.2 and later do.
 
-    Elsewhere posix_fallocate would write into each block of the file: a whole checkpoint.
+    Without native support, posix_fallocate writes to every block, which is slow.
     """
     call = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)
     if call is None:
@@ -196,26 +182,26 @@ def _allocates(descriptor: int) -> bool:
 
 
 def meant(path: Path) -> str:
-    """For a path that does not exist, the question whether a similar name beside it is meant."""
+    """Return a "did you mean" hint for a missing path with a similarly named sibling, or ""."""
     if path.exists() or not path.name:
         return ""
     with suppress(OSError):
-        beside = {one.name: one for one in islice(path.parent.iterdir(), 1000)}
-        if spaced := [one for one in beside if one.startswith(f"{path.name} ")]:
-            return f"names with spaces need quotes: {str(beside[spaced[0]])!r}"
-        if close := difflib.get_close_matches(path.name, beside, 1, cutoff=0.75):
-            return f"did you mean {str(beside[close[0]])!r}?"
+        siblings = {entry.name: entry for entry in islice(path.parent.iterdir(), 1000)}
+        if spaced := [entry for entry in siblings if entry.startswith(f"{path.name} ")]:
+            return f"names with spaces need quotes: {str(siblings[spaced[0]])!r}"
+        if close := difflib.get_close_matches(path.name, siblings, 1, cutoff=0.75):
+            return f"did you mean {str(siblings[close[0]])!r}?"
     return ""
 
 
 def read_toml(path: Path | str, where: str = "") -> dict[str, Any]:
-    """The tree of a TOML file that people write.
+    """Parse a TOML file, with limits on its size and key depth.
 
     Args:
-        where: What messages call it, if it is not its path.
+        where: Name of the file in error messages; by default its path.
 
     Raises:
-        ConfigError: It cannot be read, or is no TOML.
+        ConfigError: The file is unreadable or is not valid TOML.
     """
     try:
         with Path(path).open("rb") as file:
@@ -240,7 +226,7 @@ def read_toml(path: Path | str, where: str = "") -> dict[str, Any]:
 
 
 def _correct(error: str, raw: bytes) -> str:
-    """What to do about a file that is no TOML: the line with quotes, where it lacks them."""
+    """Return the remedy for a TOML syntax error, suggesting quotes if they are missing."""
     place = re.search(r"\(at line (\d+)", error)
     lines = raw.decode("utf-8-sig", "replace").splitlines()
     if place is None or int(place[1]) > len(lines):
@@ -248,20 +234,20 @@ def _correct(error: str, raw: bytes) -> str:
     line = lines[int(place[1]) - 1].strip()[:100]
     bare = re.fullmatch(r"([\w.-]+)\s*=\s*([^\s\"'\[{#=][^\"'#=]*?)\s*", line)
     if bare and not bare[2][0].isdigit():
-        return f'texts need quotes: {bare[1]} = "{bare[2]}"'
+        return f'strings need quotes: {bare[1]} = "{bare[2]}"'
     return f"correct that line: {line}"
 
 
 @contextmanager
 def reading(path: Path | str, remedy: str = COPY) -> Iterator[None]:
-    """Turn errors of reading a file in this block into our own.
+    """Convert errors raised while reading `path` in this block to mpidl errors.
 
     Args:
-        remedy: Where it is damaged.
+        remedy: The remedy if the file is corrupt.
 
     Raises:
-        UnreadableError: It is out of reach now.
-        DataError: It is missing or damaged.
+        UnreadableError: The file is currently inaccessible.
+        DataError: The file is missing or corrupt.
     """
     try:
         yield
@@ -271,11 +257,7 @@ def reading(path: Path | str, remedy: str = COPY) -> Iterator[None]:
 
 @contextmanager
 def writing(path: Path | str) -> Iterator[None]:
-    """Turn errors of the operating system in writing a file in this block into our own.
-
-    Raises:
-        DataError: It cannot be written; also where HDF5 hides the error in its text.
-    """
+    """Convert OS errors raised while writing `path` in this block, also by HDF5, to DataError."""
     try:
         yield
     except (OSError, RuntimeError) as error:
@@ -288,11 +270,10 @@ def writing(path: Path | str) -> Iterator[None]:
 
 
 def read_error(error: Exception, path: Path | str, remedy: str = COPY) -> DataError:
-    """The error of mpidl for `error`, which was raised while reading `path`.
+    """Convert a Python or HDF5 error from reading `path` to a DataError.
 
     Args:
-        error: From Python or HDF5.
-        remedy: Where it is damaged.
+        remedy: The remedy if the file is corrupt.
     """
     code, where = errno_of(error), str(path)
     if code == errno.ENOENT:

@@ -1,4 +1,4 @@
-"""Files that users name by their path, or as a model of the Hugging Face hub."""
+"""Locates a file by local path or by Hugging Face Hub model id."""
 
 from __future__ import annotations
 
@@ -13,21 +13,18 @@ MODEL = re.compile(r"[\w-][\w.-]*/[\w-][\w.-]*")
 
 
 def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
-    """Find a file; one of the hub is fetched once, and kept in the user's cache.
+    """Return the local path of a file, downloading it to the Hub cache if necessary.
+
+    If `name` is not a valid model id, the path is returned even if it does not exist.
 
     Args:
-        name: The path of the file, or of a folder that has it; where there is neither,
-            "owner/model" on the hub.
-        file: Its name in the folder or the model.
-        beside: A second file that is fetched too, where the model has it.
-
-    Returns:
-        A path. Where `name` can be no model of the hub it is `name`, whether there is such a file
-        or not.
+        name: Path of the file or of its directory, or "owner/model" on the Hub.
+        file: File name within the directory or the model repository.
+        beside: A second file to download if the repository has it.
 
     Raises:
-        ConfigError: The hub cannot be reached, or has no such model or file.
-        PlatformError: The package huggingface_hub is missing.
+        ConfigError: The Hub is unreachable, or has no such model or file.
+        PlatformError: huggingface_hub is not installed.
     """
     path = Path(name)
     if path.is_dir():
@@ -49,6 +46,6 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
             f"there is no such file, and {file} of a model with this name cannot be fetched from "
             f"the Hugging Face hub: {reason[0] if reason else type(error).__name__}",
             file=name,
-            remedy="check the name; where compute nodes have no internet, run 'mpidl plan' with "
+            remedy="check the name; if compute nodes have no internet, run 'mpidl plan' with "
             "this configuration on a login node first: the file stays in ~/.cache/huggingface",
         ) from error

@@ -1,8 +1,8 @@
-"""Sections of settings: typed structs, read from a tree of settings in the words of its writer.
+"""Typed, validated sections of settings.
 
-A `Section` says what each field is in its docstring, one line each below `Attributes:`; the tables
-of docs/reference/settings.md are made from them. What cannot work together within a section is
-refused by its `check`. `mpidl.registry.Choice` is a section that chooses an implementation by name.
+A `Section` documents its fields under `Attributes:`, from which docs/reference/settings.md is
+generated. Its `check` method rejects invalid combinations. `mpidl.registry.Choice` is a section
+that selects an implementation by name.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.messages import MessageText, Option, SettingName
 
 CORRECT = "correct that value (see docs/reference/settings.md)"
-LARGEST = 1 << 53  # of whole numbers: larger ones are no count of anything
+LARGEST = 1 << 53  # upper bound of integer settings; exact as a float
 Positive = Annotated[int, Meta(ge=1, le=LARGEST)]
 NotNegative = Annotated[int, Meta(ge=0, le=LARGEST)]
 Rate = Annotated[float, Meta(gt=0)]
@@ -36,7 +36,7 @@ SET: tuple[Any, ...] = ()  # in NEEDS: any value that is not 0
 
 
 class OneOf:
-    """A text among names that are known later than the type: `Annotated[str, OneOf(registry)]`."""
+    """Restricts a string to names known only at run time: `Annotated[str, OneOf(registry)]`."""
 
     def __init__(self, names: Iterable[str], *more: str) -> None:
         self._names = names
@@ -44,7 +44,6 @@ class OneOf:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names."""
         return (*self._more, *self._names)
 
     def __contains__(self, name: object) -> bool:
@@ -55,13 +54,13 @@ class OneOf:
 
 @dataclass(frozen=True)
 class Place:
-    """Where a section stands: its path in the tree, and in whose words to speak of it.
+    """The position of a section in the settings tree, with context for its error messages.
 
     Attributes:
-        path: Names of the sections from the root of the tree to this one.
-        origin: The full name of a setting -> where it was written, for messages.
-        note: Told of settings that have no effect.
-        remedy: For impossible values.
+        path: Section names from the root of the tree to this section.
+        origin: Maps the dotted name of a setting to its source, such as a file name.
+        note: Called with a message for each setting that has no effect.
+        remedy: Default remedy for invalid values.
     """
 
     path: tuple[str, ...] = ()
@@ -70,15 +69,15 @@ class Place:
     remedy: str = CORRECT
 
     def name(self, key: str) -> str:
-        """The full name of a setting, as in `--set`."""
+        """Return the dotted name of a setting, as used by `--set`."""
         return ".".join((*self.path, key))
 
     def inside(self, key: str) -> Place:
-        """The place of a section in this one."""
+        """Return the place of the subsection `key`."""
         return replace(self, path=(*self.path, key))
 
     def error(self, what: str, key: str, *, remedy: str) -> ConfigError:
-        """An error about the setting `key`."""
+        """Return a ConfigError about the setting `key`."""
         return _setting_error(what, self.name(key), self.origin(self.name(key)), remedy)
 
 
@@ -97,43 +96,37 @@ def _setting_error(what: str, name: str, origin: str, remedy: str) -> ConfigErro
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Base of all sections."""
 
-    # Settings that work only beside another one: key -> (other key, its values, or SET)
+    # Settings that take effect only with another setting: key -> (other key, its values or SET)
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = {}
-    # Options that are refused, not only noted, where another implementation is chosen
+    # Options that raise an error, not just a note, if another implementation is chosen
     EXCLUSIVE: ClassVar[tuple[str, ...]] = ()
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """This section from a tree of settings.
-
-        Args:
-            tree: Settings by name; sections in it are trees themselves.
+        """Build and validate this section from a nested dictionary of settings.
 
         Raises:
-            ConfigError: A setting is unknown, missing or impossible.
+            ConfigError: A setting is unknown, missing or invalid.
         """
-        known = cls.keys()
-        for key in tree:
-            if key not in known:
-                raise unknown_key(place, key, known)
-        made = cls(**cls.read_values(tree, place))
-        made.check(place)
-        made.say_ineffective(tree, place)
-        return made
+        check_keys(tree, cls.keys(), place)
+        section = cls(**cls.read_values(tree, place))
+        section.check(place)
+        section.say_ineffective(tree, place)
+        return section
 
     @classmethod
     def unfold(cls, value: Any) -> Any:
-        """The tree for which `value` is a short form, if it is one."""
+        """Expand a shorthand value to a dictionary of settings; return others unchanged."""
         return value
 
     @classmethod
     def keys(cls) -> dict[str, Any]:
-        """The settings of this section: name -> type."""
+        """Return the type of each setting, by name."""
         return dict(_types(cls))
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
-        """The settings of this section that `tree` has, in their types."""
+        """Return the settings in `tree`, converted to their declared types."""
         known = cls.keys()
         values: dict[str, Any] = {}
         for key, value in tree.items():
@@ -153,58 +146,71 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         return values
 
     def check(self, place: Place) -> None:
-        """Refuse settings that are possible each, but not together.
-
-        Raises:
-            ConfigError: They are not.
-        """
+        """Raise ConfigError if individually valid settings conflict with each other."""
 
     def say_ineffective(self, tree: Mapping[str, Any], place: Place) -> None:
-        """Note the settings in `tree` that have no effect beside the others."""
+        """Report the settings in `tree` that have no effect according to `NEEDS`."""
         for key, (other, values) in self.NEEDS.items():
             value = getattr(self, other)
             if key in tree and not (value in values or (values == SET and value)):
                 say_ineffective(place, key, place.name(other), value, values)
 
     def to_tree(self) -> dict[str, Any]:
-        """The tree of settings from which `read` makes this section, of plain values."""
-        found: dict[str, Any] = {}
+        """Return the settings as a nested dictionary of plain values; the inverse of `read`."""
+        tree: dict[str, Any] = {}
         for field in fields_of(type(self)):
             value = getattr(self, field.name)
             plain = value.to_tree() if isinstance(value, Section) else msgspec.to_builtins(value)
-            found |= {field.name: plain} if plain is not None else {}
-        return found
+            tree |= {field.name: plain} if plain is not None else {}
+        return tree
 
 
-@cache  # it takes longer than all else that is done with a configuration
+@cache  # otherwise this call dominates the time to read a configuration
 def fields_of(kind: type[Section]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    """The fields of a section."""
     return msgspec.structs.fields(kind)
 
 
 @cache
 def _types(kind: type[Section]) -> dict[str, Any]:
-    """The types of these fields, with their limits."""
     return {field.name: field.type for field in fields_of(kind)}
 
 
 def say_ineffective(
     place: Place, key: str, other: str, value: Any, values: tuple[Any, ...]
 ) -> None:
-    """Note that the setting `key` works beside some values of another one only."""
+    """Report that `key` has no effect unless the setting `other` has one of `values`."""
     choices = " or ".join(map(repr, values))
-    wanted = f"with {other} = {choices} only" if values else f"where {other} is set"
+    wanted = f"with {other} = {choices} only" if values else f"only if {other} is set"
     place.note(f"{place.name(key)} has no effect: {other} is {value!r}, and it works {wanted}")
 
 
+def check_keys(tree: Iterable[str], known: Mapping[str, Any], place: Place) -> None:
+    """Raise ConfigError for the first key of `tree` that is not in `known`."""
+    for key in tree:
+        if key not in known:
+            raise unknown_key(place, key, known)
+
+
 def unknown_key(place: Place, key: str, known: Iterable[str]) -> ConfigError:
-    """The error for a key that a section does not have."""
-    remedy = nearest(key, sorted(known), place.name(""))
+    """Return the error for an unknown key, with a hint for a synonym or a misspelling."""
+    from mpidl.synonyms import find_setting, setting_hint
+
+    keys = sorted(known)
+    is_run = bool(place.path) or "optim" in keys  # not the top level of another kind of file
+    setting = find_setting(str(key), ".".join(place.path), keys) if is_run else ""
+    remedy = setting_hint(setting) if setting else nearest(key, keys, place.name(""))
     return place.error(f"unknown key {place.name(key)!r}", key, remedy=remedy)
 
 
+def suggest_value(setting: str, value: Any, choices: Iterable[str]) -> str:
+    """Return the remedy for an invalid choice: a known synonym, or else the closest spelling."""
+    from mpidl.synonyms import value_hint
+
+    names = list(choices)
+    return value_hint(setting, value, names) or nearest(str(value), names)
+
+
 def is_section(kind: Any) -> bool:
-    """Whether a type is a section."""
     plain = isinstance(kind, type) and not isinstance(kind, types.GenericAlias)
     return plain and issubclass(kind, Section)
 
@@ -226,7 +232,7 @@ _ENTRY = re.compile(r"^    (\w+): (.*(?:\n {5,}\S.*)*)", re.MULTILINE)
 
 
 def full_names(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Settings by full name, as "optim.lr", however they were nested."""
+    """Yield the dotted name, such as "optim.lr", and the value of each setting in a tree."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
             yield from full_names(value, f"{prefix}{key}.")
@@ -235,23 +241,25 @@ def full_names(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str,
 
 
 def documented(kind: Any) -> dict[str, str]:
-    """What docstrings say of each setting (`Attributes:` of a section and its bases, `Args:`)."""
-    found: dict[str, str] = {}
+    """Return each setting's description from the docstrings of `kind` and its bases."""
+    descriptions: dict[str, str] = {}
     for each in reversed(getattr(kind, "__mro__", (kind,))):
         text = inspect.cleandoc(each.__doc__ or "")
         if listed := _LISTED.search(text):
-            found |= {name: " ".join(words.split()) for name, words in _ENTRY.findall(listed[1])}
-    return found
+            descriptions |= {
+                name: " ".join(words.split()) for name, words in _ENTRY.findall(listed[1])
+            }
+    return descriptions
 
 
 def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORRECT) -> Any:
-    """The value of the setting `name` in its type `kind`.
+    """Convert the value of the setting `name` to the type `kind`.
 
     Args:
-        remedy: For impossible values that are no misspelt words.
+        remedy: Remedy for an invalid value, unless a valid choice can be suggested.
 
     Raises:
-        ConfigError: It does not have that type.
+        ConfigError: The value has the wrong type, is out of range or is not finite.
     """
     kinds = kind, *typing.get_args(kind)
     if type(value) is int and str in kinds and int not in kinds and float not in kinds:
@@ -265,8 +273,8 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     except msgspec.ValidationError:
         pass
     words = [choice for choice in names if isinstance(choice, str)]
-    if words and isinstance(value, str):
-        remedy = nearest(value, words)
+    if words and (isinstance(value, str) or name == "train.precision"):  # Lightning writes 16
+        remedy = suggest_value(name, value, words)
     subject = Option(name) if name.startswith("--") else SettingName(name)
     what = MessageText(
         subject, f" is {value!r}, but must be {describe(kind) if finite else 'finite'}"
@@ -275,7 +283,7 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
 
 
 def _numbers(value: Any) -> Iterator[float]:
-    """All floats in a value, however deep."""
+    """Yield all floats in a nested value."""
     if isinstance(value, float):
         yield value
     elif isinstance(value, (list, dict)):
@@ -284,12 +292,12 @@ def _numbers(value: Any) -> Iterator[float]:
 
 
 def _one_of(kind: Any) -> OneOf | None:
-    found = (more for more in getattr(kind, "__metadata__", ()) if isinstance(more, OneOf))
-    return next(found, None)
+    constraints = (more for more in getattr(kind, "__metadata__", ()) if isinstance(more, OneOf))
+    return next(constraints, None)
 
 
 def choices_of(kind: Any) -> list[Any]:
-    """The values that a type lists one by one."""
+    """Return the values that a `Literal` or `OneOf` type allows."""
     if typing.get_origin(kind) is typing.Literal:
         return list(typing.get_args(kind))
     if (names := _one_of(kind)) is not None:
@@ -298,7 +306,7 @@ def choices_of(kind: Any) -> list[Any]:
 
 
 def describe(kind: Any) -> str:
-    """A type in words, as in "a number above 0"."""
+    """Describe a type for users, such as "a number above 0"."""
     origin, args = typing.get_origin(kind), typing.get_args(kind)
     if (names := _one_of(kind)) is not None:
         return "one of " + ", ".join(map(repr, names.names))
@@ -312,15 +320,15 @@ def describe(kind: Any) -> str:
         return " or ".join(describe(arg) for arg in args if arg is not type(None))
     if origin is tuple:
         return (
-            f"a list, in it {describe(args[0])}"
+            f"a list (each item {describe(args[0])})"
             if args[-1] is Ellipsis
-            else f"a list of {len(args)}, in it {describe(args[0])}"
+            else f"a list of {len(args)} (each item {describe(args[0])})"
         )
     plain = {
         bool: "true or false",
-        int: "a whole number",
+        int: "an integer",
         float: "a number",
-        str: "a text in quotes",
+        str: "a quoted string",
     }
     return plain.get(kind, "a table of options" if origin is dict else str(kind))
 

@@ -1,8 +1,7 @@
-"""Registries: what can be chosen by name, one line each, imported when it is first used.
+"""Registries of named implementations, which are imported on first use.
 
-A registered class declares what it can be told in a nested `Options` section (see
-`mpidl.options`). The configuration, the choices of the command line, error messages and the tables
-of docs/reference/settings.md are all made from here.
+A registered class declares its options in a nested `Options` section (see `mpidl.options`).
+Validation, command-line choices and docs/reference/settings.md are derived from the registries.
 """
 
 from __future__ import annotations
@@ -17,8 +16,16 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
 
-from mpidl.errors import ConfigError, nearest
-from mpidl.options import Place, Section, fields_of, say_ineffective, unknown_key
+from mpidl.errors import ConfigError
+from mpidl.options import (
+    Place,
+    Section,
+    check_keys,
+    fields_of,
+    say_ineffective,
+    suggest_value,
+    unknown_key,
+)
 
 T = TypeVar("T")
 
@@ -43,16 +50,16 @@ def export_lazily(package: str, *entries: str) -> None:
 
 
 class NoOptions(Section, frozen=True):
-    """The options of what has none."""
+    """An empty options section."""
 
 
 class Registry(Mapping[str, T], Generic[T]):
-    """Implementations of one kind by name.
+    """A lazy mapping from names to implementations of one kind.
 
     Args:
-        kind: What they are, for messages: "strategy", "optimizer".
-        setting: The setting that chooses one, for messages: "sync.strategy".
-        entries: Where each is: name -> "package.module:attribute".
+        kind: Noun for error messages, such as "strategy" or "optimizer".
+        setting: The setting that selects an entry, such as "sync.strategy".
+        entries: Maps each name to "package.module:attribute".
     """
 
     def __init__(self, kind: str, setting: str, entries: Mapping[str, str]) -> None:
@@ -62,11 +69,7 @@ class Registry(Mapping[str, T], Generic[T]):
         self._loaded: dict[str, T] = {}
 
     def __getitem__(self, name: str) -> T:
-        """The implementation `name`.
-
-        Raises:
-            ConfigError: There is none of that name.
-        """
+        """Import and return the implementation `name`; raise ConfigError if it is unknown."""
         if name not in self._loaded:
             self.check(name)
             module, _, attribute = self.entries[name].partition(":")
@@ -83,11 +86,7 @@ class Registry(Mapping[str, T], Generic[T]):
         return name in self.entries
 
     def check(self, name: Any, where: str = "") -> None:
-        """Refuse a name that is not registered.
-
-        Raises:
-            ConfigError: There is no such name; the remedy has the nearest one.
-        """
+        """Raise ConfigError, with a suggestion, if `name` is not registered."""
         if not isinstance(name, str) or name not in self.entries:
             words = str(name).replace("+", ",").split(",")
             several = any(word.strip() in self.entries for word in words)
@@ -98,17 +97,17 @@ class Registry(Mapping[str, T], Generic[T]):
                 where=where,
                 setting="" if is_option else self.setting,
                 option=self.setting if is_option else "",
-                remedy=nearest(str(name), self.entries),
+                remedy=suggest_value(self.setting, name, self.entries),
             )
 
     def options(self, name: str) -> type[Section]:
-        """What the implementation `name` can be told: its `Options`, or its keyword arguments."""
+        """Return the options section of the implementation `name`."""
         return options_of(self[name])
 
 
 @cache
 def options_of(implementation: Any) -> type[Section]:
-    """The options of a registered class (`Options`) or function (its keyword-only arguments)."""
+    """Return a class's `Options`, or a section built from a function's keyword-only arguments."""
     declared = getattr(implementation, "Options", None)
     if declared is not None:
         return typing.cast("type[Section]", declared)
@@ -118,18 +117,17 @@ def options_of(implementation: Any) -> type[Section]:
     hints = typing.get_type_hints(function, include_extras=True)
     parameters = inspect.signature(implementation).parameters.values()
     fields = [(p.name, hints[p.name], p.default) for p in parameters if p.kind is p.KEYWORD_ONLY]
-    made = msgspec.defstruct(
+    section = msgspec.defstruct(
         f"{function.__name__}_options", fields, bases=(Section,), frozen=True, kw_only=True
     )
-    made.__doc__ = function.__doc__
-    return typing.cast("type[Section]", made)
+    section.__doc__ = function.__doc__
+    return typing.cast("type[Section]", section)
 
 
 class Choice(Section, frozen=True):
-    """A section that chooses an implementation, and takes its options beside its own keys.
+    """A section that selects an implementation and also holds that implementation's options.
 
-    An option of another implementation has no effect, which is noted; or it is refused, if that
-    implementation says so (`EXCLUSIVE`).
+    An option of a different implementation produces a note, or an error if it is in `EXCLUSIVE`.
     """
 
     KEY: ClassVar[str] = "name"
@@ -140,22 +138,22 @@ class Choice(Section, frozen=True):
 
     @property
     def chosen(self) -> Any:
-        """The implementation."""
+        """The selected implementation."""
         return self.REGISTRY[getattr(self, self.KEY)]
 
     @classmethod
     def unfold(cls, value: Any) -> Any:
-        """A name alone chooses what it names: `compression = "topk"`."""
+        """Expand the shorthand `compression = "topk"` to a section with that name."""
         return {cls.KEY: value} if isinstance(value, str) else value
 
     @classmethod
     def keys(cls) -> dict[str, Any]:
-        """The section's own settings."""
+        """Return the section's settings, excluding the implementation's options."""
         return {key: kind for key, kind in super().keys().items() if key != "options"}
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """As `Section.read`, with the options of what is chosen."""
+        """Read the section and the options of the selected implementation."""
         known = cls.keys()
         default = next(f.default for f in fields_of(cls) if f.name == cls.KEY)
         name = tree.get(cls.KEY, default)
@@ -164,54 +162,54 @@ class Choice(Section, frozen=True):
         else:
             cls.REGISTRY.check(name, place.origin(place.name(cls.KEY)))
             kind = cls.REGISTRY.options(name)
-        taken = kind.keys()
-        own, options = {}, {}
+        option_keys = kind.keys()
+        settings, options = {}, {}
         for key, value in tree.items():
             if key in known:
-                own[key] = value
-            elif key in taken:
+                settings[key] = value
+            elif key in option_keys:
                 options[key] = value
             else:
-                cls._unused(key, value, name, place, {*known, *taken})
-        values = cls.read_values(own, place)
-        made = cls(**values, options=kind.read(options, place))
-        made.check(place)
-        made.say_ineffective(tree, place)
-        return made
+                cls._unused(key, value, name, place, {*known, *option_keys})
+        values = cls.read_values(settings, place)
+        section = cls(**values, options=kind.read(options, place))
+        section.check(place)
+        section.say_ineffective(tree, place)
+        return section
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
-        """Note or refuse an option of others, unless it has its default; refuse one of nobody."""
+        """Handle a key that the selected implementation lacks, with a note or an error."""
         setting = place.name(cls.KEY)
         kinds = {other: cls.REGISTRY.options(other) for other in cls.REGISTRY}
         holders = {other: kind for other, kind in kinds.items() if key in kind.keys()}
         if not holders:
             raise unknown_key(place, key, known)
         holder = next(iter(holders.values()))
-        found = holder.read_values({key: value}, place)[key]
+        converted = holder.read_values({key: value}, place)[key]
         default = next(field.default for field in fields_of(holder) if field.name == key)
-        if found != default and any(key in kind.EXCLUSIVE for kind in holders.values()):
+        if converted != default and any(key in kind.EXCLUSIVE for kind in holders.values()):
             listed = " or ".join(f'"{other}"' for other in holders)
             raise place.error(
                 f"{place.name(key)} works with {setting} = {listed} only, not with {name!r}",
                 key,
                 remedy=f"set {setting} = {listed}, or remove {place.name(key)}",
             )
-        if found != default:
+        if converted != default:
             say_ineffective(place, key, setting, name, tuple(holders))
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Section.to_tree`, the options beside the section's own keys."""
-        found = super().to_tree()
-        options: dict[str, Any] = found.pop("options")
-        return found | options
+        """Return the settings, with the implementation's options at the same level."""
+        tree = super().to_tree()
+        options: dict[str, Any] = tree.pop("options")
+        return tree | options
 
 
 class Selection(Section, frozen=True):
     """A section in which each key is an implementation, with its options as a table.
 
     Attributes:
-        entries: The options of what is chosen, by name.
+        entries: The options of each selected implementation, by name.
     """
 
     REGISTRY: ClassVar[Registry[Any]]
@@ -220,23 +218,19 @@ class Selection(Section, frozen=True):
 
     @classmethod
     def keys(cls) -> dict[str, Any]:
-        """The options of every implementation."""
+        """Return the options section of every registered implementation."""
         return {name: cls.REGISTRY.options(name) for name in cls.REGISTRY}
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """As `Section.read`."""
-        known = cls.keys() if tree else {}
-        for key in tree:
-            if key not in known:
-                raise unknown_key(place, key, known)
-        made = cls(entries=cls._read_entries(tree, place))
-        made.check(place)
-        return made
+        check_keys(tree, cls.keys() if tree else {}, place)
+        section = cls(entries=cls._read_entries(tree, place))
+        section.check(place)
+        return section
 
     @classmethod
     def _read_entries(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Section]:
-        known, found = cls.keys() if tree else {}, {}
+        known, entries = cls.keys() if tree else {}, {}
         for key, value in tree.items():
             if not isinstance(value, Mapping):
                 raise place.error(
@@ -244,9 +238,8 @@ class Selection(Section, frozen=True):
                     key,
                     remedy=f"write {key} = {{}} for its defaults",
                 )
-            found[key] = known[key].read(value, place.inside(key))
-        return found
+            entries[key] = known[key].read(value, place.inside(key))
+        return entries
 
     def to_tree(self) -> dict[str, Any]:
-        """The options of what is chosen."""
         return {name: options.to_tree() for name, options in self.entries.items()}

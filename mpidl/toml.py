@@ -1,4 +1,4 @@
-"""Values and comments as TOML, for files that people change."""
+"""Formats TOML values and comments for human-edited files."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ COLUMNS = 100
 
 
 def write_value(value: Any) -> str:
-    """A value as TOML: numbers, texts, lists, and tables on one line."""
+    """Format a number, string, list or table as single-line TOML."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
         # JSON's escapes are TOML's, but for the one control character that JSON leaves as it is
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, dict):
-        inner = ", ".join(f"{key} = {write_value(one)}" for key, one in value.items())
+        inner = ", ".join(f"{key} = {write_value(item)}" for key, item in value.items())
         return f"{{ {inner} }}" if inner else "{}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(write_value(one) for one in value)}]"
+        return f"[{', '.join(write_value(item) for item in value)}]"
     return repr(value)
 
 
 def write_comment(text: str) -> list[str]:
-    """Lines of a comment; what a terminal or a parser would obey becomes "?"."""
+    """Wrap text as comment lines, replacing non-printable characters with "?"."""
     shown = "".join(letter if letter.isprintable() else "?" for letter in text)
     return textwrap.wrap(
         shown, COLUMNS, initial_indent="# ", subsequent_indent="#   ", break_on_hyphens=False

@@ -25,6 +25,7 @@ from mpidl.nn.torch.lightning.classes import defines
 from mpidl.own.code import is_code
 from mpidl.own.signature import parameters_of
 from mpidl.paths import expand_settings
+from mpidl.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
 
@@ -180,7 +181,13 @@ def _meant(name: str, known: Sequence[str]) -> str:
     for section, kind in Config.keys().items():
         if name in kind.keys():
             return f"write {section}={{{name!r}: ...}}"
-    return nearest(name, known)
+    setting = find_setting(name)
+    if not setting:
+        return nearest(name, known)
+    section, _, key = setting.partition(".")
+    is_argument = not key or setting == "data.validation" or SHORT.get(key) == (section, key)
+    spelling = f"{key or section}=..." if is_argument else f"{section}={{{key!r}: ...}}"
+    return setting_hint(setting, spelling)
 
 
 def _read_option(name: str, value: Any) -> bool:

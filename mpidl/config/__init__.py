@@ -1,4 +1,4 @@
-"""The run configuration: a TOML file, checked before anything starts."""
+"""The run configuration: a TOML file that is validated before training starts."""
 
 from mpidl.config.load import Config, build_config, load_config, load_on_root, read_model
 from mpidl.config.sections import (

@@ -26,44 +26,44 @@ _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name a
 
 
 class DataConfig(Section, frozen=True):
-    """The data sets and how they are read.
+    """The datasets and how they are read.
 
     Attributes:
-        train: Folder made by `mpidl shard` or `mpidl index`, or a list of several with the same
-            fields, which are mixed; a custom dataset, "data.py:Molecules"
-            (docs/reference/datasets.md); or the number of samples of a job that has no data.
-        weights: Share of each data set in an epoch, in the order of train; by default by size.
-        balance: "classes": each class equally often; "sqrt": by the square root of its samples;
-            "none": as the data are. With weights: within each data set.
-        epoch_samples: Samples of an epoch; by default as many as there are.
-        validation: Validation dataset, evaluated after each epoch. Selects `best.h5` (the lower
-            loss breaks a tie) and drives early stopping and the plateau schedule.
+        train: Training set: a directory written by `mpidl shard` or `mpidl index`; a list of such
+            directories with the same fields, which are mixed; a custom dataset, "data.py:Molecules"
+            (docs/reference/datasets.md); or a number of samples, for a job without data.
+        weights: Sampling weight of each dataset in data.train. Default: proportional to size.
+        balance: Resampling against class imbalance: "classes" draws all classes equally often,
+            "sqrt" in proportion to the square root of their size, "none" disables it. With
+            data.weights, each dataset is balanced separately.
+        epoch_samples: Number of samples per epoch. Default: the size of the training set.
+        validation: Validation set, evaluated after each epoch. Selects `best.h5` (the lower loss
+            breaks a tie) and drives early stopping and the plateau schedule.
         test: Test dataset, evaluated once, after training, on the best checkpoint, unless it is
             the validation dataset. If data.validation is not set, data.test takes its role.
-        feature: The field that is the input, or a list of fields that are joined along their
-            channels; where there is only one, that.
-        label: The field that is the label, or a list of fields of a regression or a multilabel
-            task; where there is only one, that.
-        layout: What samples (a, b) are: "image", gray with height and width, or "series", steps of
-            several channels; "auto": what the model takes. Kept in checkpoints.
-        normalize: Which statistics of the data set normalize inputs: of each "channel" (or column
-            of a table), of the whole "field", or "auto": of channels for real numbers, of fields
-            for bytes.
-        mean: Normalization of inputs, (x - mean) / std; by default from the manifest.
-        std: See mean.
+        feature: Input field, or a list of fields to concatenate along the channel axis. Optional if
+            the dataset has a single feature field.
+        label: Label field, or a list of fields for a regression or multilabel task. Optional if the
+            dataset has a single label field.
+        layout: How to interpret 2-D samples: "image" is (height, width), "series" is (steps,
+            channels), and "auto" follows the model. Stored in checkpoints.
+        normalize: Input normalization: statistics per "channel" (or table column) or per "field".
+            "auto" normalizes floats per channel and bytes per field.
+        mean: Mean for input normalization, (x - mean) / std. Default: the dataset's mean.
+        std: Standard deviation for input normalization. Default: stored with the dataset.
         exact: Fields that a model with several inputs gets without normalization. By default these
             are masks, and integers that the model accepts as such, except 8-bit images.
         legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
             several inputs, and subtract the first channel's mean if only std is set. By default a
             run follows the checkpoint that it resumes or takes its weights from.
-        shuffle: Draw a new order in every epoch, from (seed, epoch).
-        window_bytes: How much of the data set all ranks together hold in memory; smaller data is
-            read once and kept.
-        driver: "posix": each rank opens the files it needs; "mpio", "mpio-collective": all ranks
-            open one shared file together (parallel h5py); "auto": mpio for a shared file, else
-            posix.
-        verify: Check the SHA-256 of every shard at the start, shards divided among the ranks (1 to
-            2 GB/s a rank); of files in place where `mpidl index --checksum` stored one.
+        shuffle: Shuffle the samples in every epoch. The order depends on the seed and the epoch.
+        window_bytes: Bytes of the dataset to hold in memory, summed over all ranks. A smaller
+            dataset is read once and cached.
+        driver: HDF5 I/O driver. With "posix", each rank opens the files it needs. With "mpio" or
+            "mpio-collective", all ranks open one shared file (parallel h5py). "auto" uses "mpio"
+            for a shared file and "posix" otherwise.
+        verify: Verify the SHA-256 of every shard at startup, in parallel (1 to 2 GB/s per rank).
+            Indexed files are verified only if `mpidl index --checksum` stored checksums.
         train_args: Keyword arguments of the class or function that data.train names.
         validation_args: Keyword arguments of the class or function that data.validation names.
         test_args: Keyword arguments of the class or function that data.test names.
@@ -71,8 +71,8 @@ class DataConfig(Section, frozen=True):
             "data.py:collate". Default: the dataset's `collate` method, else PyTorch's default.
         collate_args: Further keyword arguments of data.collate, or those of its constructor if it
             is a class.
-        workers: Processes per rank that read a custom dataset ahead; 0: the rank reads it itself.
-            Results do not depend on it.
+        workers: Number of worker processes per rank that prefetch a custom dataset. 0 reads in the
+            main process. Does not affect results.
         ragged: How a custom step gets a stored field NAME of variable size. "pad": with zeros, plus
             NAME_lengths and NAME_mask; "concatenate": plus NAME_lengths, NAME_offsets, NAME_batch.
         channels: Whether the images or volumes of a custom dataset without a custom step have their
@@ -166,7 +166,7 @@ class DataConfig(Section, frozen=True):
 
     @property
     def folders(self) -> tuple[str, ...]:
-        """The training data sets."""
+        """The training datasets, always as a tuple."""
         return (self.train,) if isinstance(self.train, str) else self.train
 
     @property
@@ -183,28 +183,31 @@ class DataConfig(Section, frozen=True):
         return "validation" if self.validation else "test"
 
     def check(self, place: Place) -> None:
-        """Refuse secrets, lists that do not fit, and draws that need a shuffle."""
+        """Reject secrets in URLs and settings that contradict each other."""
         folders = self.folders
         held_out = {split: (folder,) for split, folder in self.held_out.items()}
         for key, places in (("train", folders), *held_out.items()):
             if any(map(has_secret, places)):
                 raise ConfigError(
-                    "a URL with a password or a query would be shown in messages and checkpoints",
+                    "a URL must not contain a password or a query, because logs and checkpoints "
+                    "store it",
                     setting=place.name(key),  # the text of --set has the secret
                     remedy="remove it from the URL, and write it to a file that fsspec reads: "
                     "~/.config/fsspec/conf.json (see docs/how-to/clusters.md)",
                 )
         if not folders or len(set(folders)) < len(folders):
             raise place.error(
-                "data.train lists no data set, or one twice", "train", remedy="name each once"
+                "data.train must list at least one dataset, without duplicates",
+                "train",
+                remedy="list each dataset once",
             )
         self._check_custom(place)
         if self.weights is not None and len(self.weights) != len(folders):
             raise place.error(
-                f"data.weights has {len(self.weights)} entries for {len(folders)} data set(s) in "
+                f"data.weights has {len(self.weights)} entries for {len(folders)} dataset(s) in "
                 "data.train",
                 "weights",
-                remedy="give one weight for each data set",
+                remedy="give one weight for each dataset",
             )
         drawn = [k for k in ("weights", "epoch_samples") if getattr(self, k) is not None]
         drawn += ["balance"] if self.balance != "none" else []

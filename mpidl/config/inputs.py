@@ -1,4 +1,4 @@
-"""Finds the inputs of a run that was moved, or that is opened from another directory."""
+"""Resolves the input paths of a run relative to its configuration file or its run directory."""
 
 from __future__ import annotations
 
@@ -24,8 +24,12 @@ INPUTS = (
     *("model.name", "model.weights", "loss.name", "task.distill.run", "train.callbacks.name"),
     *("security.key_folder", "security.trusted", "security.seal_for", "security.identity"),
 )
-CODE = "model.name", "loss.name", "train.callbacks.name"  # files only where they name code
-PEOPLE = "security.trusted", "security.seal_for", "security.identity"  # files only as this:
+CODE = "model.name", "loss.name", "train.callbacks.name"  # paths only if they name code
+PEOPLE = (
+    "security.trusted",
+    "security.seal_for",
+    "security.identity",
+)  # paths only with the suffix PEM
 PEM = ".pem"
 # Settings in which `~` and variables are expanded. stage.folder and checkpoint.local are not among
 # them: each node expands these itself.
@@ -33,17 +37,16 @@ EXPANDED = tuple(dict.fromkeys((*INPUTS, "train.output", *SECURITY_PATHS)))
 
 
 def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -> dict[str, Any]:
-    """A tree of settings with the absolute paths of inputs that only the file's folder has.
+    """Return the settings with absolute paths for inputs found only next to the configuration file.
 
-    A relative path that exists from the working directory stays as it is.
+    A relative path that exists in the working directory is left unchanged.
 
     Args:
-        tree: Sections by name.
-        path: The file that they are from.
-        note: Told which settings are meant.
+        path: The configuration file.
+        note: Called with a message that lists the changed settings.
 
     Raises:
-        ConfigError: Neither folder has the code that a setting names.
+        ConfigError: A code file exists in neither directory.
     """
     if _is_here(path):
         return tree
@@ -68,17 +71,17 @@ def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -
 
 
 def check_input_paths(data: DataConfig, weights: str, teacher: str, path: Path | str) -> None:
-    """Refuse to begin a run whose data or models are neither here nor beside its configuration.
+    """Check that relative dataset and model paths exist.
 
     Args:
-        path: The file of the configuration.
+        path: The configuration file.
 
     Raises:
-        ConfigError: The message names both folders.
+        ConfigError: A path exists neither in the working directory nor next to the file.
     """
     if _is_here(Path(path)):
-        return  # who opens them has more to say
-    named = [("data.train", one) for one in data.folders]
+        return  # the code that opens the paths gives better errors
+    named = [("data.train", dataset) for dataset in data.folders]
     named += [(f"data.{split}", folder) for split, folder in data.held_out.items()]
     named = [(setting, text) for setting, text in named if not is_custom_dataset(text)]
     named += [("task.distill.run", teacher)]
@@ -94,18 +97,18 @@ def _missing(setting: str, text: str, what: str, path: Path) -> ConfigError:
         where=f"{Path.cwd()} and {_folder(path)}",
         setting=setting,
         file=text,
-        remedy="correct the path: it is looked for in the working directory, then beside the "
+        remedy="correct the path: mpidl searches the working directory, then the directory of the "
         "configuration",
     )
 
 
 def _is_here(path: Path) -> bool:
-    """Whether a file lies in the working directory."""
+    """Return whether a file is in the working directory."""
     return path.parent.resolve() == Path.cwd().resolve()
 
 
 def _folder(path: Path) -> Path:
-    """The absolute path of the folder of a file."""
+    """Return the absolute path of a file's directory."""
     folder = path.parent.absolute()
     return folder.resolve() if ".." in folder.parts else folder
 
@@ -115,7 +118,7 @@ def _is_relative(text: str) -> bool:
 
 
 def _exists(path: Path | str) -> bool:
-    """Whether there is such a path; one that this user may not see stays as it was written."""
+    """Return whether a path exists; an inaccessible path counts as existing."""
     try:
         return Path(path).exists()
     except OSError:
@@ -128,7 +131,7 @@ def names_code(text: str, setting: str) -> bool:
 
 
 def _source(text: str, setting: str) -> str:
-    """The path that a setting names; empty: it names none, but something registered or somebody."""
+    """Return the file path in a setting's value, or "" for a registered name or an identity."""
     if names_code(text, setting):
         source = text.rpartition(":")[0]
         return source if source.endswith(SUFFIX) else ""
@@ -136,7 +139,7 @@ def _source(text: str, setting: str) -> str:
 
 
 def _find(text: str, setting: str, folder: Path) -> str:
-    """The text of a setting, with an absolute path where only `folder` has it."""
+    """Return a setting's value, made absolute if the path exists only under `folder`."""
     source = _source(text, setting)
     if not _is_relative(source) or _exists(source) or not _exists(folder / source):
         return text

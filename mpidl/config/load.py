@@ -1,4 +1,4 @@
-"""Reads a run configuration: a TOML file, with overrides from the command line."""
+"""Loads a run configuration from a TOML file and command-line overrides."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ from mpidl.task import AUTO, check_loss
 
 Note = Callable[[str], None]
 DIGITS = "0123456789"
-FAR = 100  # times the run: a warm-up that long is a slip
-# Settings of 0.1.0 that have other names since, by section: mpidl.migrations.settings_1
+FAR = 100  # a warmup this many times longer than the run is a mistake
+# Settings of 0.1.0 that were renamed, by section; see mpidl.migrations.settings_1
 FORMER = {
     "model": {"options", "synchronised"},
     "train": {"label_smoothing"},
@@ -62,24 +62,24 @@ FORMER = {
 
 
 class Config(Section, frozen=True):
-    """A whole run.
+    """The validated settings of a run, with one attribute per TOML section.
 
     Attributes:
-        data: The data sets.
-        stage: Copies of them on the nodes.
+        data: The datasets.
+        stage: Staging of datasets on node-local disks.
         model: The model.
-        task: What the model is trained for.
-        loss: What is minimized.
-        optim: The optimizer and the learning rate.
-        train: Length, batch, precision, output.
-        sync: The strategy.
-        parallel: How the model is divided among ranks.
-        checkpoint: When to save.
-        backend: Where to compute.
-        augment: Random changes of the training samples.
-        privacy: Differential privacy of the training samples.
-        security: What protects the run.
-        fault: What it does when it loses ranks.
+        task: The learning task and its metrics.
+        loss: The loss function.
+        optim: The optimizer and the learning rate schedule.
+        train: Length, batch size, precision and output of training.
+        sync: Data parallelism.
+        parallel: Tensor, pipeline, sequence and expert parallelism.
+        checkpoint: Checkpoint frequency and retention.
+        backend: The compute device.
+        augment: Data augmentation.
+        privacy: Differential privacy.
+        security: Encryption, signatures and auditing.
+        fault: Fault tolerance.
     """
 
     data: DataConfig
@@ -99,13 +99,13 @@ class Config(Section, frozen=True):
     fault: FaultConfig = FaultConfig()
 
     def check(self, place: Place) -> None:
-        """Refuse a loss or a strategy that cannot work in this run."""
+        """Reject combinations of settings from different sections that cannot work."""
         if self.privacy.is_on:
             self._check_private(place)
         if self.fault.mode != "off":
             self._check_survivable(place)
         if self.checkpoint.memory_steps:
-            self._check_kept(place)
+            self._check_memory_checkpoints(place)
         plateau = self.optim.schedule == "plateau"
         if (self.train.patience or plateau) and not self.data.held_out:
             setting = "optim.schedule" if plateau else "train.patience"
@@ -127,7 +127,7 @@ class Config(Section, frozen=True):
             self.sync.chosen.check(self.sync.options, self.run_info())
             if self.train.shares != "even" and not self.sync.chosen.admits_unequal_shares:
                 raise ConfigError(
-                    f"train.shares works where gradients are summed over samples, which "
+                    f"train.shares requires a strategy that sums gradients over samples, which "
                     f"{self.sync.strategy!r} does not do",
                     setting="train.shares",
                     remedy='set sync.strategy = "allreduce" or "zero", or remove train.shares',
@@ -137,34 +137,36 @@ class Config(Section, frozen=True):
             raise error.replace(where=place.origin(setting), setting=setting) from None
 
     def _check_warmup(self, place: Place) -> None:
-        """Refuse a learning rate that never leaves 0, and note one that never gets to its peak."""
+        """Reject a warmup far longer than the run; warn if it is only somewhat longer."""
         epochs, warmup = self.train.epochs, self.optim.warmup_epochs
         if warmup < epochs or self.optim.schedule == "one_cycle":
             return
         what = f"optim.warmup_epochs is {warmup:g}, and the run has {epochs} epoch(s)"
         if warmup > FAR * epochs:
             raise place.error(
-                f"{what}: the learning rate would hardly leave 0",
+                f"{what}: the learning rate would stay close to 0",
                 "optim.warmup_epochs",
-                remedy="choose a part of the epochs, for example 1",
+                remedy="choose a value below train.epochs, for example 1",
             )
         if warmup > epochs:
-            place.note(f"{what}: the learning rate only gets to {epochs / warmup:.0%} of optim.lr")
+            place.note(f"{what}: the learning rate only reaches {epochs / warmup:.0%} of optim.lr")
 
     def _check_private(self, place: Place) -> None:
-        """Refuse what lets a sample count more than once, or a step depend on the samples."""
+        """Reject settings that would void the differential privacy guarantee."""
         data = self.data
         drawn = data.weights is not None or data.balance != "none" or data.epoch_samples is not None
         reasons = {
-            "data.train": drawn and "data.weights, balance and epoch_samples draw some more often",
-            "augment": self.augment.pairs and "mixup and cutmix put a sample into several",
+            "data.train": drawn and "data.weights, balance and epoch_samples repeat some samples",
+            "augment": self.augment.pairs
+            and "mixup and cutmix blend each sample into several inputs",
             "train.precision": self.train.precision == "float16"
-            and "float16 leaves out steps whose gradients are too large",
+            and "float16 skips steps whose gradients overflow",
         }
         for setting, reason in reasons.items():
             if reason:
                 raise ConfigError(
-                    f"differential privacy bounds what one sample can do in a step, but {reason}",
+                    "differential privacy must bound each sample's influence on a step, but "
+                    f"{reason}",
                     where=place.origin(setting) or setting,
                     setting=setting,
                     remedy="remove that setting, or the section [privacy]",
@@ -182,28 +184,30 @@ class Config(Section, frozen=True):
             what += " does not support fault tolerance: it cannot continue after a rank fails"
             raise place.error(what, "fault.mode", remedy=remedy)
 
-    def _check_kept(self, place: Place) -> None:
-        """Refuse to keep the state of a run in memory where it must not lie open."""
+    def _check_memory_checkpoints(self, place: Place) -> None:
+        """Reject in-memory checkpoints if checkpoints must be encrypted or signed."""
         if self.security.seal_for or self.security.require_signatures:
-            what = "a state in memory would be neither sealed nor signed"
+            what = "in-memory checkpoints cannot be encrypted or signed, which [security] requires"
             remedy = f"remove {place.name('checkpoint.memory_steps')}"
             raise place.error(what, "checkpoint.memory_steps", remedy=remedy)
 
     def within(self, site: SecurityConfig) -> Self:
-        """This run where the site's settings leave a choice, see `SecurityConfig.within`.
+        """Return this configuration with the site's security settings enforced.
 
         Raises:
-            ConfigError: A setting of the run is impossible beside them.
+            ConfigError: A setting of the run conflicts with the site's settings.
         """
-        found = replace(self, security=self.security.within(site))
-        found.check(Place(origin=lambda name: f"{name}, beside the settings of {SECURITY.name}"))
-        if found.security.require_sealed and not found.security.seal_for:
+        config = replace(self, security=self.security.within(site))
+        config.check(
+            Place(origin=lambda name: f"{name}, combined with the settings of {SECURITY.name}")
+        )
+        if config.security.require_sealed and not config.security.seal_for:
             raise ConfigError(
                 "security.require_sealed is set, but no recipient of the checkpoints is named",
                 setting="security.seal_for",
                 remedy='name the recipients: security.seal_for = ["NAME"]',
             )
-        return found
+        return config
 
     def list_code(self) -> list[Code]:
         """Return all user code that the settings name.
@@ -216,7 +220,7 @@ class Config(Section, frozen=True):
         return [*filter(None, (self.model.found(), self.loss.found())), *datasets]
 
     def run_info(self, **known: Any) -> RunInfo:
-        """What strategies may know of the run; `known`: what the configuration does not say."""
+        """Return the `RunInfo` for strategies; `known` adds fields known only at run time."""
         optimizer = self.optim.chosen
         return RunInfo(
             micro_batches=self.train.micro_batches,
@@ -237,34 +241,41 @@ class Config(Section, frozen=True):
 def load_config(
     path: Path | str, overrides: Sequence[str] | None = None, *, note: Note = lambda text: None
 ) -> Config:
-    """Read and check a TOML file.
+    """Load and validate a run configuration from a TOML file.
+
+    Relative input paths are resolved against the working directory first, then against the file's
+    directory. `~` and environment variables in paths are expanded.
 
     Args:
-        overrides: Settings of the form "section.key=value" that win over the file.
-            Relative paths of inputs, of both, are looked for in the working directory, and then
-            beside the file. `~` and environment variables in paths are expanded.
-        note: Told of settings that have no effect.
+        overrides: Strings of the form "section.key=value" that override the file.
+        note: Called with a message for each setting that has no effect.
 
     Raises:
-        ConfigError: The file cannot be read, or a setting is unknown, missing or impossible.
+        ConfigError: The file cannot be read, or a setting is unknown, missing or invalid.
+
+    Example:
+        >>> import pathlib, mpidl
+        >>> _ = pathlib.Path("run.toml").write_text('data.train = "shards"')
+        >>> mpidl.load_config("run.toml", ["optim.lr=0.01"]).optim.lr
+        0.01
     """
     tree = _read(Path(path))
-    if found := _former_names(tree):
+    if legacy := _former_names(tree):
         from mpidl.migrations import settings_1
 
-        note(f"{path} has settings of mpidl 0.1.0 ({', '.join(found)}): they mean what they meant")
+        note(f"{path} has settings of mpidl 0.1.0 ({', '.join(legacy)}): they are still supported")
         tree = settings_1.migrate(tree)
     if (Path(path).parent / "checkpoints").is_dir():  # the run.toml of a run, which may have moved
         tree = follow_run_settings(tree, Path(path).parent)
     given = {override(tree, text): text for text in overrides or []}
     tree = find_beside(expand_settings(_rename_former(tree), EXPANDED), Path(path), note)
-    _follow_weights(tree, note)
-    _follow_parts(tree)
+    _apply_weight_options(tree, note)
+    _apply_patch_defaults(tree)
     return build_config(tree, str(path), given, note=note)
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """The tree of a TOML file; data and run folders in its place get a remedy of their own."""
+    """Parse a TOML file, with a specific remedy if the path is a dataset or a run directory."""
     try:
         return read_toml(path)
     except ConfigError as error:
@@ -272,12 +283,12 @@ def _read(path: Path) -> dict[str, Any]:
         if (path / "manifest.json").exists() or (path.is_file() and path.suffix != ".toml"):
             remedy = "a run is described in a TOML file: 'mpidl init DATA --out run.toml' writes it"
         elif (path / "checkpoints").is_dir():
-            remedy = "that is the folder of a run: name the TOML file that it was started with"
+            remedy = "this is a run directory: pass the TOML file of the run instead"
         raise error.replace(remedy=remedy) from error
 
 
 def _former_names(tree: Mapping[str, Any]) -> list[str]:
-    """The settings of 0.1.0 in a tree that have other names since."""
+    """Return the settings in a tree that were renamed after 0.1.0."""
     sections = {name: tree.get(name) for name in FORMER}
     return [
         f"{name}.{key}"
@@ -289,7 +300,7 @@ def _former_names(tree: Mapping[str, Any]) -> list[str]:
 
 
 def _rename_former(tree: dict[str, Any]) -> dict[str, Any]:
-    """A tree with the present names of all settings."""
+    """Return the tree with legacy settings renamed."""
     if not _former_names(tree):
         return tree
     from mpidl.migrations import settings_1
@@ -297,23 +308,22 @@ def _rename_former(tree: dict[str, Any]) -> dict[str, Any]:
     return settings_1.rename(tree)
 
 
-def _follow_weights(tree: dict[str, Any], note: Note) -> None:
-    """Build the model as the file says that it starts from, but for options that are given.
+def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
+    """Complete [model] in place with the options stored in `model.weights`; explicit options win.
 
     Args:
-        tree: The configuration, whose section [model] is completed.
-        note: Told what is assumed of the file.
+        note: Called with any assumptions made about the weights file.
 
     Raises:
-        CheckpointError: The file cannot be read.
-        ConfigError: It cannot be fetched.
+        CheckpointError: The weights file cannot be read.
+        ConfigError: The weights file cannot be downloaded.
     """
     given = tree.get("model")
     weights = given.get("weights") if isinstance(given, dict) else None
     if not isinstance(given, dict) or not isinstance(weights, str) or not weights:
         return
-    if found := _of_run(Path(weights)):
-        tree["model"] = {**given, "weights": str(found)}
+    if checkpoint := _run_checkpoint(Path(weights)):
+        tree["model"] = {**given, "weights": str(checkpoint)}
         return
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
@@ -323,13 +333,13 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
     path = find_file(weights, "model.safetensors", beside="config.json")
     if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token
         find_file(weights, "model.safetensors", beside="generation_config.json")
-    told = distrust({"model": read_settings(path)})["model"]
+    stored = distrust({"model": read_settings(path)})["model"]
     if "name" in given:
-        told.pop("code", None)  # the user names the code, as it is now
-    kind = str(told.get("name", ""))
+        stored.pop("code", None)  # the user names the code, as it is now
+    kind = str(stored.get("name", ""))
     name = str(given.get("name", kind))
     if name.rstrip(DIGITS) == kind.rstrip(DIGITS):  # resnet18 is a resnet
-        given = {**told, **given}
+        given = {**stored, **given}
         from mpidl.models.weights import check_model
 
         if assumed := check_model(path):
@@ -337,15 +347,15 @@ def _follow_weights(tree: dict[str, Any], note: Note) -> None:
     tree["model"] = {**given, "weights": str(path)}
 
 
-def _of_run(folder: Path) -> Path | None:
-    """The best checkpoint in the folder of a run, else the latest; None: it is no such folder."""
-    found = sorted((folder / "checkpoints").glob("step-*.h5"))
+def _run_checkpoint(folder: Path) -> Path | None:
+    """Return the best checkpoint of a run directory, else the latest, else None."""
+    checkpoints = sorted((folder / "checkpoints").glob("step-*.h5"))
     best = folder / "checkpoints" / "best.h5"
-    return best if best.is_file() else next(reversed(found), None)
+    return best if best.is_file() else next(reversed(checkpoints), None)
 
 
-def _follow_parts(tree: dict[str, Any]) -> None:
-    """Where a model is trained on parts of samples, it cannot learn where these lie."""
+def _apply_patch_defaults(tree: dict[str, Any]) -> None:
+    """Use the legacy model defaults with patches, which have no absolute position."""
     given, augment = tree.get("model"), tree.get("augment")
     if isinstance(given, dict) and isinstance(augment, dict) and "patch" in augment:
         tree["model"] = add_former_defaults(given)
@@ -359,21 +369,21 @@ def check_inputs(config: Config, path: Path | str) -> None:
 def load_on_root(
     context: Context, path: Path | str, overrides: Sequence[str], *, note: Note = lambda text: None
 ) -> tuple[Config, Context]:
-    """`load_config` on rank 0, for all ranks, which then protect what they send. Collective.
+    """Load the configuration on rank 0, broadcast it, and open the secure channel. Collective.
 
     Returns:
-        The configuration within the site's settings, and the ranks as it wants them.
+        The configuration with the site's settings enforced, and the context to use from now on.
     """
 
     def load() -> dict[str, Any]:
-        found = load_config(path, overrides, note=note)
-        check_inputs(found, path)
-        return found.within(site_security()).to_tree()
+        loaded = load_config(path, overrides, note=note)
+        check_inputs(loaded, path)
+        return loaded.within(site_security()).to_tree()
 
     tree = context.on_root(load, "reading the configuration", dict[str, Any])
     with context.fail_together("reading the configuration"), agreed():
         config = build_config(tree, str(path))
-    # what came before the channel is compared in it: nobody has changed the configuration
+    # The configuration was sent unprotected, so the handshake checks that nobody altered it.
     return config, open_channel(context, config.security.channel, agreed=config.to_tree())
 
 
@@ -384,12 +394,12 @@ def build_config(
     *,
     note: Note = lambda text: None,
 ) -> Config:
-    """Check a tree of settings and turn it into a Config.
+    """Validate a dictionary of sections and return it as a `Config`.
 
     Args:
-        tree: Sections by name.
-        overrides: Settings that come from the command line: name -> their text.
-        note: Told of settings that have no effect.
+        where: Source of the settings, for error messages.
+        overrides: The original `--set` argument of each overridden setting, for error messages.
+        note: Called with a message for each setting that has no effect.
     """
     tree = {name: section for name, section in tree.items() if name != WRITER}
     if isinstance(tree.get("model"), dict):
@@ -411,14 +421,14 @@ def guard_code(security: SecurityConfig) -> AbstractContextManager[None]:
 
 
 def _signed(security: Any, place: Place, path: Path) -> AbstractContextManager[None]:
-    """A block that may read code: signed, where the settings of a run or of the site ask for it."""
+    """Return a context that verifies a code file's signature if the run or site requires it."""
     given = security if isinstance(security, dict) else {}
-    found = SecurityConfig.read(given, place.inside("security")).within(site_security())
-    return Access.of(found).file(path)
+    settings = SecurityConfig.read(given, place.inside("security")).within(site_security())
+    return Access.of(settings).file(path)
 
 
 def read_model(name: str, options: Sequence[str]) -> ModelConfig:
-    """The model of a TOML file, or the one called `name`; options: "key=value", of the model."""
+    """Return [model] for a model name or a TOML file, with "key=value" overrides applied."""
     tree: dict[str, Any] = {"model": {"name": name}}
     if name.endswith(".toml"):
         tree = {"model": load_config(name).model.to_tree()}
@@ -430,7 +440,7 @@ def read_model(name: str, options: Sequence[str]) -> ModelConfig:
 
 
 def _origin(where: str, overrides: dict[str, str]) -> Callable[[str], str]:
-    """Name of a setting -> whether the file or the command line has it."""
+    """Return a function that maps a setting to its source: the file or a `--set` argument."""
 
     def origin(name: str) -> str:
         for key, text in overrides.items():
@@ -443,12 +453,14 @@ def _origin(where: str, overrides: dict[str, str]) -> Callable[[str], str]:
 
 
 def override(tree: dict[str, Any], text: str) -> str:
-    """Write the setting "section.key=value" into the tree; returns its name."""
+    """Apply "section.key=value" to the tree in place, and return the setting's name."""
     key, separator, value = text.partition("=")
     parts = key.strip().split(".")
     if not separator or not all(parts) or "\n" in value:
         remedy = "write it as section.key=value"
-        raise ConfigError(f"cannot understand {text!r}", option="--set", remedy=remedy)
+        raise ConfigError(
+            f"expected section.key=value, got {text!r}", option="--set", remedy=remedy
+        )
     for part in parts[:-1]:
         if isinstance(tree.get(part), str):  # the short form of a section: a name alone
             tree[part] = {"strategy" if part == "sync" else "name": tree[part]}
@@ -467,7 +479,7 @@ def override(tree: dict[str, Any], text: str) -> str:
 
 
 def read_value(text: str) -> Any:
-    """A value of the command line: as in TOML, but words, dates and .5 need no more characters."""
+    """Parse a command-line value as TOML, also accepting unquoted strings and floats like .5."""
     if re.fullmatch(r"[+-]?(\d+\.|\.\d+)", text):
         return float(text)
     try:

@@ -1,4 +1,4 @@
-"""The sections of a run configuration; those that choose by name take options from registries."""
+"""The sections of a run configuration. Registries provide the options of named components."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mpidl.options import (
     Rate,
     Section,
     Share,
-    unknown_key,
+    check_keys,
 )
 from mpidl.own.code import is_code
 from mpidl.own.registry import OpenChoice
@@ -34,21 +34,23 @@ from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
 from mpidl.task import AUTO, TaskConfig
 
-MOST_EMPTY = 1024  # micro-batches, of which some have no samples
-MOST_LAYERS = 100_000  # each takes time to make, however small it is
+MOST_EMPTY = 1024  # limit on micro-batches if some of them would be empty
+MOST_LAYERS = 100_000  # even tiny layers take time to build
 
 
 class ModelConfig(OpenChoice, frozen=True):
-    """The model, with its own options in the same section.
+    """The model. Its options go in the same section.
 
     Attributes:
-        name: See docs/reference/models.md; or a model of your own, "net.py:Net"
+        name: A built-in model (docs/reference/models.md) or a custom PyTorch module, "net.py:Net"
             (docs/how-to/pytorch.md).
-        size: "tiny" or "real": a set of the model's options; those that are given win.
-        weights: What to start from: a safetensors file, a folder with one, a model on the Hugging
-            Face hub, or a checkpoint (.h5) of a run with the same section.
-        frozen: Parameters that are not trained: names of layers or parameters, or patterns such as
-            "conv*" (docs/reference/models.md).
+        size: A preset of the model's options, "tiny" or "real". Explicit options override the
+            preset.
+        weights: Pretrained weights for fine-tuning or transfer learning: a safetensors file, a
+            directory that contains one, a model on the Hugging Face Hub, or a checkpoint (.h5) of a
+            run with the same [model] section.
+        frozen: Parameters to freeze during fine-tuning: names of layers or parameters, or patterns
+            such as "conv*" (docs/reference/models.md).
     """
 
     SECTION: ClassVar[str] = "model"
@@ -60,20 +62,20 @@ class ModelConfig(OpenChoice, frozen=True):
     frozen: tuple[str, ...] = ()
 
     def check(self, place: Place) -> None:
-        """Note what is frozen without having learned anything."""
+        """Warn if parameters are frozen at their random initial values."""
         if self.frozen and not self.weights:
             place.note(
                 f"{place.name('frozen')} keeps random values: {place.name('weights')} is not set"
             )
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Choice.to_tree`; what nobody has frozen is left out."""
-        found = super().to_tree()
-        return found if self.frozen else {k: v for k, v in found.items() if k != "frozen"}
+        """Return the settings, omitting `frozen` if it is empty."""
+        tree = super().to_tree()
+        return tree if self.frozen else {k: v for k, v in tree.items() if k != "frozen"}
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """As `Choice.read`, with the options of the size where none are given."""
+        """Read the section, using the `size` preset for options that are not given."""
         name, size = tree.get("name", "cnn"), tree.get("size", "")
         if size and name in MODELS:
             if is_code(name):  # the presets are part of the code, which must be allowed first
@@ -83,20 +85,20 @@ class ModelConfig(OpenChoice, frozen=True):
                 what = f"{place.name('size')} is {size!r}: there is no such size of {name!r}"
                 raise place.error(what, "size", remedy=nearest(str(size), sizes))
             tree = {**sizes[size], **tree}
-        made = super().read(tree, place)
-        depth = 0 if is_code(made.name) else getattr(made.options, "depth", 0)
+        section = super().read(tree, place)
+        depth = 0 if is_code(section.name) else getattr(section.options, "depth", 0)
         if depth > MOST_LAYERS:
             what = f"{place.name('depth')} is {depth:,}, but must be at most {MOST_LAYERS:,}"
             raise place.error(what, "depth", remedy="choose fewer layers")
-        return made
+        return section
 
 
 class LossConfig(OpenChoice, frozen=True):
-    """The loss, with its own options in the same section.
+    """The loss function. Its options go in the same section.
 
     Attributes:
-        name: "auto": the first loss of the task. cross_entropy compares classes, the others real
-            values. Or a function of your own, "loss.py:pinball" (docs/how-to/pytorch.md).
+        name: A built-in loss or a custom function, "loss.py:pinball" (docs/how-to/pytorch.md).
+            "auto" selects the task's default loss.
     """
 
     SECTION: ClassVar[str] = "loss"
@@ -107,12 +109,12 @@ class LossConfig(OpenChoice, frozen=True):
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
-        """An option without the name of its loss is refused: it would have no effect."""
-        holders = [one for one in LOSSES if key in LOSSES.options(one).keys()]
+        """Reject an option of a specific loss if `loss.name` is not set."""
+        holders = [loss for loss in LOSSES if key in LOSSES.options(loss).keys()]
         if name != AUTO or not holders:
             super()._unused(key, value, name, place, known)
             return
-        what = f"{place.name(key)} is an option of the loss {holders[0]!r}, and none is named"
+        what = f"{place.name(key)} is an option of the loss {holders[0]!r}, but no loss is named"
         raise place.error(what, key, remedy=f'add {place.name("name")} = "{holders[0]}"')
 
 
@@ -129,26 +131,26 @@ class GroupConfig(Section, frozen=True):
 
 
 class OptimConfig(Choice, frozen=True):
-    """The optimizer, with its own options in the same section, and the learning rate.
+    """The optimizer and the learning rate schedule. Optimizer options go in the same section.
 
     Attributes:
         name: The optimizer. A module may instead define `configure_optimizers`; then only clip_norm
             and ema apply (docs/reference/optimization.md).
         lr: The peak learning rate.
-        base_batch: The global batch that lr is meant for; with another one the rate is scaled. 0:
-            it is not.
-        scaling: By the ratio of the batches ("linear": Goyal et al., 2017) or its root ("sqrt":
-            for Adam and LAMB).
-        clip_norm: Largest norm of all gradients together; 0: no limit.
-        schedule: "cosine" (down to `floor` x lr), "step" (x `gamma` at each of `milestones`),
-            "plateau" (lower when evaluations get no better), "one_cycle" (up to lr and down to
-            almost 0) or "constant".
-        warmup_epochs: Linear rise to lr.
-        milestones: In epochs, of the step schedule.
-        gamma: Factor at each milestone of the step schedule.
-        floor: Share of `lr` at which the cosine schedule ends.
-        plateau: When that schedule lowers the rate, and by how much.
-        one_cycle: The shape of that schedule.
+        base_batch: The global batch size that lr was tuned for. If train.global_batch differs, the
+            learning rate is scaled. 0 disables scaling.
+        scaling: Learning rate scaling rule: by the ratio of train.global_batch to base_batch
+            ("linear"; Goyal et al., 2017) or by its square root ("sqrt"; for Adam and LAMB).
+        clip_norm: Gradient clipping: maximum global norm of the gradients. 0 disables it.
+        schedule: Learning rate scheduler: "cosine" (decay to `floor` x lr), "step" (multiply by
+            `gamma` at each of `milestones`), "plateau" (reduce when the validation metric stops
+            improving), "one_cycle" (rise to lr, then decay to almost 0) or "constant".
+        warmup_epochs: Learning rate warmup: number of epochs of linear increase to lr.
+        milestones: Epochs at which the step schedule multiplies the learning rate by `gamma`.
+        gamma: Factor that the step schedule applies to the learning rate at each milestone.
+        floor: Final learning rate of the cosine schedule, as a fraction of `lr`.
+        plateau: Options of the "plateau" schedule.
+        one_cycle: Options of the "one_cycle" schedule.
         groups: Parameter groups, written as `[[optim.groups]]`. Each has `params` (patterns as in
             model.frozen) and may set `lr` and any option of the optimizer. A parameter belongs to
             the first group that matches. The schedule scales all learning rates by the same factor.
@@ -189,7 +191,7 @@ class OptimConfig(Choice, frozen=True):
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """As `Choice.read`; the error for an unknown optimizer explains how to use it."""
+        """Read the section; for an unknown optimizer, point to `configure_optimizers`."""
         try:
             OPTIMIZERS.check(tree.get("name", "sgd"), place.origin(place.name("name")))
         except ConfigError as error:
@@ -197,13 +199,13 @@ class OptimConfig(Choice, frozen=True):
         return super().read(tree, place)
 
     def check(self, place: Place) -> None:
-        """Schedules need what they change."""
+        """Check that the schedule and the parameter groups suit the optimizer."""
         if self.schedule == "step" and not self.milestones:
             what = f"the step schedule needs {place.name('milestones')}"
             raise place.error(what, "schedule", remedy="for example milestones = [3, 5]")
         if self.changes_momentum and not OPTIMIZERS[self.name].momentum_option:
             what = f"{self.name} has no momentum that the one_cycle schedule could change"
-            remedy = "set optim.one_cycle.cycle_momentum = false, or take another schedule"
+            remedy = "set optim.one_cycle.cycle_momentum = false, or choose another schedule"
             raise place.error(what, "schedule", remedy=remedy)
         self._check_groups(place)
 
@@ -225,9 +227,7 @@ class OptimConfig(Choice, frozen=True):
         place, keys = (place or Place(("optim",))).inside("groups"), self.options.keys()
         known = GroupConfig.keys() | keys
         for tree in self.groups:
-            for key in tree:
-                if key not in known:
-                    raise unknown_key(place, key, known)
+            check_keys(tree, known, place)
             group = GroupConfig.read({k: v for k, v in tree.items() if k not in keys}, place)
             options = self.options.read_values({k: tree[k] for k in keys if k in tree}, place)
             patterns = (group.params,) if isinstance(group.params, str) else group.params
@@ -244,14 +244,14 @@ class OptimConfig(Choice, frozen=True):
         return self.schedule == "one_cycle" and self.one_cycle.cycle_momentum
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Choice.to_tree`, without the settings of schedules and features that are not used."""
-        found = super().to_tree()
-        others = {"plateau", "one_cycle"} - {self.schedule}
-        others |= {key for key in ("groups", "ema") if not found[key]}
-        return {key: value for key, value in found.items() if key not in others}
+        """Return the settings, omitting those of unused schedules and features."""
+        tree = super().to_tree()
+        unused = {"plateau", "one_cycle"} - {self.schedule}
+        unused |= {key for key in ("groups", "ema") if not tree[key]}
+        return {key: value for key, value in tree.items() if key not in unused}
 
     def peak_rate(self, global_batch: int) -> float:
-        """The peak learning rate for a global batch."""
+        """Return the peak learning rate, scaled for the global batch size."""
         if not self.base_batch:
             return self.lr
         ratio = global_batch / self.base_batch
@@ -259,26 +259,29 @@ class OptimConfig(Choice, frozen=True):
 
 
 class TrainConfig(Section, frozen=True):
-    """The run.
+    """Length, batch size, precision and output of training.
 
     Attributes:
         epochs: Number of passes over the training data.
-        global_batch: Samples of a step over all ranks, for any number of ranks.
-        micro_batches: A power of two. Every number of ranks that is a power of two and divides it
-            gives the same bits; with fewer ranks each does several in turn (less memory).
-        precision: Precision of activations and matrix products; on CPUs "bfloat16" is that of the
-            factors of products only. "float16" needs a GPU, and scales its loss. Parameters and
-            gradients stay float32.
-        seed: Seed of the initial parameters and the order of the data.
-        output: Folder of the run.
+        global_batch: Global batch size: samples per optimizer step, summed over all ranks.
+        micro_batches: Gradient accumulation: the global batch is split into this many
+            micro-batches, counted over all ranks. Must be a power of two. More micro-batches need
+            less activation memory. Results are bitwise identical for all rank counts that divide
+            it.
+        precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
+            stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
+            and uses loss scaling.
+        seed: Random seed for parameter initialization and data order.
+        output: Run directory, which receives checkpoints, metrics and the report.
         log_every: Steps between records in metrics.jsonl.
-        max_steps: End the run after this many steps; 0: at the end of the epochs.
+        max_steps: Stop after this many steps. 0 means no limit.
         patience: Early stopping: stop after this many evaluations on the validation set without
             improvement. 0 disables it.
-        shares: Samples of a batch for each rank: "even"; "measured": by the speed of the ranks,
-            after the first steps and again between epochs; or a list of one number a rank, in
-            proportion to which they are divided. With allreduce and zero.
-        trace: Steps that are recorded for Perfetto, such as "steps 100-120".
+        shares: Load balancing for stragglers: how each batch is split among ranks. "even";
+            "measured" (in proportion to each rank's speed, measured after the first steps and
+            between epochs); or a list with one weight per rank. Requires the allreduce or zero
+            strategy.
+        trace: Profiling: steps to record as a Perfetto trace, such as "steps 100-120".
         callbacks: Callbacks and experiment trackers: "log.py:Tracker", "mlflow", "wandb", or tables
             with `name` and arguments (docs/reference/callbacks.md).
     """
@@ -298,7 +301,7 @@ class TrainConfig(Section, frozen=True):
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
-        """As `Section.read_values`, with each callback as a validated table."""
+        """Convert the values, and validate each callback entry."""
         values = super().read_values(tree, place)
         callbacks = tuple(read_callback(entry, place) for entry in values.get("callbacks", ()))
         for tracker in TRACKERS:
@@ -308,35 +311,38 @@ class TrainConfig(Section, frozen=True):
         return values | {"callbacks": callbacks}
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Section.to_tree`, without an empty list of callbacks."""
+        """Return the settings, omitting `callbacks` if it is empty."""
         tree = super().to_tree()
         return {key: tree[key] for key in tree if key != "callbacks" or self.callbacks}
 
     def check(self, place: Place) -> None:
-        """Micro-batches are the leaves of a binary tree, and not more than the samples."""
+        """Check that `micro_batches` is a power of two and suits the batch size."""
         count, name = self.micro_batches, place.name("micro_batches")
         if count & (count - 1):
             remedy = "choose a power of two: 1, 2, 4, 8, ..."
-            raise place.error(f"{name} is {count}", "micro_batches", remedy=remedy)
+            raise place.error(
+                f"{name} is {count}, but must be a power of two", "micro_batches", remedy=remedy
+            )
         enough = max(4, 1 << (self.global_batch - 1).bit_length())
         if count <= enough:
             return
         what = f"{name} is {count}, but a global batch has {self.global_batch} samples"
         if count <= MOST_EMPTY:
-            place.note(f"{what}: {enough} do the same")
+            place.note(f"{what}: {enough} micro-batches give the same result")
             return
         remedy = f"choose at most {enough}, or a larger {place.name('global_batch')}"
         raise place.error(what, "micro_batches", remedy=remedy)
 
 
 class SyncConfig(Choice, frozen=True):
-    """How the ranks combine their work: the strategy, with its own options in the same section.
+    """Data parallelism: how ranks synchronize. The strategy's options go in the same section.
 
     Attributes:
-        strategy: See docs/reference/strategies.md.
-        watchdog: Seconds until ranks that wait for others end the job and name them; 0: never;
-            "auto": a limit for each phase, learned from the run (docs/how-to/resuming.md), or
-            MPIDL_WATCHDOG.
+        strategy: Data parallelism strategy. "allreduce" corresponds to DDP; "zero" is sharded data
+            parallel training, and FSDP with stage = 3. See docs/reference/strategies.md.
+        watchdog: Timeout in seconds after which waiting ranks report the missing ranks and abort
+            the job. 0 disables it. "auto" uses MPIDL_WATCHDOG if set, or else learns a timeout for
+            each phase of the run (docs/how-to/resuming.md).
     """
 
     KEY: ClassVar[str] = "strategy"
@@ -347,22 +353,22 @@ class SyncConfig(Choice, frozen=True):
 
 
 class CheckpointConfig(Section, frozen=True):
-    """When to save, how, and what to keep.
+    """When checkpoints are saved, and how many are kept.
 
     Attributes:
-        every_steps: Also within epochs; 0: at the end of each only.
-        every_minutes: Also when so much time has passed since the last one; 0: never for that.
-        memory_steps: Also keep the state in the memory of each node, after a multiple of so many
-            steps: a run that crashes resumes from there; 0: never.
-        mode: "async": the run goes on while a copy of its state, in host memory, is written;
-            "sync": it waits, as it always does for sealed checkpoints and with asynchronous
-            strategies.
-        local: Folder on a disk of each node, such as /tmp or $TMPDIR. The copy moves there first
-            and then to the run folder, so that its memory is free sooner; "": it stays in memory.
-        keep: Newest checkpoints to keep, besides the best.
-        keep_every: Keep those after a multiple of so many steps too; 0: none for that.
-        failure_hours: Mean time between failures of the job, in hours: the run then says which
-            interval between checkpoints loses the least time; 0: not known.
+        every_steps: Save a checkpoint every this many steps. 0 saves only at the end of each epoch.
+        every_minutes: Save a checkpoint when this many minutes have passed since the last one. 0
+            disables it.
+        memory_steps: In-memory checkpoints: every this many steps, keep a copy of the state in each
+            node's memory, from which a crashed run resumes. 0 disables it.
+        mode: "async" writes a host-memory copy of the state while training continues; "sync" pauses
+            training. Encrypted checkpoints and asynchronous strategies always use "sync".
+        local: Node-local directory, such as /tmp or $TMPDIR, in which checkpoints are staged before
+            they move to the run directory; this frees host memory sooner. "" disables staging.
+        keep: Number of latest checkpoints to keep, in addition to the best.
+        keep_every: Also keep checkpoints whose step is a multiple of this number. 0 disables it.
+        failure_hours: Mean time between job failures, in hours. If set, the run reports the
+            checkpoint interval that loses the least time.
     """
 
     every_steps: NotNegative = 0
@@ -381,18 +387,19 @@ class CheckpointConfig(Section, frozen=True):
 
 
 class BackendConfig(Section, frozen=True):
-    """Where to compute.
+    """The compute device: CPU or GPU.
 
     Attributes:
-        name: "auto": a GPU where CuPy finds one. MPIDL_BACKEND stands in for "auto".
-        graphs: Launch a step, with exchange and update, as one CUDA graph; where ranks exchange by
-            MPI, its passes, and with "auto" only if no gradients leave during backward. On a CPU
-            the passes of small models are repeated as one list of calls. "auto" and "on" fall back
-            to single launches where a model cannot be captured.
-        tf32: Multiply float32 matrices by the tensor cores of a GPU, several times as fast. They
-            round factors to TF32 (10 bits behind the point, not 23) and sum in float32: results
-            differ by about 0.1 % from those of a run without it, or on a CPU. Such a run repeats
-            itself on the same GPU and software as any other.
+        name: "numpy" computes on CPUs, "cupy" on GPUs (multi-GPU: one rank per GPU). "auto" uses
+            MPIDL_BACKEND if set, or else a GPU if CuPy finds one.
+        graphs: CUDA graphs: capture each step, including communication and update. If ranks
+            communicate through MPI, only the forward and backward passes are captured, and with
+            "auto" only if communication does not overlap the backward pass. On CPUs, the kernel
+            calls of small models are recorded and replayed. Models that cannot be captured run
+            eagerly.
+        tf32: Use TF32 tensor cores for float32 matmuls on GPUs, which is several times faster.
+            Operands are rounded to 10 mantissa bits, so results change by about 0.1 %. Runs stay
+            reproducible on the same GPU and software.
     """
 
     name: Literal["auto", "numpy", "cupy"] = "auto"

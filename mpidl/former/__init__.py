@@ -1,9 +1,8 @@
-"""Names of earlier releases: they do what they did, and warn with the present name.
+"""Backward compatibility: deprecated names keep working and warn with their replacement.
 
-What a release has called otherwise has a line in `mpidl.former.tables`, and its present definition
-one that points there: `@with_former_names` on a class or function, `provide_former_names(__name__)`
-at the end of a module. Nothing here runs in programs that use present names only, but for one frame
-around calls whose arguments have changed.
+Each deprecated name has a row in `mpidl.former.tables`. Its current definition opts in with
+`@with_former_names` (classes) or `provide_former_names(__name__)` (modules). Programs that use only
+current names pay one extra stack frame on calls whose arguments have changed.
 """
 
 from mpidl.former.names import (

@@ -1,4 +1,4 @@
-"""Modules that earlier releases had elsewhere: programs that import them there go on, warned."""
+"""Keeps deprecated module paths importable, with a warning."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Former names of what modules and classes have."""
+"""Installs deprecated attributes and call signatures on modules, classes and functions."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from mpidl.environment import RANK_VARIABLES
 from mpidl.former.rows import THIRD, Call, Name, Value, Variable, find, package_of
 from mpidl.former.tables import calls_of, names_of
 
-OWN = ("mpidl", "importlib", "_frozen_importlib")  # whose lines are no program's
+OWN = ("mpidl", "importlib", "_frozen_importlib")  # frames to skip in warnings
 
 
 def warn(text: str) -> None:
-    """Show a DeprecationWarning where the program calls mpidl.
+    """Issue a DeprecationWarning at the user's call site.
 
-    Rank 0 speaks for all ranks, unless warnings are errors.
+    Only rank 0 warns, unless warnings are configured as errors.
     """
     if _is_other_rank() and not _is_error(text):
         return
@@ -49,7 +49,7 @@ def _is_other_rank() -> bool:
 
 
 def _is_error(text: str) -> bool:
-    """What the program wants of such a warning: the first filter that fits says so."""
+    """Return whether the warning filters turn this DeprecationWarning into an error."""
     for action, words, kind, *_ in warnings.filters:
         if issubclass(DeprecationWarning, kind) and (words is None or words.match(text)):
             return action == "error"
@@ -57,7 +57,7 @@ def _is_error(text: str) -> bool:
 
 
 def _caller() -> FrameType | None:
-    """The innermost frame that is not of mpidl."""
+    """Return the innermost frame outside mpidl."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in OWN:
         frame = frame.f_back
@@ -68,12 +68,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def with_former_arguments(function: F) -> F:
-    """Let a function also take its former arguments, as the tables say."""
+    """Make a function also accept its deprecated signature from `CALLS`."""
     return accept(function, calls_of(package_of(function.__module__))[function.__name__])
 
 
 def accept(function: F, row: Call) -> F:
-    """Call `function` in the former way where the arguments do not fit the present one."""
+    """Wrap `function` to fall back to the deprecated signature if the arguments do not bind."""
     name = f"{package_of(function.__module__)}.{function.__qualname__}".removesuffix(".__init__")
 
     @wraps(function)
@@ -82,7 +82,7 @@ def accept(function: F, row: Call) -> F:
             try:
                 return function(*args, **kwargs)
             except TypeError as error:
-                # one of the function itself has its frame; without, the arguments did not fit
+                # A TypeError from argument binding has no frame of the callee in its traceback.
                 inside = error.__traceback__ is None or error.__traceback__.tb_next is not None
                 if inside or not fits(row, function, args, kwargs):
                     raise
@@ -95,7 +95,7 @@ def accept(function: F, row: Call) -> F:
 def fits(
     row: Call, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> bool:
-    """Whether the arguments are those of the former signature."""
+    """Return whether the arguments match the deprecated signature."""
     if not row.by:
         return not row.names.keys().isdisjoint(kwargs)
     try:
@@ -125,7 +125,7 @@ T = TypeVar("T", bound=type[Any])
 
 
 def provide_former_names(module: str) -> None:
-    """Let a module give what it has under former names too (PEP 562)."""
+    """Make a module resolve its deprecated names (PEP 562)."""
     namespace = vars(sys.modules[module])
     get_lazy_export = namespace.get("__getattr__")
 
@@ -162,48 +162,48 @@ def provide_submodule_names(package: str, *submodules: str) -> None:
 
 
 def with_former_names(kind: T) -> T:
-    """Let a class, and those made from it, have their former attributes and arguments too.
+    """Add the deprecated attributes and signatures to a class and its subclasses.
 
-    What a program's own subclass defines under the former name of a variable is that variable.
+    If a user's subclass sets a variable under its deprecated name, the current name gets the value.
     """
     _equip(kind)
     above: Any = kind
     prepare = vars(kind).get("__init_subclass__")
 
-    def prepare_and_equip(made: type[Any], /, **options: Any) -> None:
+    def prepare_and_equip(subclass: type[Any], /, **options: Any) -> None:
         if prepare is None:
-            super(above, made).__init_subclass__(**options)
+            super(above, subclass).__init_subclass__(**options)
         else:
-            prepare.__func__(made, **options)
-        if package_of(made.__module__).startswith("mpidl."):
-            _equip(made)
+            prepare.__func__(subclass, **options)
+        if package_of(subclass.__module__).startswith("mpidl."):
+            _equip(subclass)
         else:
-            _adopt(made)
+            _adopt(subclass)
 
     kind.__init_subclass__ = classmethod(prepare_and_equip)  # type: ignore[assignment]
     return kind
 
 
 def _equip(kind: type[Any]) -> None:
-    """Put former names beside the present ones."""
+    """Install the deprecated attributes and signatures on one class."""
     for old, row in names_of(f"{package_of(kind.__module__)}:{kind.__name__}").items():
         is_set = isinstance(row, Variable) or row.new.startswith("options.")
         setattr(kind, old, (FormerVariable if is_set else FormerAttribute)(kind, old, row))
-    found: dict[str, Call] = {}
-    for above in kind.__mro__:  # what is said of the class itself comes first
-        calls = calls_of(f"{package_of(above.__module__)}:{above.__name__}")
-        own = calls if above is kind else calls.keys() & vars(kind).keys()
-        found = {name: calls[name] for name in own} | found
-    for name, call in found.items():
-        method = next((vars(above)[name] for above in kind.__mro__ if name in vars(above)), None)
+    rows: dict[str, Call] = {}
+    for base in kind.__mro__:  # what is said of the class itself comes first
+        calls = calls_of(f"{package_of(base.__module__)}:{base.__name__}")
+        names = calls if base is kind else calls.keys() & vars(kind).keys()
+        rows = {name: calls[name] for name in names} | rows
+    for name, call in rows.items():
+        method = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
         function = getattr(method, "__func__", method)
         if isinstance(function, FunctionType):
-            made, binds = accept(function, call), isinstance(method, classmethod)
-            setattr(kind, name, classmethod(made) if binds else made)
+            wrapper, binds = accept(function, call), isinstance(method, classmethod)
+            setattr(kind, name, classmethod(wrapper) if binds else wrapper)
 
 
 def _adopt(kind: type[Any]) -> None:
-    """Give variables that a program's class defines under a former name their present name."""
+    """Copy class variables that a user's class defines under deprecated names to current names."""
     for old, value in list(vars(kind).items()):
         former = next((vars(above)[old] for above in kind.__mro__[1:] if old in vars(above)), None)
         if isinstance(former, FormerVariable) and isinstance(former.row, Variable):
@@ -212,11 +212,7 @@ def _adopt(kind: type[Any]) -> None:
 
 
 class FormerAttribute:
-    """A name that mpidl does not use any more, for reading.
-
-    Args:
-        row: What has its place.
-    """
+    """A read-only descriptor that warns and forwards a deprecated attribute to its replacement."""
 
     def __init__(self, kind: type[Any], old: str, row: Name) -> None:
         self.row = row
@@ -247,7 +243,7 @@ def _skip_forwarders(owner: Any, name: str) -> Any:
 
 
 class FormerVariable(FormerAttribute):
-    """Likewise, for setting too."""
+    """A `FormerAttribute` that also forwards assignments."""
 
     def __set__(self, instance: Any, value: Any) -> None:
         warn(self.text)

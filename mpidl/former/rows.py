@@ -1,4 +1,4 @@
-"""What a line of the tables says."""
+"""Row types of the deprecation tables."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ FOURTH = "0.4.0"
 
 @dataclass(frozen=True)
 class Name:
-    """A former name of a module or class.
+    """A deprecated attribute of a module or class.
 
     Attributes:
-        new: What has its place, as the warning says it: a name of the same module or class, or a
-            path from it ("options.weight_decay").
-        by: "module:name" of what does it in the former way, where the new name does something else.
-            What it gives a class is a method, or a function of the object (`Value`).
-        since: The release that has the new name.
+        new: The replacement shown in the warning: an attribute of the same module or class, or a
+            dotted path such as "options.weight_decay".
+        by: "module:name" of an adapter, if the replacement behaves differently. On a class the
+            adapter becomes a method, or a property for `Value`.
+        since: The release that deprecated the name.
     """
 
     new: str
@@ -31,30 +31,30 @@ class Name:
 
 @dataclass(frozen=True)
 class Variable(Name):
-    """A former attribute that programs set too: of objects, and in classes of their own.
+    """A deprecated attribute that programs may also assign, on instances or in subclasses.
 
-    Options are such variables also without saying so. Other former names a program may use for
-    what it likes, as it could when they were gone.
+    Names that map to "options.*" are always assignable. Programs may reuse all other deprecated
+    names for their own purposes.
     """
 
 
 @dataclass(frozen=True)
 class Value(Name):
-    """A former attribute whose value `by` makes from the object."""
+    """A deprecated attribute whose value the adapter `by` computes from the instance."""
 
 
 @dataclass(frozen=True)
 class Call:
-    """Former arguments of a function, method or class.
+    """A deprecated signature of a function, method or class.
 
     Attributes:
-        new: How it is called now, as the warning says it; "" for arguments with new names.
-        names: Former names of arguments, and the present ones.
-        by: "module:name" of a function with the former signature, behind a first parameter: the
-            present function.
-        when: Says of the arguments whether they are meant in the former way, where they fit the
-            present signature too; None: they do not.
-        since: The release that has the new arguments.
+        new: The current call, shown in the warning; "" if arguments were only renamed.
+        names: Maps deprecated argument names to current names.
+        by: "module:name" of an adapter that takes the current function, followed by the deprecated
+            arguments.
+        when: Predicate that detects a deprecated call whose arguments also bind to the current
+            signature.
+        since: The release that deprecated the signature.
     """
 
     new: str = ""
@@ -73,11 +73,11 @@ def renamed_in_third(**names: str) -> Names:
 
 
 def find(place: str) -> Any:
-    """What "module:name" names."""
+    """Import and return the object "module:name"."""
     module, _, name = place.partition(":")
     return getattr(importlib.import_module(module), name)
 
 
 def package_of(module: str) -> str:
-    """The part of mpidl that a module belongs to: "mpidl.nn" of "mpidl.nn.layer"."""
+    """Return the top-level subpackage of a module: "mpidl.nn" for "mpidl.nn.layer"."""
     return ".".join(module.split(".")[:2])

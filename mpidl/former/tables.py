@@ -20,12 +20,12 @@ _SYNC = "mpidl.sync.former"
 
 
 def _has_no_count(result: Any, gradient: Any, count: Any = None, *more: Any, **named: Any) -> bool:
-    """Whether losses stand where the number of samples is now."""
+    """Return whether the third argument is an array of losses, as in 0.1.0."""
     return hasattr(count, "shape") and "losses" not in named
 
 
 def _options(*names: str) -> Names:
-    """What optimizers had as attributes is among their options."""
+    """Return rows for optimizer attributes that moved to `options`."""
     return {name: f"options.{name}" for name in names}
 
 
@@ -35,7 +35,7 @@ def _moved(module: str, names: str) -> dict[str, Name]:
 
 
 def _has_graph(*args: Any, **named: Any) -> bool:
-    """Whether a graph is given where options are now."""
+    """Return whether a `Graph` is passed in place of the options."""
     return any(hasattr(value, "spectral_gap") for value in (*args, *named.values()))
 
 
@@ -45,7 +45,7 @@ def _has_name(*args: Any, **named: Any) -> bool:
 
 
 def _make(kind: str, adapter: str, when: Callable[..., bool] | None = None) -> Call:
-    """Options of a strategy were arguments of its own."""
+    """Return the row of a strategy whose options used to be keyword arguments."""
     new = f"{kind}(parameters, context, {kind}.Options(...))"
     return Call(new, by=f"{_SYNC}:{adapter}", when=when)
 
@@ -308,22 +308,22 @@ CALLS: dict[str, Call] = {
 
 
 def recover(store: Any, survivors: Any, lost: Sequence[int]) -> Any:
-    """It had to be told who was lost."""
+    """Call `load`, ignoring the list of lost ranks that is no longer needed."""
     return store.load(survivors)
 
 
 def _kind(value: Any) -> Any:
-    """Only tuples need to be told apart from what they travel as."""
+    """Return the type to decode; tuples would otherwise arrive as lists."""
     return tuple if isinstance(value, tuple) else Any
 
 
 def broadcast(context: Any, value: Any, root: int = 0) -> Any:
-    """The value of one rank, of whatever type."""
+    """Broadcast a value without a declared type."""
     return context.bcast_object(value, _kind(value), root)
 
 
 def gather(context: Any, value: Any) -> Any:
-    """The values of all ranks, of whatever type."""
+    """All-gather a value without a declared type."""
     return context.allgather_object(value, _kind(value))
 
 
@@ -336,14 +336,14 @@ def make_batch(
     count: int,
     global_count: int,
 ) -> None:
-    """A batch did not say which samples it has: they are the first ones."""
+    """Construct a batch without sample indices, assuming the first `count` samples."""
     import numpy as np
 
     new(batch, arrays, epoch, step, count, global_count, ((0, count),), np.arange(count))
 
 
 def with_latest_model(new: Callable[..., Any], optimizer: Any, model: Any = None) -> Any:
-    """Without a model that of `distributed_model` is meant."""
+    """Default to the model of the last `distributed_model` call."""
     return new(optimizer, *([model] if model is not None else GIVEN))
 
 
@@ -354,7 +354,7 @@ def join_options(
     options: Mapping[str, Any] | None = None,
     others: Mapping[str, Any] | None = None,
 ) -> None:
-    """Options of a strategy and those of [sync] were apart."""
+    """Merge the strategy options and the [sync] options, which used to be separate."""
     new(strategy, name, {**(others or {}), **(options or {})})
 
 
@@ -367,7 +367,7 @@ def step_uncounted(
     correct: float = 0.0,
     count: int = 0,
 ) -> Any:
-    """The samples are those that the loss was divided by; else all ranks count alike."""
+    """Step with the sample count that the loss was divided by, or equal rank weights."""
     known = optimizer._passes.samples
     return new(optimizer, lr, count=1 if known is None else known, loss=loss, correct=correct)
 
@@ -382,7 +382,7 @@ def check_with_seed(
     inputs: Any = None,
     **options: Any,
 ) -> None:
-    """The seed chooses the inputs."""
+    """Generate the inputs from `seed`."""
     import numpy as np
 
     if inputs is None:

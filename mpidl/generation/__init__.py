@@ -1,4 +1,4 @@
-"""Texts from language models: tokens one after another, with a cache of keys and values."""
+"""Text generation with a paged KV cache and continuous batching."""
 
 from mpidl.generation.engine import Engine, Finished, Request
 from mpidl.generation.sampling import Sampling

@@ -1,8 +1,8 @@
-"""The pass of a language model over tokens of many sequences, with a cache of keys and values.
+"""The decoding forward pass of a language model, with a paged KV cache.
 
-Tokens are rows, each with its place in its own sequence. A pass always has `ROWS` of them, those
-that are not needed are empty: products of one shape give a row the same bits whatever stands in the
-others, so that a text does not depend on what is generated beside it.
+Each row of a pass is one token of some sequence. Passes are padded to `ROWS` rows: with a fixed
+matmul shape, a row's result does not depend on the other rows, so batching never changes a
+completion.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ Indices = NDArray[np.int64]
 
 @dataclass(frozen=True)
 class TokenRows:
-    """Tokens of a pass.
+    """The inputs of one decoding pass. All arrays are int64 and, except `table`, have one entry per
+    row.
 
     Attributes:
-        tokens: (ROWS,) int64.
-        positions: (ROWS,) int64, in their sequences.
-        slots: (ROWS,) int64, where keys and values go: block * tokens of a block + place in it.
-        owner: (ROWS,) int64, row of the table of blocks.
-        visible: (ROWS,) int64, tokens that each sees, itself included; 0: the row is empty.
-        table: (sequences, columns) int64, the blocks of the sequences.
-        wanted: (ROWS,) int64, the rows whose outputs are asked for; None: all.
+        positions: Position of each token in its sequence.
+        slots: KV cache slot to write: block * block size + offset.
+        owner: The row of `table` that belongs to the token's sequence.
+        visible: Number of tokens attended to, including this one; 0 marks padding.
+        table: (sequences, columns), the cache blocks of each sequence.
+        wanted: The rows whose logits are needed; None means all.
     """
 
     tokens: Array
@@ -69,12 +69,12 @@ class TokenRows:
 
 
 class AttentionSpan(NamedTuple):
-    """Rows of a pass that are tokens of one text, one after the other.
+    """Consecutive rows of a pass that belong to one sequence.
 
     Attributes:
-        owner: Row of the table of blocks.
-        first: The first of these rows.
-        seen: Tokens of the text that the last of them sees.
+        owner: The sequence's row in the block table.
+        first: Index of the first row.
+        seen: Number of tokens that the last row attends to.
     """
 
     owner: int
@@ -85,24 +85,19 @@ class AttentionSpan(NamedTuple):
 
 @dataclass(frozen=True)
 class SpanRows(TokenRows):
-    """Rows whose texts are known to the host, for passes over prompts.
-
-    Attributes:
-        spans: All rows that are not empty.
-    """
+    """The inputs of a prefill pass, with the span of each sequence known on the host."""
 
     spans: tuple[AttentionSpan, ...] = ()
 
 
 class Cache:
-    """Keys and values of all layers, each in one array of blocks.
+    """The paged KV cache of all attention layers.
 
     Args:
         model: A language model.
-        blocks: Number of blocks; one more holds what empty rows write.
-        block: Tokens of a block.
-        kind: "int8": each head of a token is rounded to int8, with a step of its own; a quarter of
-            the memory.
+        blocks: Number of blocks. One extra block receives the writes of padding rows.
+        block: Tokens per block.
+        kind: "int8" quantizes with one scale per token and head, to a quarter of the memory.
 
     Attributes:
         layers: Cache of each attention layer, by the layer's name.
@@ -124,13 +119,12 @@ class Cache:
 
     @property
     def nbytes(self) -> int:
-        """Memory of all keys and values."""
         arrays = [array for view in self.layers.values() for array in view if array is not None]
         return sum(int(array.nbytes) for array in arrays)
 
 
 class PassesTokens(Protocol):
-    """What an engine needs of a decoder."""
+    """The decoder interface that `Engine` uses."""
 
     ops: Ops
 
@@ -139,40 +133,40 @@ class PassesTokens(Protocol):
 
 
 class Decoder:
-    """Passes of a model over rows of tokens.
+    """Runs a model's layers on token rows, reading and updating the KV cache.
 
     Args:
         model: A causal language model: tokens (t,) to logits (t, vocabulary).
 
     Raises:
-        ConfigError: A layer is not made for tokens one after another.
+        ConfigError: A layer does not support incremental decoding.
     """
 
     def __init__(self, model: Model, cache: Cache) -> None:
         self.model = model
         self.ops = model.ops
         self.cache = cache
-        self.selects = True  # divided models have other layers behind these
+        self.selects = True  # False on all pipeline stages but the last
         for layer in model.walk():
             if type(layer) not in STEPS:
                 raise ConfigError(
-                    f"layer {layer.name} ({layer.kind}) does not generate tokens one after another",
+                    f"layer {layer.name} ({layer.kind}) does not support text generation",
                     setting="model",
                     remedy="generate with a gpt model",
                 )
             if isinstance(layer, SelfAttention) and not layer.causal:
                 raise ConfigError(
-                    f"layer {layer.name} sees later tokens",
+                    f"generation requires causal attention, but layer {layer.name} is not causal",
                     setting="model",
                     remedy="use a gpt model",
                 )
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:
-        """(ROWS, vocabulary): outputs of the rows; keys and values go into the cache."""
+        """Run one pass, update the cache, and return the logits (ROWS, vocabulary)."""
         return np.array(self.ops.to_host(self.pass_layers(rows.tokens, rows)))
 
     def pass_layers(self, x: Array, rows: TokenRows) -> Array:
-        """The output of the last layer, from the input of the first one, (rows, ...)."""
+        """Apply all local layers to `x`, keeping only the wanted rows."""
         self.model.parameters.refresh()
         wanted, alone = rows.wanted if self.selects else None, after_attention(self.model)
         for index, layer in enumerate(self.model.layers):
@@ -182,13 +176,13 @@ class Decoder:
         return x if wanted is None or alone < len(self.model.layers) else x[wanted]
 
     def step(self, layer: Layer, x: Array, rows: TokenRows) -> Array:
-        """The output of a layer, (ROWS, width)."""
+        """Apply one layer to the rows."""
         y: Array = STEPS[type(layer)](self, layer, x, rows)
         return y
 
 
 def after_attention(model: Model) -> int:
-    """The first layer from which on each row stands alone."""
+    """Return the index of the first layer after the last attention layer."""
     mixing = [
         index
         for index, layer in enumerate(model.layers)
@@ -236,30 +230,30 @@ def _attend(decoder: Decoder, layer: Any, x: Array, rows: TokenRows) -> Array:
 
 
 def _attend_spans(ops: Ops, parts: Array, cache: CacheView, out: Array, rows: SpanRows) -> None:
-    """As `cached_attention`, for many tokens of a text at once: its keys are read together."""
+    """Compute prefill attention, reading each sequence's keys once for all its rows."""
     heads, dim = parts.shape[2:]
     for owner, first, length, seen in rows.spans:
         blocks = rows.table[owner, : -(-seen // cache.keys.shape[1])]
-        k, v = (held[blocks].reshape(1, -1, heads, dim)[:, :seen] for held in cache[:2])
+        k, v = (stored[blocks].reshape(1, -1, heads, dim)[:, :seen] for stored in cache[:2])
         here = slice(first, first + length)
         lse = ops.xp.empty((1, heads, length), accumulator(out.dtype))
         arrays = parts[here, 0][None], k, v, out[here][None], lse
         ops.attention_forward(*arrays, scale=dim**-0.5, causal=True)
 
 
-def _alone(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
-    """A layer that sees each token on its own."""
+def _position_wise(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+    """Apply a position-wise layer."""
     y, _ = layer.forward(x, train=False)
     return y
 
 
-def _through(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+def _sequential(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
     for _, part in layer.children():
         x = decoder.step(part, x, rows)
     return x
 
 
-def _add(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+def _residual(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
     kept = layer.workspace.get("kept", x.shape, x.dtype)
     kept[...] = x  # the layers within may use the memory again
     parts = layer.children()
@@ -273,44 +267,44 @@ def _add(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
 
 
 Step = Callable[[Decoder, Any, Array, TokenRows], Array]
-# how each kind of layer passes rows of tokens
+# The decoding function of each supported layer type
 STEPS: dict[type[Layer], Step] = {
-    Activation: _alone,
-    ColumnParallel: _alone,
-    Dense: _alone,
+    Activation: _position_wise,
+    ColumnParallel: _position_wise,
+    Dense: _position_wise,
     DividedHeads: _attend,
     DividedVocabulary: _embed_divided,
-    Dropout: _alone,
+    Dropout: _position_wise,
     Embedding: _embed,
-    Gathered: _alone,
-    LayerNorm: _alone,
-    RMSNorm: _alone,
-    ReLU: _alone,
-    Recompute: _through,
-    Residual: _add,
-    RowParallel: _alone,
+    Gathered: _position_wise,
+    LayerNorm: _position_wise,
+    RMSNorm: _position_wise,
+    ReLU: _position_wise,
+    Recompute: _sequential,
+    Residual: _residual,
+    RowParallel: _position_wise,
     SelfAttention: _attend,
-    Sequential: _through,
+    Sequential: _sequential,
 }
 
 
 def empty_rows(columns: int, trash: int, count: int = ROWS) -> dict[str, Indices]:
-    """Rows without tokens, on the host.
+    """Return host arrays for a pass that consists only of padding.
 
     Args:
         columns: Columns of the table of blocks.
-        trash: The slot that empty rows write to.
+        trash: The cache slot that padding rows write to.
     """
     names = ("tokens", "positions", "owner", "visible")
-    found = {name: np.zeros(count, np.int64) for name in names}
-    return found | {
+    zeros = {name: np.zeros(count, np.int64) for name in names}
+    return zeros | {
         "slots": np.full(count, trash, np.int64),
         "table": np.zeros((ROWS, columns), np.int64),
     }
 
 
 def find_spans(rows: Mapping[str, Indices]) -> tuple[AttentionSpan, ...]:
-    """Rows that are not empty, by the texts that they belong to."""
+    """Group the non-padding rows by sequence."""
     visible = rows["visible"]
     owners = rows["owner"][visible > 0]
     firsts = np.flatnonzero(np.diff(owners, prepend=-1)).tolist()
@@ -322,7 +316,7 @@ def find_spans(rows: Mapping[str, Indices]) -> tuple[AttentionSpan, ...]:
 
 
 def rows_on(ops: Ops, host: Mapping[str, Indices]) -> TokenRows:
-    """Rows of a pass on the device; of a long one with the texts that they belong to."""
+    """Copy the rows to the device, adding spans for a prefill pass."""
     moved = {name: ops.to_device(array) for name, array in host.items()}
     return (
         TokenRows(**moved)
@@ -332,7 +326,7 @@ def rows_on(ops: Ops, host: Mapping[str, Indices]) -> TokenRows:
 
 
 def check_tokens(tokens: Sequence[int], vocabulary: int) -> None:
-    """Refuse tokens that the model does not know."""
+    """Check that all token ids are within the vocabulary."""
     bad = [token for token in tokens if not 0 <= token < vocabulary]
     if bad:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""The pass over tokens of a language model whose layers several ranks have."""
+"""The decoding pass of a model-parallel language model."""
 
 from __future__ import annotations
 
@@ -15,14 +15,7 @@ from mpidl.parallel.ranks import Division
 
 
 class DividedDecoder(Decoder):
-    """This rank's part of each pass: its layers, with their keys and values.
-
-    Args:
-        model: The part of this rank, in one stage.
-
-    Raises:
-        ConfigError: As of `Decoder`.
-    """
+    """Runs this rank's pipeline stage of each decoding pass, with a local KV cache."""
 
     def __init__(self, model: Model, cache: Cache, division: Division) -> None:
         super().__init__(model, cache)
@@ -33,9 +26,9 @@ class DividedDecoder(Decoder):
         self._space = model.ops.workspace()
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:
-        """See `Decoder.logits`. Collective among ranks that all have the same rows.
+        """Run one pass. Collective; all ranks must pass the same rows.
 
-        The first rank of all gets the logits; what the others return is of no use.
+        Only the first rank's return value holds the logits.
         """
         place, last = self.stages.rank, self.stages.size - 1
         count = len(rows.tokens)
@@ -51,7 +44,7 @@ class DividedDecoder(Decoder):
         return np.array(self.ops.to_host(y))
 
     def _take(self, count: int, shape: tuple[int, ...], source: int, number: int) -> Array:
-        """What another stage has computed for rows: an element of samples of `shape` each."""
+        """Receive `count` rows of activations from another stage."""
         dtype = self.model.parameters.compute_dtype
-        held = self._space.get(f"{number}", (count, *shape[1:]), dtype)
-        return self.neighbors.take(held, source, ACTIVATIONS, number)
+        buffer = self._space.get(f"{number}", (count, *shape[1:]), dtype)
+        return self.neighbors.take(buffer, source, ACTIVATIONS, number)

@@ -1,9 +1,8 @@
-"""Continuous batching: sequences join and leave between tokens.
+"""Continuous batching with a paged KV cache and prefix caching (Kwon et al., 2023).
 
-A pass has `ROWS` tokens: one each of the sequences that are being written, and what is left of the
-prompts of those that have just come. On a GPU prompts have longer passes of their own
-(`mpidl.generation.passes`). Where the cache is full, the sequence that came last gives its
-blocks back and is computed again later (Kwon et al., 2023).
+Each pass has `ROWS` rows: one per decoding sequence, with the rest filled by pending prompt tokens.
+On GPUs, prompts get separate prefill passes (`mpidl.generation.passes`). If the cache is full, the
+newest sequence is preempted and recomputed later.
 """
 
 from __future__ import annotations
@@ -37,15 +36,11 @@ ROOT = -1
 
 
 class BlockPool:
-    """Hands out numbers of blocks of `block` tokens, and finds those that hold known tokens.
+    """Allocates KV cache blocks of `block` tokens, and shares blocks between equal prefixes.
 
-    A full block is known by its tokens and the contents before it, so by all tokens up to its end.
-    Contents have numbers that are never used again, as those of blocks are: what stood behind a
-    block that holds something else by now is not found any more. A block is shared by the sequences
-    that begin with its tokens, and stays known when nobody uses it, until its memory is needed.
-
-    Args:
-        block: Tokens of a block.
+    A full block is keyed by its tokens and the content id of the preceding block. Content ids,
+    unlike block numbers, are never reused, so evicting a block also invalidates its successors. A
+    block without users stays cached until its memory is needed.
     """
 
     def __init__(self, count: int, block: int) -> None:
@@ -61,11 +56,11 @@ class BlockPool:
 
     @property
     def free(self) -> int:
-        """Blocks that can be taken."""
+        """The number of blocks that can be allocated."""
         return len(self._empty) + len(self._unused)
 
     def take(self) -> int | None:
-        """A block with arbitrary contents; None: all are used."""
+        """Allocate a block, evicting a cached one if necessary; None if all are in use."""
         if self._empty:
             number = self._empty.pop()
         elif self._unused:
@@ -83,7 +78,7 @@ class BlockPool:
             del self._known[key]
 
     def give_back(self, number: int) -> None:
-        """One user fewer."""
+        """Release one reference to a block."""
         self._users[number] -= 1
         if self._users[number]:
             return
@@ -93,10 +88,10 @@ class BlockPool:
             self._empty.append(number)
 
     def learn(self, number: int, before: int, tokens: Sequence[int]) -> None:
-        """Say what a full block holds.
+        """Register a full block in the prefix cache.
 
         Args:
-            before: The block before it; ROOT: it is the first.
+            before: The preceding block, or ROOT for the first.
         """
         key = (ROOT if before == ROOT else self._contents[before]), tuple(tokens)
         known = self._known.get(key)
@@ -108,11 +103,11 @@ class BlockPool:
             self._keys[number] = key
 
     def find(self, tokens: Sequence[int]) -> list[int]:
-        """Take the blocks that hold the beginning of a sequence; the caller is one more user.
+        """Acquire and return the cached blocks of the longest prefix of `tokens`.
 
-        At least one token is left to be computed, whose output is needed.
+        The last token is never included, because its logits must be computed.
         """
-        found: list[int] = []
+        blocks: list[int] = []
         before = ROOT
         for start in range(0, len(tokens) - self.block, self.block):
             number = self._known.get((before, tuple(tokens[start : start + self.block])))
@@ -120,9 +115,9 @@ class BlockPool:
                 break
             self._users[number] += 1
             self._unused.pop(number, None)
-            found.append(number)
+            blocks.append(number)
             before = self._contents[number]
-        return found
+        return blocks
 
 
 BLOCK = 16  # tokens
@@ -133,13 +128,13 @@ _Kind = Literal["all", "prompts", "written"]  # of tokens that a pass computes
 
 @dataclass(frozen=True)
 class Request:
-    """A text to go on with.
+    """A generation request.
 
     Attributes:
-        prompt: Tokens; at least one.
-        max_tokens: Tokens to be written, at most; fewer where the context of the model ends.
-        stop: Tokens that end the text, which are not part of it.
-        written: Tokens that were written before, by another engine: they count as if this one had.
+        prompt: Token ids; at least one.
+        max_tokens: Maximum number of tokens to generate; also limited by the context length.
+        stop: Token ids that end the completion and are not included in it.
+        written: Tokens that another engine has already generated for this request.
     """
 
     prompt: Sequence[int]
@@ -151,11 +146,13 @@ class Request:
 
 @dataclass(frozen=True)
 class Finished:
-    """A text that has ended.
+    """A finished completion.
 
     Attributes:
-        tokens: Those that were written.
-        reason: "length": as many as were wanted, or as fit; "stop": a stop token came.
+        number: The request id returned by `Engine.submit`.
+        tokens: The generated tokens.
+        reason: "length" if `max_tokens` or the context length was reached; "stop" after a stop
+            token.
     """
 
     number: int
@@ -168,9 +165,9 @@ class _Sequence:
     """A request that is being served.
 
     Attributes:
-        tokens: Prompt and what was written.
+        tokens: The prompt followed by the generated tokens.
         computed: Tokens whose keys and values are in the cache.
-        blocks: Where they are.
+        blocks: The cache blocks of this sequence.
     """
 
     number: int
@@ -185,7 +182,7 @@ class _Sequence:
         return self.tokens[len(self.request.prompt) :]
 
     def left(self, kind: _Kind) -> int:
-        """Tokens that a pass of this kind may compute."""
+        """Return the number of pending tokens that a pass of this kind may compute."""
         of_prompt = max(len(self.request.prompt) - self.computed, 0)
         if kind == "prompts":
             return of_prompt
@@ -200,14 +197,14 @@ def context_length(model: Model) -> int:
 
 
 class Engine:
-    """Generates texts for many requests at once.
+    """Generates completions for many requests with continuous batching.
 
     Args:
         model: A causal language model (gpt).
-        blocks: Blocks of the cache; 0: for 16 sequences of full length.
-        cache: See `Cache`.
-        make_decoder: Makes what passes tokens through the model, from the number of blocks, the
-            tokens of a block and `cache`; None: `Decoder`, on this rank.
+        blocks: Number of KV cache blocks; 0 allocates enough for 16 full-length sequences.
+        cache: KV cache format, "float" or "int8".
+        make_decoder: Builds the decoder from the block count, the block size and `cache`. None uses
+            a local `Decoder`.
         on_error: Called with the number of a request that fails and its error. The other requests
             of the batch continue. If None, `step` raises the error.
 
@@ -260,14 +257,14 @@ class Engine:
 
     @property
     def busy(self) -> bool:
-        """Whether there is something to do."""
+        """Whether any request is waiting or running."""
         return bool(self._waiting or self._running)
 
     def submit(self, request: Request) -> int:
-        """Add a request; returns its number.
+        """Queue a request and return its id.
 
         Raises:
-            ConfigError: It can never be served.
+            ConfigError: The prompt or `max_tokens` is invalid.
         """
         prompt = [int(token) for token in request.prompt]
         tokens = [*prompt, *(int(token) for token in request.written)]
@@ -290,24 +287,19 @@ class Engine:
         return number
 
     def cancel(self, number: int) -> None:
-        """Forget a request; its blocks are free again."""
+        """Cancel a request and free its cache blocks."""
         for sequence in [s for s in self._running if s.number == number]:
             self._release(sequence)
             self._running.remove(sequence)
         self._waiting = deque(s for s in self._waiting if s.number != number)
 
     def run(self) -> Iterator[Finished]:
-        """Work until all requests are served."""
+        """Run until all requests are done, yielding each as it finishes."""
         while self.busy:
             yield from self.step()[1]
 
     def step(self) -> tuple[list[tuple[int, int]], list[Finished]]:
-        """One pass.
-
-        Returns:
-            (number of the request, token) for each token that was written, and the requests that
-            have ended.
-        """
+        """Run one pass; return the new (request id, token) pairs and the finished requests."""
         self._admit()
         planned = self._plan()
         if not planned:
@@ -361,7 +353,7 @@ class Engine:
         return remaining, tokens
 
     def _end(self, sequence: _Sequence, token: int) -> Reason | None:
-        """Why a sequence ends with this token; None: it goes on."""
+        """Return why `token` ends a sequence, or None if it does not."""
         if token in sequence.request.stop:
             return "stop"
         written = len(sequence.written) + 1
@@ -370,7 +362,7 @@ class Engine:
         return None
 
     def _admit(self) -> None:
-        """Let requests in for which there are rows and blocks."""
+        """Start waiting requests while there are free rows and cache blocks."""
         while self._waiting and len(self._running) < ROWS:
             sequence = self._waiting[0]
             needed = -(-len(sequence.tokens) // BLOCK)
@@ -382,11 +374,11 @@ class Engine:
             self._running.append(sequence)
 
     def _known(self, sequence: _Sequence) -> int:
-        """Tokens that other sequences may share: where passes differ, those of the prompt."""
+        """Return how many tokens may be shared: with separate prefill, only the prompt."""
         return len(sequence.request.prompt if self._passes.prompt_rows else sequence.tokens)
 
     def _plan(self) -> list[tuple[_Sequence, int]]:
-        """Which sequences get how many rows; prompts and written tokens take turns on a GPU."""
+        """Assign rows to sequences. On GPUs, prefill and decode passes alternate."""
         if not self._passes.prompt_rows:
             return self._fill("all", ROWS)
         kinds: tuple[_Kind, _Kind] = ("prompts", "written")
@@ -398,11 +390,11 @@ class Engine:
         return []
 
     def _fill(self, kind: _Kind, rows: int) -> list[tuple[_Sequence, int]]:
-        """Those that are being written come first."""
+        """Assign up to `rows` rows, giving priority to decoding sequences."""
         order = sorted(self._running, key=lambda s: len(s.tokens) - s.computed > 1)
         planned: list[tuple[_Sequence, int]] = []
         for sequence in order:
-            if sequence not in self._running:  # it has given its blocks to another one
+            if sequence not in self._running:  # preempted earlier in this loop
                 continue
             count = min(rows, sequence.left(kind))
             if count and self._make_room(sequence, sequence.computed + count, planned):
@@ -413,7 +405,7 @@ class Engine:
     def _make_room(
         self, sequence: _Sequence, tokens: int, planned: Sequence[tuple[_Sequence, int]]
     ) -> bool:
-        """Blocks for the first `tokens` of a sequence; False: it has to wait for others."""
+        """Allocate blocks for `tokens` tokens, preempting newer sequences; False if it must wait."""
         busy = {id(other) for other, _ in planned}
         while len(sequence.blocks) * BLOCK < tokens:
             number = self.pool.take()
@@ -422,7 +414,7 @@ class Engine:
                 continue
             last = self._running[-1]
             if last is sequence or id(last) in busy:
-                return False  # an earlier one goes on, or takes the blocks of this one
+                return False  # an older sequence will finish, or preempt this one
             self._preempt(last)
         return True
 
@@ -438,7 +430,7 @@ class Engine:
         sequence.blocks, sequence.computed = [], 0
 
     def _advance(self, sequence: _Sequence, count: int) -> None:
-        """Note that rows are in the cache; full blocks can be found from now on."""
+        """Mark `count` more tokens as cached, and register newly full blocks."""
         before = sequence.computed
         sequence.computed += count
         until = min(sequence.computed, self._known(sequence))
@@ -448,7 +440,7 @@ class Engine:
             self.pool.learn(sequence.blocks[index], previous, tokens)
 
     def _ask(self, planned: Sequence[tuple[_Sequence, int]]) -> list[WantedToken]:
-        """For the next token of each sequence that is computed to its end."""
+        """Return a sampling request for each sequence whose last token is in this pass."""
         ends = itertools.accumulate(count for _, count in planned)
         return [
             WantedToken(end - 1, sequence.request.sampling, len(sequence.written), sequence.tokens)
@@ -477,13 +469,7 @@ class Engine:
 def generate(
     model: Model, requests: Sequence[Request], *, blocks: int = 0, cache: CacheKind = "float"
 ) -> list[Finished]:
-    """Texts for some requests, in their order.
-
-    Args:
-        model: See `Engine`.
-        blocks: See `Engine`.
-        cache: See `Engine`.
-    """
+    """Generate a completion for each request and return them in order; see `Engine`."""
     engine = Engine(model, blocks=blocks, cache=cache)
     for request in requests:
         engine.submit(request)

@@ -1,4 +1,4 @@
-"""What a smaller model or cache costs and brings: perplexity and speed of texts."""
+"""Measures perplexity and generation throughput, to evaluate quantization."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Contender = tuple[Model, CacheKind]
 
 
 def perplexity(model: Model, windows: NDArray[Any], cache: CacheKind = "float") -> float:
-    """Perplexity of the next tokens, computed as when a text is written, with a cache.
+    """Return the next-token perplexity, computed with the KV cache as in generation.
 
     Args:
         model: A causal language model.
@@ -49,11 +49,11 @@ def perplexity(model: Model, windows: NDArray[Any], cache: CacheKind = "float") 
 
 
 def tokens_per_second(contenders: Sequence[Contender], prompt: Sequence[int]) -> list[float]:
-    """Tokens a second of several greedy texts at once, medians of rounds that take turns.
+    """Return each contender's median greedy decoding throughput, timed in alternation.
 
     Args:
-        contenders: Models, and how their keys and values are kept.
-        prompt: Tokens that the texts begin with, a few.
+        contenders: Pairs of a model and a KV cache format.
+        prompt: A short prompt, as token ids.
     """
     seconds: list[list[float]] = [[] for _ in contenders]
     greedy = Sampling(temperature=0)
@@ -66,4 +66,4 @@ def tokens_per_second(contenders: Sequence[Contender], prompt: Sequence[int]) ->
             if round_:  # the first one warms up
                 seconds[index].append(time.perf_counter() - start)
             counts[index] = sum(len(each.tokens) for each in done)
-    return [count / median(own) for count, own in zip(counts, seconds, strict=True)]
+    return [count / median(times) for count, times in zip(counts, seconds, strict=True)]

@@ -1,9 +1,8 @@
-"""How an engine gets the next tokens of its texts: passes of a decoder, and the choice of tokens.
+"""Runs decoder passes and samples the next tokens, on the host or on the GPU.
 
-`HostPasses` brings the logits to the host, where tokens are chosen. On a GPU `DevicePasses` draws
-them there: only they come to the host. The tokens of a prompt go through long passes then, and
-those that are written through short ones, each in one captured graph. Passes of two shapes round
-differently, so which of them computes a token depends on its place in its own text alone.
+`HostPasses` copies the logits to the host. `DevicePasses` samples on the GPU, with long prefill
+passes and short decode passes that are replayed as a CUDA graph. The two shapes round differently,
+so the kind of pass that computes a token depends only on its position in its own sequence.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ from mpidl.generation.decoder import (
 )
 from mpidl.generation.sampling import Sampling, non_finite_logits
 
-LONG = 512  # rows of a pass over prompts
-HOW = 5  # numbers that say how a token is drawn
+LONG = 512  # maximum rows of a prefill pass
+HOW = 5  # sampling parameters per row
 Host = Mapping[str, Indices]
 
 
 class WantedToken(NamedTuple):
-    """A token that is wanted.
+    """A request to sample one token.
 
     Attributes:
-        row: Row of the pass from whose output it is chosen.
-        number: How many tokens of its text have been drawn before.
+        row: The row whose logits are sampled.
+        number: Number of tokens already generated for the sequence.
         previous: The prompt and the tokens generated so far.
     """
 
@@ -50,45 +49,39 @@ class WantedToken(NamedTuple):
 
 
 class DecodingPasses(Protocol):
-    """What an engine works with.
+    """The interface through which `Engine` runs passes.
 
     Attributes:
-        prompt_rows: Rows of a pass over prompts alone; 0: all passes have `ROWS` rows, of both.
+        prompt_rows: Rows of a prefill pass; 0 if prefill and decode share passes of `ROWS` rows.
     """
 
     prompt_rows: int
 
     def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
-        """One pass; returns the tokens that are asked for.
+        """Run one pass and return the sampled tokens.
 
         Args:
             rows: See `mpidl.generation.decoder.TokenRows`, on the host.
-            asked: At most `ROWS`.
+            asked: The tokens to sample; at most `ROWS`.
         """
 
 
 class HostPasses:
-    """Passes whose logits come to the host.
-
-    Args:
-        decoder: Perhaps of layers that several ranks have.
-        length: Tokens of the longest text.
-    """
+    """Copies the logits to the host and samples there; `length` is the context length."""
 
     def __init__(self, decoder: PassesTokens, length: int) -> None:
         self.prompt_rows = _rows_of_prompts(length) if decoder.ops.captures else 0
         self._decoder = decoder
 
     def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
-        """See `DecodingPasses.run`."""
-        places = [one.row for one in asked]
+        places = [wanted.row for wanted in asked]
         if len(rows["tokens"]) > ROWS:
             rows = {**rows, "wanted": np.array([*places, *[0] * (ROWS - len(places))], np.int64)}
             places = [*range(len(asked))]
         logits = self._decoder.logits(rows_on(self._decoder.ops, rows))
         return [
-            one.sampling.choose(logits[place], one.number, one.previous)
-            for place, one in zip(places, asked, strict=True)
+            wanted.sampling.choose(logits[place], wanted.number, wanted.previous)
+            for place, wanted in zip(places, asked, strict=True)
         ]
 
 
@@ -97,19 +90,19 @@ def _rows_of_prompts(length: int) -> int:
 
 
 @dataclass
-class _Shape:
-    """The memory of passes with so many rows: one array of numbers, with views of its parts.
+class _PassBuffers:
+    """Device buffers for passes with a given number of rows.
 
     Attributes:
-        numbers: All that comes from the host.
-        rows: Views of it.
-        wanted: (ROWS,) int64, the rows from which tokens are drawn.
-        how: (ROWS, HOW) int64: seed, number of the token in its text, temperature, top_k, top_p;
-            temperature and top_p as the bits of a float64. top_p 0: no token is wanted.
-        tokens: (ROWS,) int64, what was drawn.
-        launch: Does the pass again; None: it has to be captured.
-        allocations: Number of allocations of the backend when it was captured.
-        logits: (ROWS, vocabulary), the buffer that the pass writes its logits to.
+        numbers: One array that holds all inputs, so that a single copy uploads them.
+        rows: Views of `numbers`.
+        wanted: (ROWS,) int64, the rows to sample from.
+        how: (ROWS, HOW) int64: seed, token index, temperature, top_k and top_p, with the floats
+            stored as float64 bits. A top_p of 0 marks an unused entry.
+        tokens: (ROWS,) int64, the sampled tokens.
+        launch: Replays the captured graph; None before capture.
+        allocations: The backend's allocation count at capture time.
+        logits: (ROWS, vocabulary), the output buffer of the pass.
     """
 
     numbers: Array
@@ -122,8 +115,7 @@ class _Shape:
     logits: Any = None
 
     @classmethod
-    def make(cls, ops: Ops, rows: Host) -> _Shape:
-        """Memory for rows of these shapes."""
+    def make(cls, ops: Ops, rows: Host) -> _PassBuffers:
         parts = {name: array.shape for name, array in rows.items()}
         parts |= {"wanted": (ROWS,), "how": (ROWS, HOW)}
         ends = np.cumsum([int(np.prod(shape)) for shape in parts.values()])
@@ -137,25 +129,19 @@ class _Shape:
 
 
 class DevicePasses:
-    """Passes on a GPU.
-
-    Args:
-        decoder: Decoder of all layers, on this rank.
-        length: Tokens of the longest text.
-    """
+    """Runs passes and samples on a single GPU; `length` is the context length."""
 
     def __init__(self, decoder: Decoder, length: int) -> None:
         self.prompt_rows = _rows_of_prompts(length)
         self._decoder = decoder
-        self._shapes: dict[int, _Shape] = {}
+        self._shapes: dict[int, _PassBuffers] = {}
         self._last = after_attention(decoder.model)  # from here on only the wanted rows matter
 
     def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
-        """See `DecodingPasses.run`."""
         ops, count = self._decoder.ops, len(rows["tokens"])
         shape = self._shapes.get(count)
         if shape is None:
-            shape = self._shapes[count] = _Shape.make(ops, rows)
+            shape = self._shapes[count] = _PassBuffers.make(ops, rows)
         parts = [*rows.values(), *_describe(asked)]
         shape.numbers[...] = ops.to_device(np.concatenate([part.reshape(-1) for part in parts]))
         if count > ROWS:
@@ -176,7 +162,7 @@ class DevicePasses:
                 tokens[index] = wanted.sampling.choose(logits, wanted.number, wanted.previous)
         return tokens
 
-    def _pass(self, shape: _Shape, rows: TokenRows) -> None:
+    def _pass(self, shape: _PassBuffers, rows: TokenRows) -> None:
         decoder, x = self._decoder, rows.tokens
         for index, layer in enumerate(decoder.model.layers):
             if index == self._last:
@@ -187,12 +173,12 @@ class DevicePasses:
 
 
 def _describe(asked: Sequence[WantedToken]) -> tuple[Indices, Indices]:
-    """Which rows tokens are drawn from, and how."""
+    """Pack the row indices and sampling parameters for the sampling kernel."""
     wanted, how = np.zeros(ROWS, np.int64), np.zeros((ROWS, HOW), np.int64)
-    for index, one in enumerate(asked):
-        way = one.sampling
-        wanted[index] = one.row
-        how[index, [1, 3]] = one.number, way.top_k
-        how[index, 0] = np.uint64(way.seed).view(np.int64)
-        how[index, [2, 4]] = np.array([way.temperature, way.top_p]).view(np.int64)
+    for index, request in enumerate(asked):
+        sampling = request.sampling
+        wanted[index] = request.row
+        how[index, [1, 3]] = request.number, sampling.top_k
+        how[index, 0] = np.uint64(sampling.seed).view(np.int64)
+        how[index, [2, 4]] = np.array([sampling.temperature, sampling.top_p]).view(np.int64)
     return wanted, how

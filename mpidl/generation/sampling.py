@@ -1,4 +1,4 @@
-"""How the next token is chosen from the outputs of the model."""
+"""Samples the next token from the model's logits."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def non_finite_logits() -> MpidlError:
 
 @dataclass(frozen=True)
 class Sampling:
-    """How tokens are drawn.
+    """Sampling parameters for text generation.
 
     Attributes:
-        temperature: Divides the logits; 0: always the most probable token.
-        top_k: Only the most probable tokens are drawn; 0: any number.
-        top_p: Only the most probable tokens that together have this probability are drawn (Holtzman
-            et al., 2020).
-        seed: The same tokens are drawn for a seed, whatever else is generated at the same time.
+        temperature: Divides the logits. 0 selects greedy decoding.
+        top_k: Sample only from the k most probable tokens. 0 disables it.
+        top_p: Nucleus sampling: sample only from the most probable tokens with this total
+            probability (Holtzman et al., 2020).
+        seed: Random seed. The result does not depend on other requests in the batch.
         repetition_penalty: Divides the positive logits, and multiplies the negative logits, of
             tokens that occur in the prompt or the completion (Keskar et al., 2019). 1 disables it.
     """
@@ -62,7 +62,7 @@ class Sampling:
 
         Args:
             logits: (vocabulary,) of the last token.
-            number: How many tokens of this sequence have been drawn before.
+            number: Number of tokens already generated for this sequence.
             previous: The prompt and the tokens generated so far, for `repetition_penalty`.
 
         Raises:

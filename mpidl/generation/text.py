@@ -1,4 +1,4 @@
-"""Between texts and tokens: bytes, or a tokenizer of Hugging Face."""
+"""Tokenization, end-of-text (EOS) token lookup and incremental detokenization."""
 
 from __future__ import annotations
 
@@ -94,27 +94,27 @@ def _choose_by_name(name: Path, special: Sequence[str]) -> list[str]:
 
 
 BYTES = 256
-UNKNOWN = 128  # characters of a word that is no token, with the spaces around it
+UNKNOWN = 128  # assumed maximum length of an out-of-vocabulary word, including spaces
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
-CONTEXT = 4  # tokens in front of a text that are decoded with it
+CONTEXT = 4  # preceding tokens that are decoded as context
 
 
 class Coder:
-    """Encodes prompts and decodes what was written.
+    """Encodes prompts and decodes completions, as bytes or with a Hugging Face tokenizer.
 
     Args:
-        vocabulary: Tokens that the model knows.
-        tokenizer: The file that the data were made with; None: tokens are bytes.
-        setting: That names the file, for messages.
-        known: What the tokens of the training data refer to, as far as the model knows.
+        vocabulary: Vocabulary size of the model.
+        tokenizer: The tokenizer of the training data; None means that tokens are bytes.
+        setting: The setting or option that names the tokenizer, for error messages.
+        known: The tokenizer identity stored with the model, if any.
         eos: The end-of-text tokens stored with the model. If empty, the tokenizer's are used.
 
     Attributes:
-        longest: Characters that one token stands for at most.
+        longest: Maximum number of characters per token.
         eos: The end-of-text tokens. Empty if neither the model nor the tokenizer defines any.
 
     Raises:
-        ConfigError: The model was not trained on bytes, or on another tokenizer.
+        ConfigError: The tokenizer does not match the model's vocabulary.
         DataError: The file cannot be read.
     """
 
@@ -128,16 +128,16 @@ class Coder:
         eos: Sequence[int] = (),
     ) -> None:
         self._tokenizer: Any = None if tokenizer is None else load_tokenizer(tokenizer)
-        own, count, self.longest = AS_BYTES, BYTES, 1
+        identity, count, self.longest = AS_BYTES, BYTES, 1
         if self._tokenizer is not None:
             tokens = self._tokenizer.get_vocab()
-            own, count = name_vocabulary(self._tokenizer), max(tokens.values(), default=-1) + 1
+            identity, count = name_vocabulary(self._tokenizer), max(tokens.values(), default=-1) + 1
             self.longest = max(UNKNOWN, *map(len, tokens))
-        if count != vocabulary or (known or {}).get("tokenizer", own) != own:
+        if count != vocabulary or (known or {}).get("tokenizer", identity) != identity:
             what = "bytes" if tokenizer is None else f"the {count:,} tokens of {tokenizer}"
             is_option = setting.startswith("--")
             raise ConfigError(
-                f"the model knows {vocabulary:,} tokens, which are not {what}",
+                f"the model's vocabulary of {vocabulary:,} tokens does not match {what}",
                 where=setting,
                 remedy="name the tokenizer that the data were sharded with",
                 option=setting if is_option else "",
@@ -149,30 +149,28 @@ class Coder:
             self.eos = tokenizer_eos_tokens(tokenizer, self._tokenizer)
 
     def encode(self, text: str) -> list[int]:
-        """The tokens of a text."""
         if self._tokenizer is None:
             return list(text.encode())
         # `encode` would hold Python's interpreter lock
         return list(self._tokenizer.encode_batch([text], add_special_tokens=False)[0].ids)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """The text of tokens; a replacement character for bytes that are no UTF-8."""
+        """Decode tokens, with replacement characters for invalid UTF-8."""
         if self._tokenizer is None:
             return bytes(tokens).decode("utf-8", errors="replace")
         return str(self._tokenizer.decode(list(tokens), skip_special_tokens=False))
 
 
 class Stream:
-    """The text of tokens that come one after another, without halves of characters.
-
-    Only the last tokens are decoded again, those that may change what is not shown yet.
+    """Detokenizes incrementally, without emitting partial characters or stop strings.
 
     Args:
-        stop: Texts that end the text; they are not part of it.
-        before: Tokens in front, as of the prompt: some tokenizers write the first one otherwise.
+        stop: Strings that end the completion and are not included in it.
+        before: Preceding tokens, such as the prompt; some tokenizers decode a first token
+            differently.
 
     Attributes:
-        stopped: Whether one of them has come.
+        stopped: Whether a stop string has occurred.
     """
 
     def __init__(self, coder: Coder, stop: Sequence[str] = (), before: Sequence[int] = ()) -> None:
@@ -182,11 +180,11 @@ class Stream:
         self._tokens = list(before[-CONTEXT:])
         self._known = len(self._tokens)  # tokens of `_shown`
         self._shown = coder.decode(self._tokens) if before else ""
-        self._held = ""  # may be the beginning of a stop text
+        self._pending = ""  # may be the beginning of a stop text
         self.stopped = False
 
     def add(self, token: int) -> str:
-        """What can be shown now."""
+        """Add a token and return the text that is now final."""
         self._tokens.append(token)
         text = self._coder.decode(self._tokens)
         if text.endswith(REPLACEMENT):
@@ -198,23 +196,23 @@ class Stream:
         return self._check(new)
 
     def rest(self) -> str:
-        """What is left at the end."""
+        """Return the remaining text at the end of the completion."""
         new = self._coder.decode(self._tokens)[len(self._shown) :]
-        found = self._check(new)
-        held, self._held = self._held, ""
-        return found + held
+        text = self._check(new)
+        pending, self._pending = self._pending, ""
+        return text + pending
 
     def _check(self, new: str) -> str:
-        """What of a text comes before a stop text, or cannot be the beginning of one."""
+        """Return the text before a stop string, holding back any possible prefix of one."""
         if self.stopped:
             return ""
-        text = self._held + new
+        text = self._pending + new
         places = [place for stop in self._stop if (place := text.find(stop)) >= 0]
         if places:
-            self.stopped, self._held = True, ""
+            self.stopped, self._pending = True, ""
             return text[: min(places)]
         longest = max((len(stop) - 1 for stop in self._stop), default=0)
         sizes = range(min(longest, len(text)), 0, -1)
-        held = next((n for n in sizes if any(s.startswith(text[-n:]) for s in self._stop)), 0)
-        self._held = text[len(text) - held :]
-        return text[: len(text) - held]
+        pending = next((n for n in sizes if any(s.startswith(text[-n:]) for s in self._stop)), 0)
+        self._pending = text[len(text) - pending :]
+        return text[: len(text) - pending]

@@ -1,1 +1,1 @@
-"""Models that are divided among ranks."""
+"""Model parallelism: tensor, pipeline, sequence and expert parallelism."""

@@ -1,4 +1,4 @@
-"""How a model is divided anew when there are fewer ranks than at the start."""
+"""Chooses a new parallel layout after ranks have been lost."""
 
 from __future__ import annotations
 
@@ -10,35 +10,28 @@ from mpidl.parallel.section import ParallelConfig
 
 
 def divide_anew(config: ParallelConfig, ranks: int) -> ParallelConfig | None:
-    """As many replicas as there is room for, each divided as before.
+    """Return the layout for a reduced number of ranks, or None if no layout fits.
 
-    Where there is not room for one, fewer ranks divide its tensors and layers: as many as possible,
-    since each then has more of the model in its memory.
-
-    Args:
-        config: How the run began.
-        ranks: How many there are now.
-
-    Returns:
-        None where no division of the model fits.
+    The model-parallel sizes are kept if at least one replica fits. Otherwise the tensor and
+    pipeline sizes shrink as little as possible, because memory per rank grows as they shrink.
     """
     if math.prod(config.sizes.values()) <= ranks:
         return replace(config, data=-1)
-    # parts of tensors stay whole multiples; named first layers stay those of the stages
+    # the tensor size must divide the old one, and `cut_at` fixes the number of stages
     stages = [config.pipeline] if config.cut_at else range(1, config.pipeline + 1)
     tensors = [size for size in range(1, config.tensor + 1) if config.tensor % size == 0]
     most = ranks // (config.sequence * config.expert)
-    found = [(t * p, t, p) for t in tensors for p in stages if t * p <= most]
-    if not found:
+    candidates = [(t * p, t, p) for t in tensors for p in stages if t * p <= most]
+    if not candidates:
         return None
-    _, tensor, pipeline = max(found)
+    _, tensor, pipeline = max(candidates)
     return replace(config, data=-1, tensor=tensor, pipeline=pipeline)
 
 
 def count_fitting(config: ParallelConfig, ranks: int) -> int:
-    """How many of so many ranks `divide_anew` uses; 0: none."""
-    found = divide_anew(config, ranks)
-    if found is None:
+    """Return how many of `ranks` ranks `divide_anew` uses; 0 if no layout fits."""
+    layout = divide_anew(config, ranks)
+    if layout is None:
         return 0
-    model = math.prod(found.sizes.values())
+    model = math.prod(layout.sizes.values())
     return ranks // model * model

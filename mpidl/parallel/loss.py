@@ -1,4 +1,4 @@
-"""Relative error of samples whose rows are divided among ranks."""
+"""Losses of sharded outputs: vocabulary-parallel cross-entropy and relative L2 error."""
 
 from __future__ import annotations
 
@@ -14,11 +14,7 @@ from mpidl.parallel.layers.sharded import Gathered
 
 
 def divide_loss(loss: Loss, last: Layer, group: Group) -> Loss:
-    """The loss of this rank's classes, where ranks divide them and need nothing but their sums.
-
-    Args:
-        loss: The loss of whole outputs.
-    """
+    """Return a vocabulary-parallel loss if `loss` and the last layer allow it, or else `loss`."""
     if isinstance(last, Gathered) and type(loss) is CrossEntropy and loss.is_plain:
         last.leaves_apart = True
         return DividedCrossEntropy(loss, group, last.part)
@@ -26,14 +22,13 @@ def divide_loss(loss: Loss, last: Layer, group: Group) -> Loss:
 
 
 class DividedCrossEntropy(CrossEntropy):
-    """The loss of all classes, from the logits of some of them on each rank.
+    """Cross-entropy of logits that are sharded by class (Shoeybi et al., 2019).
 
-    Ranks exchange a few numbers a row instead of the logits (Shoeybi et al., 2019): three where
-    targets are labels, six where they are shares of classes.
+    Instead of the logits, ranks exchange three numbers per row, or six with soft labels.
 
     Args:
-        loss: The loss of whole logits; without options.
-        part: The first class of this rank, and the one behind its last.
+        loss: The unsharded loss, which must have no options set.
+        part: This rank's range [start, stop) of classes.
     """
 
     def __init__(self, loss: CrossEntropy, group: Group, part: tuple[int, int]) -> None:
@@ -43,42 +38,42 @@ class DividedCrossEntropy(CrossEntropy):
         self.part = part
 
     def __call__(self, outputs: Array, targets: Array, global_count: int) -> LossResult:
-        """See `Loss`; targets are labels of all classes, or shares of all."""
+        """Compute the loss from global class indices or full soft labels."""
         if targets.dtype.kind == "f":
             targets = self.ops.xp.ascontiguousarray(targets[..., slice(*self.part)])
         return super().__call__(outputs, targets, global_count)
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
-        """See `Loss.compute`; collective. The gradient is that of this rank's logits."""
+        """Compute the loss and the gradient of the local logits. Collective."""
         xp: Any = self.ops.xp
         logits: Any = outputs.reshape(-1, outputs.shape[-1])
         positions = max(math.prod(outputs.shape[1:-1]), 1)
         factor, rows = scale / positions, len(logits)
         losses = self.workspace.get("losses", (rows,), accumulator(outputs.dtype))
-        found: Any = self.workspace.get("correct", (rows,), np.uint8)
+        correct: Any = self.workspace.get("correct", (rows,), np.uint8)
         gradient = self.workspace.get("gradient", logits.shape, outputs.dtype)
-        # with the first class as label: the softmax over this rank's classes, once that is undone
+        # Get the local softmax from the fused kernel: pass class 0 as label, then undo its term.
         first = xp.zeros(rows, np.int64)
-        self.ops.softmax_cross_entropy(logits, first, losses, gradient, found, factor, 0.0)
+        self.ops.softmax_cross_entropy(logits, first, losses, gradient, correct, factor, 0.0)
         gradient[:, 0] += factor
         sums = losses + logits[:, 0].astype(losses.dtype)  # logarithms of sums of exponentials
-        kind = _Shares if targets.dtype.kind == "f" else _Labels
+        kind = _SoftLabels if targets.dtype.kind == "f" else _Labels
         wanted = kind(xp, logits, targets, self.part[0])
-        every = self._gather([sums, logits.max(axis=1), *wanted.numbers], losses)
-        total = every[0, 0]
-        for other in every[1:, 0]:
+        gathered = self._gather([sums, logits.max(axis=1), *wanted.numbers], losses)
+        total = gathered[0, 0]
+        for other in gathered[1:, 0]:
             total = xp.logaddexp(total, other)
-        weight, logit, best = wanted.combine(every[:, 2:])
+        weight, logit, best = wanted.combine(gathered[:, 2:])
         losses[...] = weight * total - logit
-        found[...] = (weight > 0) & (every[:, 1].max(axis=0) <= best)
+        correct[...] = (weight > 0) & (gathered[:, 1].max(axis=0) <= best)
         gradient *= (xp.exp(sums - total) * weight).astype(gradient.dtype)[:, None]
         wanted.subtract(gradient, factor)
         known = None if targets.dtype.kind == "f" else self.find_known(targets)
         shape = outputs.shape
-        return LossResult(gradient.reshape(shape), len(outputs), losses, positions, found, known)
+        return LossResult(gradient.reshape(shape), len(outputs), losses, positions, correct, known)
 
     def _gather(self, numbers: list[Any], like: Array) -> Any:
-        """Numbers (rows,) of all ranks: (ranks, numbers, rows)."""
+        """All-gather per-row statistics into an array (ranks, numbers, rows)."""
         xp: Any = self.ops.xp
         every = xp.empty((self.group.size, len(numbers), len(like)), like.dtype)
         every[self.group.rank] = xp.stack([each.astype(like.dtype) for each in numbers])
@@ -87,7 +82,7 @@ class DividedCrossEntropy(CrossEntropy):
 
 
 class _Labels:
-    """One class of each row; none where the label is negative.
+    """Hard targets: one class index per row; negative labels are ignored.
 
     Args:
         xp: The array module.
@@ -96,7 +91,7 @@ class _Labels:
         start: The first class of this rank.
 
     Attributes:
-        numbers: What the other ranks have to know, each (rows,).
+        numbers: The per-row statistics to all-gather.
     """
 
     def __init__(self, xp: Any, logits: Any, targets: Any, start: int) -> None:
@@ -107,17 +102,17 @@ class _Labels:
         self.numbers = [xp.where(self.own, logits[self.place], 0)]
 
     def combine(self, every: Any) -> tuple[Any, Any, Any]:
-        """Weight of each row, its weighted logit, and the logit of its heaviest class."""
+        """Return each row's weight, weighted target logit and top target's logit."""
         logit = every[:, 0].sum(axis=0)
         return self.known, logit, logit
 
     def subtract(self, gradient: Any, factor: float) -> None:
-        """Take the targets out of the gradient."""
+        """Subtract the targets from the softmax in `gradient`."""
         gradient[self.place] -= (self.own * factor).astype(gradient.dtype)
 
 
-class _Shares:
-    """A share of each class, of samples that are mixed; arguments and methods as of `_Labels`."""
+class _SoftLabels:
+    """Soft targets, as produced by mixup; same interface as `_Labels`."""
 
     def __init__(self, xp: Any, logits: Any, targets: Any, start: int) -> None:
         self.xp = xp
@@ -140,12 +135,9 @@ class _Shares:
 
 
 class DividedRelativeL2(RelativeL2Loss):
-    """||output - target|| / ||target|| of whole samples, of which each rank has some rows.
+    """||output - target|| / ||target|| of samples whose rows are partitioned among ranks.
 
-    The norms are those of all rows: relative errors of parts would be another loss.
-
-    Args:
-        loss: The loss of whole samples.
+    The norms are taken over whole samples; averaging per-part errors would be a different loss.
     """
 
     def __init__(self, loss: RelativeL2Loss, group: Group) -> None:
@@ -153,7 +145,7 @@ class DividedRelativeL2(RelativeL2Loss):
         self.group = group
 
     def _compare(self, rows: Array, targets: Array, scale: float) -> tuple[Array, Array]:
-        """Losses of whole samples, and the gradient of this rank's rows. Collective.
+        """Return the per-sample losses and the gradient of the local rows. Collective.
 
         `scale` is that of a mean over as many parts as there are ranks, whose gradients are summed.
         """

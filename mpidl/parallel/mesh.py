@@ -1,4 +1,4 @@
-"""The ranks of a job as a grid: which of them divide the data, and which divide the model."""
+"""The device mesh: the ranks of a job arranged on data- and model-parallel axes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mpidl.errors import ConfigError
 
 
 class MeshCoordinates(NamedTuple):
-    """The place of a rank on each axis of a mesh; see `Mesh`."""
+    """The index of a rank on each axis of a `Mesh`."""
 
     data: int
     expert: int
@@ -21,17 +21,9 @@ class MeshCoordinates(NamedTuple):
 
 @dataclass(frozen=True)
 class Mesh:
-    """How many ranks there are on each axis. The last axis varies fastest.
+    """The number of ranks on each parallel axis; see `ParallelConfig` for the axes.
 
-    Neighboring ranks are usually on one node. Ranks that exchange activations many times in a step
-    are neighbors; the ranks of a replica group meet once.
-
-    Attributes:
-        data: Replicas of the model; each takes its part of the global batch.
-        expert: Ranks that have other experts and other samples.
-        pipeline: Stages that the layers are cut into.
-        sequence: Ranks that divide each sample along its first axis.
-        tensor: Ranks that divide the parameters of each layer.
+    The last axis varies fastest, so the ranks that communicate most are usually on the same node.
     """
 
     data: int = 1
@@ -42,15 +34,14 @@ class Mesh:
 
     @classmethod
     def over(cls, ranks: int, *, data: int = -1, **sizes: int) -> Mesh:
-        """The mesh of a job.
+        """Build the mesh for a job of `ranks` ranks.
 
         Args:
-            data: Replicas; -1: as many as there is room for, or 1 where another axis takes that.
-            **sizes: Sizes of the other axes, one of which may be -1 too; those that are left out
-                have the size 1.
+            data: Number of replicas. -1 uses all remaining ranks, or means 1 if another size is -1.
+            **sizes: Sizes of the other axes (default 1); one of them may be -1.
 
         Raises:
-            ConfigError: The ranks cannot be divided so.
+            ConfigError: The sizes do not match the number of ranks.
         """
         filled = next((name for name, size in sizes.items() if size == -1), "data")
         given = {"data": data, **sizes}
@@ -67,11 +58,10 @@ class Mesh:
 
     @property
     def model(self) -> int:
-        """Ranks that one replica is divided among."""
+        """The number of ranks per model replica."""
         return self.expert * self.pipeline * self.sequence * self.tensor
 
     def coordinates(self, rank: int) -> MeshCoordinates:
-        """The place of a rank."""
         places = []
         for size in (self.tensor, self.sequence, self.pipeline, self.expert):
             rank, place = divmod(rank, size)
@@ -80,10 +70,10 @@ class Mesh:
 
 
 def _refuse(ranks: int, sizes: dict[str, int], *, fills: bool) -> ConfigError:
-    """The error for sizes that do not fit the ranks; `fills`: another axis takes what is left."""
+    """Return the error for sizes that do not match `ranks`; `fills` means one size was -1."""
     count = math.prod(sizes.values())
     near = (ranks // count * count, ranks + -ranks % count) if fills else (count,)
-    counts = " or ".join(str(one) for one in near if one)
+    counts = " or ".join(str(total) for total in near if total)
     sizes = {name: size for name, size in sizes.items() if size > 1} or sizes
     name, size = max(sizes.items(), key=lambda item: item[1])
     rest = count // size

@@ -1,4 +1,4 @@
-"""The communicators of a mesh, and this rank's part of a model."""
+"""Builds the process groups of a mesh and this rank's shard of a model."""
 
 from __future__ import annotations
 
@@ -28,19 +28,17 @@ from mpidl.parallel.section import ParallelConfig
 from mpidl.parallel.sequence import DividedSamples, divide_samples
 from mpidl.parallel.tensor import divide_tensors
 
-REPEATED = 0.1  # of the work of a pass: worth a note
+REPEATED = 0.1  # report if a larger fraction of the work is redundant
 
 
 @dataclass(frozen=True)
 class Replicas(Context):
-    """The ranks that have the same part of the model, one of each replica.
+    """The context of the ranks that hold the same model shard, one from each replica.
 
-    An error that they agree on is not known to the other ranks of their replicas, which wait for
-    them: it ends the job.
+    Errors raised through it abort the job, because the other ranks of each replica do not see them.
     """
 
     def raise_on_all(self, error: Exception | None, activity: str) -> None:
-        """See `Context.raise_on_all`."""
         try:
             super().raise_on_all(error, activity)
         except MpidlError as shared:
@@ -53,20 +51,22 @@ def _raise_alone(error: MpidlError) -> NoReturn:
 
 @dataclass
 class Division:
-    """This rank's place in a mesh, and its part of the model.
+    """The model-parallel state of this rank: its mesh position and its process groups.
+
+    Also available as `ModelParallel`.
 
     Attributes:
-        replicas: The ranks that have the same part of the model.
-        data_ranks: The ranks that have other samples: replicas, and those with other experts.
-        replica: The ranks that have one model together.
-        stages: Those of them that differ in their layers only, in order.
-        sequence: Those that differ in the positions that they have of each sample.
-        tensor: Those that differ in what they have of each layer.
-        expert: Those that differ in their experts and samples.
-        tensor_nodes: On how many nodes the ranks lie that differ in nothing but their part of each
-            layer; the largest number of all such groups.
-        samples: How samples are divided, once there is a model.
-        lending: Copies of the parameters that several stages use, once `lend` was called.
+        at: This rank's coordinates in the mesh.
+        replicas: The ranks that hold the same model shard.
+        data_ranks: The ranks that process different samples: the data and expert axes.
+        replica: The ranks that together hold one model replica.
+        stages: The pipeline-parallel group, in stage order.
+        sequence: The sequence-parallel group.
+        tensor: The tensor-parallel group.
+        expert: The expert-parallel group.
+        tensor_nodes: The largest number of nodes that any tensor-parallel group spans.
+        samples: The sequence-parallel layout, set by `divide`.
+        lending: Copies of the parameters that are tied across stages, set by `lend`.
     """
 
     context: Context
@@ -86,13 +86,13 @@ class Division:
 
     @classmethod
     def of(cls, config: ParallelConfig, context: Context) -> Division:
-        """Divide the ranks of a job. Collective.
+        """Create the process groups for a job. Collective.
 
-        Ranks are taken node by node, however the launcher has spread them. In a job that survives
-        the loss of ranks they are numbered so already, and a spare keeps the place of a lost one.
+        Ranks are ordered by node, regardless of the launcher's placement. Fault-tolerant jobs keep
+        their rank order, so that a spare takes over the position of a lost rank.
 
         Raises:
-            ConfigError: There are not as many ranks as the axes need.
+            ConfigError: The parallel sizes do not match the number of ranks.
         """
         mesh = Mesh.over(context.size, data=config.data, **config.sizes)
         nodes = context.allgather_object(context.node, int)
@@ -105,11 +105,11 @@ class Division:
         at = mesh.coordinates(place)
 
         def group(name: str, *axes: str) -> Group:
-            """The ranks that differ on these axes only."""
+            """Return the group of ranks that differ only on these axes."""
             comm = _split(context, mesh, at._replace(**dict.fromkeys(axes, 0)), place)
-            made = Group(comm, name=f"{name} of rank {context.rank}")
+            created = Group(comm, name=f"{name} of rank {context.rank}")
             comm.Free()  # the group has a clone
-            return made
+            return created
 
         known = {name: getattr(context, name) for name in Context.__dataclass_fields__}
 
@@ -147,30 +147,31 @@ class Division:
         rules: Mapping[str, Split] | None = None,
         ops: Ops | None = None,
     ) -> tuple[list[Layer], list[range]]:
-        """This rank's part of a model.
+        """Shard a model for this rank.
 
         Args:
-            layers: All layers of the model; they are changed.
-            rules: How the model divides its layers, see `mpidl.models.ModelFunction.split`.
-            ops: The backend, for stages that take equally long.
+            layers: All layers of the model; modified in place.
+            rules: The model's sharding rules; see `mpidl.models.ModelFunction.split`.
+            ops: The backend; needed for `cut = "measured"`.
 
         Returns:
-            All layers as this rank has them, and which of them are in its stages.
+            All layers in their local form, and the index range of each of this rank's pipeline
+            stages.
         """
         reject_torch_module(layers, self.config)
-        own = self._cut(layers, shape, ops)
-        found = list(layers)
+        stages = self._cut(layers, shape, ops)
+        sharded = list(layers)
         if self.expert.size > 1:
-            found = divide_experts(found, self.expert)
+            sharded = divide_experts(sharded, self.expert)
         if self.tensor.size > 1:
-            found = divide_tensors(found, shape, self.tensor, rules)
+            sharded = divide_tensors(sharded, shape, self.tensor, rules)
         if self.sequence.size > 1:
-            self.samples = divide_samples(found, shape, self.sequence)
-            found = self.samples.layers
-        return found, own
+            self.samples = divide_samples(sharded, shape, self.sequence)
+            sharded = self.samples.layers
+        return sharded, stages
 
     def _cut(self, layers: Sequence[Layer], shape: Shape, ops: Ops | None) -> list[range]:
-        """The layers of this rank's stages. Collective where passes are measured."""
+        """Return the layer ranges of this rank's stages. Collective if they are measured."""
         config, ranks = self.config, self.stages.size
         if ranks == 1:
             return [range(len(layers))]
@@ -179,17 +180,17 @@ class Division:
             return cut_at(layers, shape, config.cut_at, count)[self.stages.rank :: ranks]
         seconds: list[float] = []
         if config.cut == "measured" and ops is not None:
-            own = measure_layers(layers, shape, ops) if self.context.is_root else []
-            seconds = self.context.bcast_object(own, list[float])
+            measured = measure_layers(layers, shape, ops) if self.context.is_root else []
+            seconds = self.context.bcast_object(measured, list[float])
         return cut_layers(layers, shape, count, config.cut, seconds)[self.stages.rank :: ranks]
 
     def notes(self) -> Iterator[str]:
-        """What makes this division slower than its user may think, once there is a model."""
+        """Yield performance warnings about this layout. Call this after `divide`."""
         if self.tensor_nodes > 1:
             yield (
-                f"the {self.tensor.size} ranks that divide each layer (parallel.tensor) lie on "
-                f"{self.tensor_nodes} nodes, and wait for the network in every layer; choose no "
-                "more than there are on a node, and parallel.pipeline between nodes"
+                f"the {self.tensor.size} ranks that divide each layer (parallel.tensor) span "
+                f"{self.tensor_nodes} nodes, and wait for the network in every layer; keep "
+                "parallel.tensor within a node, and use parallel.pipeline across nodes"
             )
         samples = self.samples
         if samples is not None and samples.repeated > REPEATED:
@@ -199,7 +200,7 @@ class Division:
             )
 
     def connect(self, model: Model) -> None:
-        """Sum figures of the whole model, such as norms; before a strategy is made."""
+        """Install the reductions for model-wide norms. Call this before creating a strategy."""
         parameters = model.parameters
         if self.stages.size > 1:
             parameters.reduce_layers = partial(
@@ -210,16 +211,15 @@ class Division:
             parameters.reduce_parts = _PartSums(parameters, groups)
 
     def lend(self, model: Model) -> TiedCopies:
-        """What keeps copies of the model's parameters; the same one each time. Collective."""
+        """Return the manager of the model's tied parameters, creating it once. Collective."""
         if self.lending is None or self.lending.parameters is not model.parameters:
             self.lending = TiedCopies(model.parameters, self.stages)
         return self.lending
 
     def sum_gradients(self, parameters: FlatParameters, start: int, stop: int) -> None:
-        """Add the gradients [start, stop) of the ranks that had other parts of the same samples.
+        """All-reduce the gradients [start, stop) over the sequence and expert groups.
 
-        Also those of ranks with other experts, but for the experts: their tokens have come from all
-        of these ranks.
+        Expert weights are not reduced over the expert group: they already saw all its tokens.
         """
         if self.sequence.size > 1:
             for part in parameters.storage.gradient_range(start, stop):
@@ -235,17 +235,20 @@ class Division:
 
     @property
     def schedule(self) -> Schedule:
-        """In which order the ranks of a pipeline do their passes."""
+        """The pipeline schedule."""
         return SCHEDULES[self.config.schedule]
 
     def neighbors(self, ops: Ops) -> Neighbors:
-        """Messages to the stages before and after this one."""
+        """Create a channel to the previous and next pipeline stages."""
         return Neighbors(self.stages, ops, WIRES[self.config.activations])
 
     @property
     def is_last(self) -> bool:
         """Whether this rank computes the loss."""
         return self.stages.rank == self.stages.size - 1
+
+
+ModelParallel = Division
 
 
 def reject_torch_module(layers: Sequence[Layer], config: ParallelConfig) -> None:
@@ -262,7 +265,7 @@ def reject_torch_module(layers: Sequence[Layer], config: ParallelConfig) -> None
 
 
 class _PartSums:
-    """Sums over the ranks that divide tensors; those that all of them have count once."""
+    """Sums per-tensor values over the sharding groups, counting replicated tensors once."""
 
     def __init__(self, parameters: FlatParameters, groups: Mapping[str, Group]) -> None:
         slabs = [slot.spec.slab for slot in parameters.slots.values()]
@@ -279,7 +282,7 @@ class _PartSums:
 
 
 def _split(context: Context, mesh: Mesh, fixed: MeshCoordinates, place: int) -> Any:
-    """The communicator of the ranks that have these coordinates in common."""
+    """Return the communicator of the ranks that share the coordinates `fixed`."""
     color = 0
     for coordinate, size in zip(fixed, vars(mesh).values(), strict=True):
         color = color * size + coordinate
@@ -287,6 +290,6 @@ def _split(context: Context, mesh: Mesh, fixed: MeshCoordinates, place: int) -> 
 
 
 def divide_ranks(config: ParallelConfig, context: Context) -> Division | None:
-    """This rank's place in the mesh that a run wants; None where models are whole. Collective."""
+    """Return the model-parallel state, or None without model parallelism. Collective."""
     mesh = Mesh.over(context.size, data=config.data, **config.sizes)
     return Division.of(config, context) if mesh.model > 1 else None

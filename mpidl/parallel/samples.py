@@ -1,4 +1,4 @@
-"""Samples that several ranks divide along their first axis: tokens of a text, rows of a field."""
+"""Primitives of sequence parallelism: sample partitioning and neighbor exchange."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ TAG = 3
 
 
 class ArrayExchange:
-    """An exchange that has begun: one array to a rank, one from a rank, as `MPI_Sendrecv`.
+    """A nonblocking `MPI_Sendrecv`, started on construction.
 
     Args:
-        send: What is sent; it may be changed when `finish` has returned.
-        dest: Rank that gets `send`; None: nobody.
-        receive: What is filled.
-        source: Rank that fills `receive`; None: it stays as it is.
+        send: The array to send; do not modify it until `finish` returns.
+        dest: Destination rank; None sends nothing.
+        receive: The array to fill.
+        source: Source rank; None leaves `receive` unchanged.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class ArrayExchange:
     ) -> None:
         self.group, self.ops, self.what = group, ops, what
         self._into = receive
-        self._held: list[Any] = []  # memory that requests read and write
+        self._send_buffers: list[Any] = []  # memory that requests read and write
         self._requests: list[Any] = []
         self._arrived: Any = None
         if source is not None:
@@ -46,11 +46,11 @@ class ArrayExchange:
             self._requests.append(group.comm.Irecv(as_wire(self._arrived), source, TAG))
         if dest is not None:
             host = np.ascontiguousarray(ops.to_host(send))
-            self._held.append(host)
+            self._send_buffers.append(host)
             self._requests.append(group.comm.Isend(as_wire(host), dest, TAG))
 
     def finish(self) -> None:
-        """Wait until both have arrived."""
+        """Wait for both transfers to complete."""
         with self.group.during("sendrecv", self._into, "", self.what):
             self.group.requests.Waitall(self._requests)
         if self._arrived is not None and self._arrived is not self._into:
@@ -58,7 +58,7 @@ class ArrayExchange:
 
 
 def as_wire(host: Any) -> Any:
-    """As integers where MPI has no such floats."""
+    """View 16-bit floats, which MPI lacks, as integers."""
     return host.view(np.uint16) if is_half(host.dtype) else host
 
 
@@ -66,7 +66,7 @@ SETTING = "parallel.sequence"
 
 
 class RankInGroup(NamedTuple):
-    """All that dividing a model asks of a group of ranks."""
+    """A stand-in for a `Group`, for planning without communication."""
 
     rank: int
     size: int
@@ -74,12 +74,12 @@ class RankInGroup(NamedTuple):
 
 @dataclass(frozen=True)
 class SampleParts:
-    """Which positions of the first axis each rank has.
+    """The partition of a sample's first axis among ranks.
 
     Attributes:
         length: Length of the axis.
-        balanced: Each rank has one block from the beginning and one from the end, so that all have
-            as much to do where later positions look at earlier ones; else one block.
+        balanced: Give each rank one block from each end instead of one contiguous block, which
+            balances the work under a causal mask.
     """
 
     group: Group
@@ -87,11 +87,7 @@ class SampleParts:
     balanced: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse parts of unequal length.
-
-        Raises:
-            ConfigError: The axis cannot be divided.
-        """
+        """Check that the axis splits into equal blocks."""
         blocks = self.group.size * (2 if self.balanced else 1)
         if self.length % blocks:
             raise ConfigError(
@@ -104,7 +100,7 @@ class SampleParts:
             )
 
     def blocks(self, rank: int) -> list[slice]:
-        """The positions of a rank, in order."""
+        """Return the slices that `rank` holds, in order."""
         size = self.group.size
         if not self.balanced:
             each = self.length // size
@@ -113,26 +109,26 @@ class SampleParts:
         return [slice(block * each, (block + 1) * each) for block in (rank, 2 * size - 1 - rank)]
 
     def own_blocks(self, length: int) -> list[slice]:
-        """The positions of this rank, of an axis of another length that is divided likewise."""
+        """Return this rank's slices of an axis of the given length."""
         return replace(self, length=length).blocks(self.group.rank)
 
     def take(self, whole: Any, ops: Ops) -> Any:
-        """This rank's part (n, own length, ...) of samples (n, length, ...)."""
+        """Return this rank's part (n, local length, ...) of samples (n, length, ...)."""
         parts = [whole[:, block] for block in self.own_blocks(whole.shape[1])]
         return (
             ops.xp.ascontiguousarray(parts[0]) if len(parts) == 1 else ops.xp.concatenate(parts, 1)
         )
 
     def gather(self, own: Array, whole: Array, ops: Ops, name: str) -> None:
-        """Fill whole samples (n, length, ...) with the parts of all ranks (n, own length, ...)."""
-        every = ops.xp.empty((self.group.size, *own.shape), own.dtype)
-        every[self.group.rank] = own
-        all_gather(every.reshape(-1), comm=self.group, name=name)
+        """All-gather the local parts into `whole`, (n, length, ...). Collective."""
+        gathered = ops.xp.empty((self.group.size, *own.shape), own.dtype)
+        gathered[self.group.rank] = own
+        all_gather(gathered.reshape(-1), comm=self.group, name=name)
         for rank in range(self.group.size):
-            self.put(every[rank], rank, whole)
+            self.put(gathered[rank], rank, whole)
 
     def put(self, part: Any, rank: int, whole: Any) -> None:
-        """Fill in what a rank has (n, own length, ...) of samples (n, length, ...)."""
+        """Write the part that `rank` holds into `whole`, (n, length, ...)."""
         low = 0
         for block in replace(self, length=whole.shape[1]).blocks(rank):
             high = low + block.stop - block.start

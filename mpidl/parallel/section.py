@@ -25,26 +25,29 @@ SCHEDULES: Registry[Any] = Registry(
 
 
 class ParallelConfig(Section, frozen=True):
-    """How a model that is too large for one rank is divided.
+    """Model parallelism, for models or samples that do not fit on one rank.
 
-    The product of all sizes is the number of ranks. One of them may be -1: as many as there are
-    ranks for; `data` is then 1 if it is not set.
+    The product of all sizes must equal the number of ranks. One size may be -1 to use all remaining
+    ranks; `data` then defaults to 1.
 
     Attributes:
-        data: Replicas of the model, each with other samples; -1, here or for another axis: as many
-            as there are ranks for.
-        tensor: Ranks that divide the parameters of each layer.
-        pipeline: Stages that the layers are cut into.
-        sequence: Ranks that divide each sample: the tokens of a text, the rows of a field.
-        expert: Ranks that divide the experts of the model; each has samples of its own.
-        schedule: Order of the passes: "1f1b" keeps the activations of few micro-batches, "gpipe"
-            those of all; "interleaved" lets ranks with several stages wait less, and "zero-bubble"
-            computes gradients of parameters while others would wait.
-        chunks: Stages of each rank, with "interleaved".
-        cut: What the stages have about the same of; "measured": seconds, found out at the start.
-        cut_at: Names of the first layers of the stages but the first, in place of `cut`.
-        activations: How stages send them and their gradients: "exact", or rounded for networks that
-            are slower than the ranks.
+        data: Data parallelism: number of model replicas. -1, here or on another axis, uses all
+            remaining ranks.
+        tensor: Tensor parallelism: number of ranks that shard the parameters of each layer.
+        pipeline: Pipeline parallelism: number of ranks over which the layers are split into stages.
+        sequence: Sequence (context) parallelism: number of ranks that split each sample, by tokens
+            or by the rows of a spatial field.
+        expert: Expert parallelism: number of ranks that shard the experts of a mixture-of-experts
+            model. Each also gets different samples.
+        schedule: Pipeline schedule. "1f1b" stores the activations of few micro-batches and "gpipe"
+            of all. "interleaved" reduces idle time with several stages per rank. "zero-bubble"
+            fills idle time with weight gradient computation.
+        chunks: Number of pipeline stages per rank, for the "interleaved" schedule.
+        cut: What to balance across pipeline stages: estimated "compute", "parameters", or time
+            "measured" at startup.
+        cut_at: Name of the first layer of each pipeline stage after the first. Overrides `cut`.
+        activations: Format in which stages send activations and their gradients: "exact", or a
+            lower precision for slow networks.
     """
 
     data: int = -1
@@ -60,7 +63,7 @@ class ParallelConfig(Section, frozen=True):
 
     @property
     def sizes(self) -> dict[str, int]:
-        """Ranks on each axis but that of the data."""
+        """The size of each axis except `data`."""
         return {
             "expert": self.expert,
             "pipeline": self.pipeline,
@@ -70,14 +73,14 @@ class ParallelConfig(Section, frozen=True):
 
     @property
     def divides_model(self) -> bool:
-        """Whether several ranks have one model together."""
+        """Whether any kind of model parallelism is enabled."""
         return any(size != 1 for size in self.sizes.values())
 
     def over(self, ranks: int) -> ParallelConfig:
-        """With numbers in place of a -1, but for that of `data`.
+        """Return a copy in which a model-parallel size of -1 is resolved for `ranks` ranks.
 
         Raises:
-            ConfigError: So many ranks cannot be divided so.
+            ConfigError: The sizes do not match the number of ranks.
         """
         if -1 not in self.sizes.values():
             return self
@@ -86,29 +89,29 @@ class ParallelConfig(Section, frozen=True):
         return replace(self, **vars(Mesh.over(ranks, data=self.data, **self.sizes)))
 
     def gives_same_parts(self, other: ParallelConfig) -> bool:
-        """Whether each of as many ranks surely has the part of the model that it has with `other`.
+        """Return whether `other` is certain to give every rank the same shard of the model.
 
-        Measured times, and the stages cut by them, are others in each job.
+        This is never true for measured stage boundaries, which vary between jobs.
         """
         measured = self.pipeline > 1 and self.cut == "measured" and not self.cut_at
         names = ("sizes", "chunks", "cut", "cut_at")
         return not measured and all(getattr(self, name) == getattr(other, name) for name in names)
 
     def say_ineffective(self, tree: Mapping[str, Any], place: Place) -> None:
-        """Note what is about stages where there is only one."""
+        """Report pipeline settings that are given without a pipeline."""
         for key in ("schedule", "chunks", "cut", "cut_at", "activations"):
             if self.pipeline == 1 and key in tree:
                 place.note(f"{place.name(key)} has no effect: {place.name('pipeline')} is 1")
 
     def check(self, place: Place) -> None:
-        """Numbers of ranks are positive, or one of them is -1."""
+        """Check that all sizes are positive, except for at most one -1."""
         sizes = {"data": self.data, **self.sizes}
         for name, size in sizes.items():
             if size < 1 and size != -1:
                 raise place.error(
-                    f"{place.name(name)} is {size}",
+                    f"{place.name(name)} is {size}, but must be positive or -1",
                     name,
-                    remedy="give at least 1, or -1 for as many as there are ranks for",
+                    remedy="give at least 1, or -1 to use all remaining ranks",
                 )
         filled = [name for name, size in self.sizes.items() if size == -1]
         if len(filled) > 1:

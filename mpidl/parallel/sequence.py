@@ -1,4 +1,4 @@
-"""Divides the samples of a model among ranks: which layers need what of the other parts."""
+"""Sequence parallelism: converts a model's layers to work on partitioned samples."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ from mpidl.parallel.layers.ring import RingAttention
 from mpidl.parallel.layers.sharded import DividedVocabulary, Wrapper
 from mpidl.parallel.samples import SETTING, RankInGroup, SampleParts
 
-# Layers that treat each position on its own
+# Position-wise layers
 BY_POSITION = (
     *(Activation, BatchNorm, Dense, Dropout, Embedding, Identity, LayerNorm),
     *(MixtureOfExperts, PositionalEmbedding, Softmax),
@@ -63,13 +63,12 @@ WITH_NEIGHBORS = (Conv1D, Conv2D, Conv3D, MaxPool2D, AvgPool2D)
 
 @dataclass(frozen=True)
 class DividedSamples:
-    """The layers of a model for samples that are divided.
+    """A model's layers after conversion to sequence parallelism.
 
     Attributes:
-        layers: The layers of this rank.
-        parts: Which positions each rank has.
-        together: Index of the first layer after which all ranks have whole samples.
-        repeated: Share of the operations of a pass that all ranks do alike, since they have them.
+        parts: The partition of the samples.
+        together: Index of the layer that gathers or pools the samples; later layers are replicated.
+        repeated: Fraction of the FLOPs that every rank computes redundantly.
     """
 
     layers: list[Layer]
@@ -78,48 +77,48 @@ class DividedSamples:
     repeated: float = 0.0
 
     def own_shape(self, index: int, shape: Shape) -> Shape:
-        """What this rank has of samples of a shape that go into layer `index`."""
+        """Return the local shape of an input of layer `index`, given its full shape."""
         if index > self.together:
             return shape
         return (shape[0] // self.parts.group.size, *shape[1:])
 
 
 def divide_samples(layers: Sequence[Layer], shape: Shape, group: Group) -> DividedSamples:
-    """Let the layers of a model work on parts of samples.
+    """Convert layers to work on partitioned samples.
 
     Args:
         layers: All layers of the model; layers inside others are replaced in place.
         shape: Shape of a whole input sample.
 
     Raises:
-        ConfigError: The first layer needs whole samples, or they cannot be divided so.
+        ConfigError: The first layer needs whole samples, or the samples do not split evenly.
     """
     _, shapes = declare_layers(layers, shape)
-    every = [inner for layer in layers for inner in layer.walk()]
+    all_layers = [inner for layer in layers for inner in layer.walk()]
     work = [layer.flops(before) for layer, before in zip(layers, shapes, strict=False)]
-    balanced = any(isinstance(layer, SelfAttention) and layer.causal for layer in every)
+    balanced = any(isinstance(layer, SelfAttention) and layer.causal for layer in all_layers)
     parts = SampleParts(group, shape[0] if shape else 1, balanced)
-    found: list[Layer] = []
+    converted: list[Layer] = []
     together = len(layers)
     for index, (layer, before) in enumerate(zip(layers, shapes, strict=False)):
         if index > together:
-            found.append(layer)
+            converted.append(layer)
         elif isinstance(layer, GlobalAvgPool):
             together = index
-            found.append(MeanOverParts(layer, group))
+            converted.append(MeanOverParts(layer, group))
         elif _works_on_parts(layer, before, parts):
-            found.append(_divide(layer, parts))
+            converted.append(_divide(layer, parts))
         else:
             together = index
-            found.append(WholeSamples(layer, parts))
+            converted.append(WholeSamples(layer, parts))
     if not together:
         raise _refuse(layers[0], shape, group.size)
     repeated = sum(work[together:]) / max(sum(work), 1)
-    return DividedSamples(found, parts, together, repeated)
+    return DividedSamples(converted, parts, together, repeated)
 
 
 def _refuse(layer: Layer, shape: Shape, ranks: int) -> ConfigError:
-    """The error for a first layer that cannot work on parts of samples."""
+    """Return the error for a first layer that cannot work on partitioned samples."""
     length = shape[0] if shape else 1
     fitting = [
         size
@@ -138,19 +137,19 @@ def _refuse(layer: Layer, shape: Shape, ranks: int) -> ConfigError:
 
 
 def _works_on_parts(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
-    """Whether samples (*shape) have positions to divide, and a layer of the model can do so."""
+    """Return whether samples of this shape have positions that the layer can partition."""
     return len(shape) > 1 - layer.takes_ids and _is_divisible(layer, shape, parts)
 
 
 def _drops_together(layer: Layer) -> bool:
-    """Whether ranks that have other positions would have to draw the same random numbers."""
+    """Return whether a layer's dropout mask is shared across positions or ranks."""
     if isinstance(layer, SelfAttention):
         return layer.rate > 0
     return isinstance(layer, Dropout) and bool(layer.whole)
 
 
 def _is_divisible(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
-    """Whether a layer can work on some positions of each of its input samples (*shape)."""
+    """Return whether a layer can work on a subset of each sample's positions."""
     if isinstance(layer, LayerGraph) or _drops_together(layer):
         return False
     if isinstance(layer, Composite):
@@ -162,7 +161,7 @@ def _is_divisible(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
         return _is_divisible(layer.inner, shape, parts)
     if isinstance(layer, (*BY_POSITION, SelfAttention)):
         return True
-    if parts.balanced or isinstance(layer, Flatten):  # the blocks of a rank are no neighbors
+    if parts.balanced or isinstance(layer, Flatten):  # a rank's two blocks are not adjacent
         return False
     if isinstance(layer, WITH_NEIGHBORS):
         return Halo(layer, parts.group).fits(shape)
@@ -172,7 +171,7 @@ def _is_divisible(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
 
 
 def _divide(layer: Any, parts: SampleParts) -> Layer:
-    """The layer for this rank's positions."""
+    """Return the sequence-parallel version of a layer."""
     group = parts.group
     if isinstance(layer, Composite):
         layer.parts[:] = [(name, _divide(part, parts)) for name, part in layer.parts]

@@ -1,6 +1,6 @@
-"""Which layers of a model are divided among ranks, and how: found from the layers themselves.
+"""Tensor parallelism: decides how each layer is sharded, and replaces the layers.
 
-A model may have rules of its own (`mpidl.models.model`): patterns of layer names.
+A model can override the decisions with rules that match layer names (`mpidl.models.model`).
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from mpidl.parallel.layers.sharded import (
     outputs_of,
 )
 
-WORTH_GATHERING = 1 << 16  # parameters: below, the messages cost more than they save
-# Layers that treat each channel on its own, so that a rank may have some of the channels
+WORTH_GATHERING = 1 << 16  # smaller weights are replicated: the all-gather would cost more
+# Channel-wise layers, which work unchanged on a subset of the channels
 BY_CHANNEL = (Activation, Identity, MaxPool2D, AvgPool2D, GlobalAvgPool)
 PAIRS = ((Dense,), (Conv1D, Conv2D, Conv3D))
 
@@ -49,17 +49,13 @@ PAIRS = ((Dense,), (Conv1D, Conv2D, Conv3D))
 def divide_tensors(
     layers: Sequence[Layer], shape: Shape, group: Group, rules: Mapping[str, Split] | None = None
 ) -> list[Layer]:
-    """Give this rank its part of the parameters of each layer.
+    """Return the layers with tensor-parallel replacements. Nested layers are replaced in place.
 
     Args:
-        layers: All layers of the model; layers inside others are replaced in place.
-        rules: How the model divides layers whose names match a pattern.
-
-    Returns:
-        The layers of this rank.
+        rules: Maps layer name patterns to the way in which those layers are sharded.
 
     Raises:
-        ConfigError: A rule does not fit the model, or a layer cannot be divided among so many.
+        ConfigError: A rule does not match the model, or a layer is too small for the group.
     """
     splits = find_splits(layers, shape, group.size, rules or {})
     return _replace(layers, splits, group)
@@ -68,18 +64,18 @@ def divide_tensors(
 def find_splits(
     layers: Sequence[Layer], shape: Shape, ranks: int, rules: Mapping[str, Split]
 ) -> dict[str, Split]:
-    """How each layer with a name is divided; those that are left out are whole on each rank.
+    """Return how each layer is sharded, by name; layers that are not listed are replicated.
 
-    Layers with fewer outputs than there are ranks stay whole, but for what the rules say.
+    Layers with fewer outputs than ranks are replicated unless a rule overrides this.
     """
     declared, _ = declare_layers(layers, shape)
     sizes = {spec.name: spec.size for spec in chain.from_iterable(declared)}
     splits: dict[str, Split] = {}
     for sequence in _sequences(layers):
-        before: Layer | None = None  # a linear layer whose outputs may stay apart
+        before: Layer | None = None  # a linear layer whose outputs may stay sharded
         for layer in sequence:
             if isinstance(layer, SelfAttention) and layer.rate:
-                before = None  # the ranks would draw the same masks for unlike heads
+                before = None  # the ranks would draw the same masks for different heads
             elif isinstance(layer, Embedding) and layer.padding is not None:
                 before = None  # a rank may not have that row
             elif isinstance(layer, (SelfAttention, Embedding)):
@@ -112,39 +108,39 @@ def _are_pair(first: Layer, second: Layer) -> bool:
 
 
 def _follow(rules: Mapping[str, Split], names: list[str]) -> dict[str, Split]:
-    """What the rules of a model say of its layers."""
-    found: dict[str, tuple[str, Split]] = {}
+    """Resolve the model's rules to a split for each matching layer."""
+    matches: dict[str, tuple[str, Split]] = {}
     for pattern, split in rules.items():
         matching = [name for name in names if fnmatchcase(name, pattern)]
-        twice = next((name for name in matching if name in found), None)
+        twice = next((name for name in matching if name in matches), None)
         if not matching or twice or split not in get_args(Split):
             what = "matches no layer that can be divided"
             if twice:
-                what = f"matches {twice}, and so does {found[twice][0]!r}"
+                what = f"matches {twice}, and so does {matches[twice][0]!r}"
             elif matching:
-                what = f"says {split!r}, which is none of {get_args(Split)}"
+                what = f"is {split!r}, but must be one of {get_args(Split)}"
             raise ConfigError(
                 f"the rule {pattern!r} {what}",
                 where="the rules of the model (split)",
                 remedy=f"the layers are {', '.join(names)}",
                 agreed=True,
             )
-        found |= dict.fromkeys(matching, (pattern, split))
-    return {name: split for name, (_, split) in found.items()}
+        matches |= dict.fromkeys(matching, (pattern, split))
+    return {name: split for name, (_, split) in matches.items()}
 
 
 def _check_pairs(layers: Sequence[Layer], splits: Mapping[str, Split]) -> None:
-    """Refuse rules after which outputs stay apart that the next layer needs together."""
+    """Check that every column-parallel layer is followed by a row-parallel layer."""
     for sequence in _sequences(layers):
-        apart = ""
+        sharded_by = ""
         for layer in [*sequence, None]:
             split = splits.get(layer.name, "whole") if layer is not None else "whole"
             needs = split == "rows" and not isinstance(layer, Embedding)
-            if needs != bool(apart) and (needs or not isinstance(layer, BY_CHANNEL)):
+            if needs != bool(sharded_by) and (needs or not isinstance(layer, BY_CHANNEL)):
                 name = layer.name if layer is not None else "the end of the sequence"
                 raise ConfigError(
-                    f"{apart} leaves its outputs divided, but {name} needs whole ones"
-                    if apart
+                    f"{sharded_by} leaves its outputs divided, but {name} needs whole ones"
+                    if sharded_by
                     else f"{name} needs divided inputs, but gets whole ones",
                     where="the rules of the model (split)",
                     remedy='after a layer with "columns" comes one with "rows", with nothing but '
@@ -152,11 +148,11 @@ def _check_pairs(layers: Sequence[Layer], splits: Mapping[str, Split]) -> None:
                     agreed=True,
                 )
             if not isinstance(layer, BY_CHANNEL):
-                apart = layer.name if layer is not None and split == "columns" else ""
+                sharded_by = layer.name if layer is not None and split == "columns" else ""
 
 
 def _sequences(layers: Sequence[Layer]) -> Iterator[Sequence[Layer]]:
-    """Layers that follow one another: those of the model, and those inside each of them."""
+    """Yield the top-level list of layers and every nested sequential list."""
     yield layers
     for layer in layers:
         for inside in _inside(layer):
@@ -169,24 +165,26 @@ def _inside(layer: Layer) -> list[list[Layer]]:
 
 
 def _replace(layers: Sequence[Layer], splits: Mapping[str, Split], group: Group) -> list[Layer]:
-    """The layers of this rank in place of whole ones."""
-    found: list[Layer] = []
+    """Return the layers with their sharded replacements."""
+    replaced: list[Layer] = []
     inputs = 0
     for layer in layers:
         split = splits.get(layer.name, "whole")
-        own = layer
+        local = layer
         if isinstance(layer, Composite):
-            parts = chain.from_iterable(_replace(one, splits, group) for one in _inside(layer))
+            parts = chain.from_iterable(
+                _replace(branch, splits, group) for branch in _inside(layer)
+            )
             layer.parts[:] = zip([name for name, _ in layer.parts], parts, strict=True)
         elif split == "columns":
-            inputs, own = outputs_of(layer), ColumnParallel(layer, group)
+            inputs, local = outputs_of(layer), ColumnParallel(layer, group)
         elif split == "gathered":
-            own = Gathered(layer, group)
+            local = Gathered(layer, group)
         elif isinstance(layer, SelfAttention) and split == "heads":
-            own = DividedHeads(layer, group)
+            local = DividedHeads(layer, group)
         elif isinstance(layer, Embedding) and split == "rows":
-            own = DividedVocabulary(layer, group)
+            local = DividedVocabulary(layer, group)
         elif split == "rows":
-            own = RowParallel(layer, group, inputs)
-        found.append(own)
-    return found
+            local = RowParallel(layer, group, inputs)
+        replaced.append(local)
+    return replaced

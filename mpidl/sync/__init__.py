@@ -1,4 +1,4 @@
-"""How the ranks combine their work: strategies, by name."""
+"""Data-parallel synchronization strategies and their registry."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""Strategies as earlier releases made and called them (see `mpidl.former`)."""
+"""Adapters for the deprecated strategy API (see `mpidl.former`)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _run(parameters: FlatParameters, context: Context, **more: Any) -> RunInfo:
     return RunInfo(ranks=context.size, host_memory=on_host, **more)
 
 
-# --- making them: options were arguments ---
+# --- constructors ---
 def make_all_reduce(
     new: Make,
     strategy: Any,
@@ -63,8 +63,8 @@ def make_all_reduce(
     compression: Compressor | None = None,
     **options: Any,
 ) -> None:
-    """Also took a compressor itself."""
-    # which one does not matter: the program's own takes its place
+    """Construct from keyword options, which could include a compressor object."""
+    # fp16 is a placeholder that the caller's compressor replaces below
     choice = CompressionChoice() if compression is None else CompressionChoice(name="fp16")
     chosen = AllReduce.Options(bucket_mib=bucket_bytes / MEBI, compression=choice, **options)
     run = _run(parameters, context, micro_batches=context.size if exact else 1)
@@ -83,7 +83,7 @@ def make_zero(
     bucket_bytes: int = 0,
     micro_batches: int = 1,
 ) -> None:
-    """Micro-batches were those of one rank."""
+    """Construct from keyword options; `micro_batches` was counted per rank."""
     chosen = Zero.Options(stage=stage, bucket_mib=bucket_bytes / MEBI)
     run = _run(parameters, context, micro_batches=micro_batches * context.size)
     new(strategy, parameters, context, chosen, run)
@@ -98,7 +98,7 @@ def make_local_sgd(
     start: int = 0,
     **options: Any,
 ) -> None:
-    """The first local step was a number of steps."""
+    """Construct from keyword options; `start` was counted in steps."""
     chosen = LocalSGD.Options(start_epoch=start, **options)
     new(strategy, parameters, context, chosen, _run(parameters, context, epoch_steps=1))
 
@@ -113,7 +113,7 @@ def make_gossip(
     period: int = 1,
     push_sum: bool = False,
 ) -> None:
-    """The graph was made by the program."""
+    """Construct from a `Graph` object and keyword options."""
     kind: Any = graph.kind
     chosen = Gossip.Options(graph=kind, edges=graph.edges, period=period, push_sum=push_sum)
     new(strategy, parameters, context, chosen, _run(parameters, context, seed=graph.seed))
@@ -129,7 +129,7 @@ def make_async_gossip(
     *,
     period: int = 1,
 ) -> None:
-    """All graphs but one drew partners at random."""
+    """Construct from a `Graph` object; all kinds but "exponential" meant "random"."""
     kind: Any = graph.kind if graph.kind == "exponential" else "random"
     chosen = AsyncGossip.Options(graph=kind, period=period)
     new(strategy, parameters, context, chosen, _run(parameters, context, seed=graph.seed))
@@ -145,7 +145,6 @@ def make_hogwild(
     sparse: bool = False,
     average_every: int = 16,
 ) -> None:
-    """As its options are now."""
     chosen = strategy.Options(sparse=sparse, average_every=average_every)
     new(strategy, parameters, context, chosen)
 
@@ -160,7 +159,7 @@ def make_server(
     staleness: int | None = None,
     **options: Any,
 ) -> None:
-    """Staleness without a bound was None."""
+    """Construct from keyword options; None meant unbounded staleness."""
     bound = "unbounded" if staleness is None else staleness
     chosen = strategy.Options(servers=servers, staleness=bound, **options)
     new(strategy, parameters, context, chosen)
@@ -181,9 +180,9 @@ def make_asynchronous(
     strategy.workers = workers
 
 
-# --- a step: scalars lay behind the gradients before the exchange ---
+# --- methods ---
 def note(strategy: Strategy, scalars: StepScalars) -> None:
-    """Put this rank's scalars behind its gradients."""
+    """Write this rank's scalars after its gradients."""
     scalars.write(strategy.parameters)
 
 
@@ -193,11 +192,11 @@ def finish(strategy: AllReduce) -> StepScalars:
 
 
 def end_epoch(strategy: Strategy) -> None:
-    """All ranks have finished an epoch."""
+    """Do nothing; synchronous strategies no longer have this hook."""
 
 
 def meet(new: Callable[..., StepScalars], strategy: Any, own: Any = None) -> StepScalars:
-    """Without scalars only what has been remembered was summed."""
+    """Call `meet` with zero scalars if none are given."""
     return new(strategy, own or StepScalars())
 
 
@@ -210,44 +209,43 @@ def average_optimizers(new: Make, strategy: Any, group: Any) -> None:
 def write_scalars(
     new: Make, scalars: StepScalars, spare: Array, parameters: FlatParameters
 ) -> None:
-    """The elements behind the gradients were an argument."""
-    own = scalars.row(spare.dtype)
-    spare[: own.size] = parameters.ops.to_device(own)
+    """Write the scalars to an explicit `spare` array."""
+    row = scalars.row(spare.dtype)
+    spare[: row.size] = parameters.ops.to_device(row)
 
 
 def read_scalars(
     new: Callable[..., StepScalars], kind: Any, spare: Array, parameters: FlatParameters
 ) -> StepScalars:
-    """The elements behind the gradients were an argument."""
+    """Read the scalars from an explicit `spare` array."""
     count = StepScalars().row(spare.dtype).size
     return StepScalars(*parameters.ops.to_host(spare[:count]).tolist())
 
 
-# --- what they are ---
+# --- attributes and checks ---
 def is_asynchronous(strategy: Any) -> bool:
-    """Whether every rank goes its own pace."""
     kind = strategy if isinstance(strategy, type) else type(strategy)
     return issubclass(kind, AsynchronousStrategy)
 
 
 def serves(strategy: Any) -> bool:
-    """Whether this rank does not train."""
+    """Return whether this rank is a server, which does not train."""
     return not isinstance(strategy, type) and strategy.context.rank >= strategy.workers
 
 
 def size_of_buckets(strategy: AllReduce) -> int:
-    """In bytes, as of now."""
+    """Return the current bucket size in bytes."""
     tuner = strategy.tuner
     return bytes_of(strategy.options.bucket_mib) if tuner is None else tuner.current
 
 
 def noise_scale(strategy: AllReduce) -> Any:
-    """The measured gradient noise, or None."""
+    """Return the measured gradient noise scale, or None."""
     return strategy.meter.scale if strategy.meter is not None else None
 
 
 def check_host_memory(ops: Ops, name: str) -> None:
-    """Refuse a strategy that reads the memory of other ranks where that is a GPU's."""
+    """Reject a shared-memory strategy on a GPU backend."""
     if ops.name != "numpy":
         raise ConfigError(
             f"{name} shares host memory among ranks, but the backend computes on GPUs",
@@ -257,7 +255,7 @@ def check_host_memory(ops: Ops, name: str) -> None:
 
 
 def check_servers(servers: int, size: int) -> None:
-    """Refuse parameter servers that leave no worker."""
+    """Check that at least one rank is left as a worker."""
     if servers >= size:
         raise ConfigError(
             f"{servers} parameter server(s) among {size} rank(s) leave no worker",

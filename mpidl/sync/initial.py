@@ -1,4 +1,4 @@
-"""Initial parameters: each rank of a node draws a part of them, and has the others' from there."""
+"""Parallel parameter initialization: each rank of a node generates a part and shares it."""
 
 from __future__ import annotations
 
@@ -6,18 +6,17 @@ from mpidl.collectives.group import Group
 from mpidl.comm.context import Context
 from mpidl.nn.parameters import FlatParameters
 
-LEAST = 1 << 18  # parameters from which on fetching them is faster than drawing them
+LEAST = 1 << 18  # below this many parameters, each rank initializes all of them itself
 
 
 def initialize_together(
     parameters: FlatParameters, group: Group, context: Context, seed: int
 ) -> None:
-    """Fill the values as `FlatParameters.initialize` does, in a part of its time. Collective.
+    """Initialize like `FlatParameters.initialize`, splitting the work within each node. Collective.
 
     Args:
-        group: The ranks that have the same parameters.
-        context: The same ranks.
-        seed: See `FlatParameters.initialize`.
+        group: The ranks that hold replicas of these parameters.
+        context: The context of the same ranks.
     """
     node, values = group.shared, parameters.values
     on_host = parameters.ops.name == "numpy" and not group.mixed
@@ -25,9 +24,9 @@ def initialize_together(
         parameters.initialize(seed)
         return
     owned = divide(parameters, 1 if node is None else node.size)
-    own = owned[0 if node is None else node.rank]
+    local_names = owned[0 if node is None else node.rank]
     with context.fail_together("drawing the initial parameters"):
-        parameters.initialize(seed, [*own, *parameters.state_slots])
+        parameters.initialize(seed, [*local_names, *parameters.state_slots])
     if node is None:  # this rank is alone on its node
         return
     with group.during("broadcast", values, "", "initial parameters"):
@@ -38,7 +37,7 @@ def initialize_together(
 
 
 def divide(parameters: FlatParameters, ranks: int) -> list[list[str]]:
-    """The parameters that each rank draws: neighbors in the flat buffer, about as many elements."""
+    """Assign each rank a contiguous, similarly sized run of parameter tensors."""
     owned: list[list[str]] = [[] for _ in range(ranks)]
     for name, slot in parameters.slots.items():
         middle = (slot.start + slot.stop) // 2

@@ -1,8 +1,7 @@
-"""What the training engine asks of every strategy for combining the work of all ranks.
+"""The base class of all data-parallel strategies.
 
-There are two contracts over this base: `SynchronousStrategy`, whose ranks take each step together
-(mpidl.sync.synchronous), and `AsynchronousStrategy`, whose ranks do not wait for each other
-(mpidl.sync.asynchronous).
+Subclass `SynchronousStrategy` if all ranks take each step together, or `AsynchronousStrategy` if
+ranks do not wait for each other.
 """
 
 from __future__ import annotations
@@ -30,23 +29,23 @@ from mpidl.sync.initial import initialize_together
 
 @dataclass(frozen=True)
 class RunInfo:
-    """What a strategy may know of a run besides the parameters.
+    """The properties of a run that a strategy needs.
 
     Attributes:
-        ranks: How many ranks train; 0: not known yet.
-        micro_batches: How many micro-batches a step has, over all ranks.
-        precision: The type that activations and matrix products have.
-        optimizer: Its name, for messages.
-        per_tensor: Whether the optimizer looks at whole tensors.
-        sparse_updates: Whether the optimizer leaves elements without a gradient alone.
-        saves_within_epochs: Whether there are checkpoints within epochs.
-        collective_reads: Whether all ranks read their data together.
-        needs_collective: Whether a pass of the model waits for the other ranks (batch norm).
-        host_memory: Whether the parameters lie in host memory, on all ranks.
-        mixed: Whether they do on some ranks only.
-        private: Whether the training is differentially private.
-        parts: Ranks that a replica of the model is divided among.
-        changes_momentum: Whether the schedule of the learning rate changes the momentum too.
+        ranks: Number of training ranks; 0 if not yet known.
+        micro_batches: Micro-batches per step, counted over all ranks.
+        precision: Dtype of activations and matmuls.
+        optimizer: Name of the optimizer, for messages.
+        per_tensor: Whether the optimizer needs whole tensors, as LARS and LAMB do.
+        sparse_updates: Whether the optimizer leaves elements with zero gradient unchanged.
+        saves_within_epochs: Whether checkpoints are saved in mid-epoch.
+        collective_reads: Whether the data is read with collective I/O.
+        needs_collective: Whether the model itself communicates, as synchronized batch norm does.
+        host_memory: Whether the parameters are in host memory on all ranks.
+        mixed: Whether some ranks use CPUs and others GPUs.
+        private: Whether training is differentially private.
+        parts: Number of model-parallel ranks per replica.
+        changes_momentum: Whether the learning rate schedule also changes the momentum.
     """
 
     ranks: int = 0
@@ -68,9 +67,9 @@ class RunInfo:
 
     @property
     def exact(self) -> bool:
-        """Whether these ranks can compute the same bits as one (see mpidl.train.step.accumulation).
+        """Whether results are bitwise identical to a single-rank run.
 
-        They are a power of two, and each has whole micro-batches.
+        This requires a rank count that is a power of two and divides the number of micro-batches.
         """
         return self.ranks & (self.ranks - 1) == 0 and self.micro_batches % max(self.ranks, 1) == 0
 
@@ -78,17 +77,16 @@ class RunInfo:
 @with_former_names
 @dataclass
 class StepScalars:
-    """The scalars of one step: this rank's, or sums over all ranks.
+    """Per-step metrics and control flags, either local or summed over all ranks.
 
     Attributes:
-        loss: Sum of the losses of samples.
-        failed: Ranks on which something went wrong.
-        stop: Ranks that were asked to stop by a signal.
-        count: Samples that `loss` and `correct` are sums over.
-        written: Ranks that have done what they had to do for a checkpoint in the background.
-        due: Not 0: it is time for a checkpoint.
-        present: Samples, each by the share of its positions that have a target; 0: not known, as
-            where all have.
+        loss: Sum of the per-sample losses.
+        failed: Number of ranks that had an error.
+        stop: Number of ranks that received a stop signal.
+        count: Number of samples that `loss` and `correct` are summed over.
+        written: Number of ranks that have finished their part of a background checkpoint.
+        due: Nonzero if a checkpoint is due.
+        present: Sample count weighted by the fraction of non-ignored targets; 0 if none is ignored.
     """
 
     NUMBER: ClassVar[int]  # of fields
@@ -104,26 +102,26 @@ class StepScalars:
 
     @property
     def mean_loss(self) -> float:
-        """Over the positions that have a target."""
+        """The mean loss over non-ignored targets."""
         return self.loss / (self.present or max(self.count, 1))
 
     @property
     def correction(self) -> float:
-        """Factor of a gradient that was divided by all samples, also those without a target."""
+        """The factor that turns a mean over all targets into one over non-ignored targets."""
         return self.count / self.present if self.present else 1.0
 
     def row(self, dtype: DTypeLike) -> NDArray[Any]:
-        """The fields in their order; `dataclasses.astuple` copies deeply and takes 5 us more."""
+        """Return the fields as an array (5 us faster than `dataclasses.astuple`)."""
         return np.array(list(vars(self).values()), dtype)
 
     def write(self, parameters: FlatParameters) -> None:
-        """Into the spare elements behind the gradients, to travel in the same message."""
-        own = self.row(parameters.spare.dtype)
-        parameters.spare[: own.size] = parameters.ops.to_device(own)
+        """Store the scalars after the gradients, so that one message carries both."""
+        row = self.row(parameters.spare.dtype)
+        parameters.spare[: row.size] = parameters.ops.to_device(row)
 
     @classmethod
     def read(cls, parameters: FlatParameters) -> Self:
-        """From the spare elements behind the gradients."""
+        """Load the scalars from the spare elements after the gradients."""
         return cls(*parameters.ops.to_host(parameters.spare[: cls.NUMBER]).tolist())
 
     def add(self, other: StepScalars) -> None:
@@ -133,14 +131,9 @@ class StepScalars:
 
     @classmethod
     def tree_sum(cls, leaves: Sequence[StepScalars], dtype: DTypeLike = np.float32) -> StepScalars:
-        """Sum the scalars of micro-batches in the order and precision of their gradients.
+        """Sum per-micro-batch scalars in the same tree order and dtype as the gradients.
 
-        So the sums over all ranks do not depend on the number of ranks either (see
-        mpidl.train.step.accumulation).
-
-        Args:
-            leaves: The scalars of each micro-batch of this rank.
-            dtype: The type of the gradients, which the sum is computed in.
+        This makes the global sums independent of the number of ranks.
         """
         if len(leaves) == 1:
             return leaves[0]
@@ -156,52 +149,51 @@ StepScalars.NUMBER = len(fields(StepScalars))
 
 @with_former_names
 class Strategy(ABC):
-    """One way of combining the work of all ranks over the flat buffers.
+    """Base class of strategies that synchronize the flat parameter buffer across ranks.
 
     Args:
-        parameters: The model's. A strategy that partitions or shares them lets them use another
-            storage.
-        options: An object of the class `Options`; None: the defaults.
-        run: What is known of the run; None: only ranks and backend.
+        parameters: The model's parameters. A strategy may replace their storage to shard or share
+            it.
+        options: An instance of the strategy's `Options`; None selects the defaults.
+        run: Properties of the run; None fills in only the rank count and the backend.
 
     Raises:
-        ConfigError: See `check`.
+        ConfigError: The strategy does not support this run; see `check`.
 
     Attributes:
-        shard: The parameters that this rank's optimizer changes, and the gradients it takes.
-        optimizer: Changes the shard. Set by whoever makes both: an optimizer can be made
-            only when the strategy has said what its shard is.
-        replicated: Between steps every rank has the whole state, so that the others can go on
-            without it.
-        sent: Bytes that this rank has put on the wire.
-        quarantined: Ranks that do not count any more, since this job began, as it has happened.
-        sums: The scalars of the current step, summed over the ranks whose gradients are.
-        partition: The elements [start, stop) of the whole model that lie in this rank's shard, one
-            behind the other, where each lies in one shard only; None: `gather_full` combines them.
+        shard: The parameters and gradients that this rank's optimizer works on.
+        optimizer: The optimizer of `shard`. The caller assigns it after constructing the strategy.
+        replicated: Whether every rank holds the full state between steps, so that a rank failure
+            loses nothing.
+        sent: Number of bytes that this rank has sent.
+        quarantined: Ranks that were excluded during this job, in order of exclusion.
+        sums: The scalars of the current step, summed over the same ranks as the gradients.
+        partition: The ranges [start, stop) of the full buffer that this rank's shard concatenates,
+            if shards are disjoint. If None, use `gather_full`.
     """
 
     class Options(Section, frozen=True):
         """A strategy without options."""
 
-    # Gradients are divided by the samples of this rank instead of those of the global batch:
-    # replicas or updates are averaged, not gradients summed
+    # Gradients are averaged over the local batch instead of the global batch, because
+    # the strategy averages replicas or updates instead of summing gradients
     averages_locally: ClassVar[bool] = False
     # The result does not depend on how many samples of a batch each rank has
     admits_unequal_shares: ClassVar[bool] = False
-    # Takes the gradients of each micro-batch, since there is no memory for their sum on one rank
+    # Reduces after every micro-batch, since no rank stores the full accumulated gradient
     reduces_micro_batches: ClassVar[bool] = False
-    # Works in windows of MPI, which do not survive the loss of a rank
+    # Uses MPI windows, which do not survive the loss of a rank
     uses_windows: ClassVar[bool] = False
     replicated: bool = False
-    # Works on the part of the model that a rank holds, and needs nothing of the others'
+    # Supports model parallelism
     takes_parts: ClassVar[bool] = False
-    # Gradients leave during backward; so the passes cannot be one graph of the device
+    # The host communicates during the backward pass, which rules out CUDA graph capture
     overlaps: bool = False
     # Gradients are sent before the backward pass has ended, by the host or on a stream
     sends_early: bool = False
     # Gradients outside the flat buffer may be summed by a plain all-reduce
     allows_extra_gradients: bool = False
-    # What compression leaves out of a gradient arrives in later steps
+    # The compression error is added to later gradients
     has_error_feedback: bool = False
     # Each rank that computes a step also calls the update, on all ranks together if
     # `reduces_gradients`. Only then can parameters without a gradient be skipped.
@@ -240,23 +232,20 @@ class Strategy(ABC):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Refuse what cannot work together.
+        """Raise ConfigError if the strategy does not support the options or the run.
 
-        Called when the configuration is read, and again when ranks and model are known.
-
-        Raises:
-            ConfigError: This strategy cannot work in such a run.
+        Called when the configuration is read, and again once the ranks and the model are known.
         """
         if run.parts > 1 and not cls.takes_parts:
             raise ConfigError(
-                "this strategy needs whole models, but [parallel] divides them",
+                "this strategy does not support model parallelism, which [parallel] enables",
                 setting="sync.strategy",
                 remedy="use allreduce or zero, or remove the section [parallel]",
             )
         if run.needs_collective and run.ranks > 1 and not cls.runs_in_lockstep(options):
             raise ConfigError(
-                "the model has batch norm over all ranks, or divides its experts: they must then "
-                "take each pass together; with this strategy they do not",
+                "synchronized batch norm and expert parallelism need all ranks in lockstep, "
+                "which this strategy does not provide",
                 setting="sync.strategy",
                 remedy="use allreduce or zero (stage 1 or 2 with [parallel]); with batch norm "
                 "also local_sgd or gossip, or set synchronized = false in the model",
@@ -265,7 +254,7 @@ class Strategy(ABC):
         if run.private and not cls.sums_gradients(options):
             raise ConfigError(
                 "differential privacy needs the exact sum of all ranks' gradients, to which noise "
-                "is added; this strategy has none, or changes or measures gradients before",
+                "is added; this strategy does not sum them, or alters or measures them first",
                 setting="sync.strategy",
                 remedy='set sync.strategy = "allreduce" without compression and noise_scale, or '
                 '"zero" with stage = 1',
@@ -273,22 +262,27 @@ class Strategy(ABC):
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
-        """Whether gradients do nothing but add up over all ranks, for the optimizer."""
+        """Return whether gradients are only summed, never altered or inspected."""
         return False
 
     @classmethod
     @abstractmethod
     def runs_in_lockstep(cls, options: Any) -> bool:
-        """Whether all ranks run the same number of passes, one by one."""
+        """Return whether all ranks run each forward and backward pass together."""
 
     @classmethod
     def training_ranks(cls, options: Any, ranks: int) -> int:
-        """How many of `ranks` train: the first ones."""
+        """Return how many of `ranks` train; these are the lowest ranks."""
         return ranks
 
     @property
+    def transport(self) -> str:
+        """The transport between GPUs and the reason for choosing it; "" without GPUs."""
+        return self.way
+
+    @property
     def way(self) -> str:
-        """How gradients or parameters travel between GPUs, and why; "" where there are none."""
+        """The original name of `transport`; subclasses override this property."""
         return self.group.route.words if self.group.route is not None else ""
 
     @property
@@ -305,58 +299,47 @@ class Strategy(ABC):
         return False
 
     def count_all_reduce(self, array: Array, group: Group) -> None:
-        """Add to `sent` what a rank sends of an all-reduced array."""
+        """Add this rank's traffic for an all-reduce of `array` to `sent`."""
         self.sent += all_reduce_bytes(array.nbytes, group.size)
 
     def start(self) -> None:
-        """Before the first step: rank 0's parameters reach every rank. Collective."""
+        """Broadcast rank 0's parameters before the first step. Collective."""
         self.parameters.initialize_if_untouched(self.run.seed)
         broadcast(self.parameters.values, comm=self.group, name="parameters")
 
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        """During backward: the gradients [start, stop) are final and may leave."""
+        """Handle gradients [start, stop) becoming final during the backward pass."""
 
     def synchronize(self) -> StepScalars:
-        """A point of consistency, before evaluation and checkpoints. Collective.
-
-        Afterwards all ranks hold the same parameters.
+        """Make the parameters identical on all ranks, for evaluation or a checkpoint. Collective.
 
         Returns:
-            What has failed or asked to stop since the ranks last met, summed over them.
+            The failure and stop flags since the last synchronization, summed over the ranks.
         """
         return StepScalars()
 
     def average_optimizers(self) -> None:
-        """Replace the states of whole optimizers, one on each rank, by their mean. Collective."""
+        """Average the unsharded optimizer state over all ranks. Collective."""
         for name, array in (self.optimizer.state if self.optimizer else {}).items():
             all_reduce(array, comm=self.group, op="mean", name=name)
 
-    # --- checkpoints: a buffer of the shard's length here, of the whole model's in the file ---
+    # --- checkpoints: buffers are sharded in memory and full-length in the file ---
     def gather_full(self, array: Array) -> Array:
-        """A buffer of the optimizer over the whole model. Collective.
-
-        Args:
-            array: (shard length,).
-
-        Returns:
-            (parameters length,), on every rank.
+        """Gather a shard-length optimizer buffer into a full-length buffer on every rank.
+        Collective.
         """
         return array
 
     def load_shard(self, whole: Any, array: Array) -> None:
-        """Fill this rank's part of a buffer from one over the whole model.
-
-        Args:
-            whole: (parameters length,), on the host.
-            array: (shard length,).
+        """Copy this rank's part of the full-length host buffer `whole` into the shard-length
+        `array`.
         """
         array[...] = self.parameters.ops.to_device(whole)
 
     def state(self) -> RunState:
-        """What a resumed run needs besides the parameters and optimizer buffers of the whole model.
+        """Return the state needed to resume, other than the full parameters and optimizer buffers.
 
-        Asked for before `synchronize`, which may change it: where replicas differ each rank's own
-        parameters are in it.
+        Call this before `synchronize`: if replicas differ, the state includes the local parameters.
         """
         state = RunState()
         if self.optimizer is not None:
@@ -364,39 +347,38 @@ class Strategy(ABC):
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned, after `start`.
+        """Restore the result of `state`. Call this after `start`.
 
         Args:
-            state: What is used is taken out of it; what is missing starts anew.
+            state: Entries that are used are removed from it. Missing entries keep their initial
+                values.
         """
         if self.optimizer is not None:
             self.optimizer.count = int(state.take_number("updates", self.optimizer.count))
 
     def initialize(self, seed: int) -> None:
-        """Fill the parameters; the same whatever the number of ranks. Collective."""
+        """Initialize the parameters, independently of the number of ranks. Collective."""
         initialize_together(self.parameters, self.group, self.context, seed)
 
     def values(self) -> Array:
-        """The parameters of the whole model, (parameters length,). Collective."""
+        """Return the full flat parameter buffer. Collective."""
         return self.parameters.values
 
     def load_values(self, whole: Array) -> None:
-        """Set the parameters from those of the whole model, on every rank. Collective."""
+        """Set the parameters from a full flat buffer on every rank. Collective."""
         self.parameters.values[...] = whole
 
     def share_values(self) -> None:
         """Make the model compute with the current values of all shards. Collective."""
 
     def report(self) -> dict[str, Any]:
-        """Figures of the run so far for people and comparisons. Collective.
-
-        Returns:
-            Bytes sent, staleness, memory.
+        """Return statistics of the run so far, such as bytes sent, staleness and memory.
+        Collective.
         """
         return {"sent_bytes": self.report_sent()}
 
     def report_sent(self) -> int:
-        """Bytes that this rank has put on the wire."""
+        """Return the number of bytes that this rank has sent."""
         return self.sent
 
 

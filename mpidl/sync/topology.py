@@ -1,9 +1,7 @@
-"""Who averages with whom in gossip, in which step and with which weights; and how fast that makes
-replicas equal.
+"""Communication graphs for gossip averaging: neighbors, mixing weights and spectral gap.
 
-Weights of what a rank sends away and keeps add up to 1 (columns of the mixing matrix). In all
-graphs but the directed random one those of what it receives do too, so the mean over the ranks
-stays what it is.
+Mixing matrices are column-stochastic. All but those of the directed random graph are doubly
+stochastic, so averaging preserves the mean over ranks.
 """
 
 from __future__ import annotations
@@ -22,17 +20,17 @@ from mpidl.options import Place, Positive, Section
 
 Edges = Sequence[Sequence[int]]
 Columns = tuple[dict[int, float], ...]  # receiver -> weight, for each rank
-KEPT = 16  # steps whose weights are kept; periods are no longer, up to 65,536 ranks
+KEPT = 16  # cached steps; covers a full period for up to 65,536 ranks
 
 
 @dataclass(frozen=True)
 class MixingWeights:
-    """One rank's part in one step.
+    """One rank's mixing weights in one step.
 
     Attributes:
-        own: Weight of what it keeps.
-        sends: (dest, weight) of what it sends.
-        receives: Sources, ascending.
+        own: Weight of the rank's own value.
+        sends: (destination, weight) pairs.
+        receives: Source ranks in ascending order.
     """
 
     own: float
@@ -49,8 +47,8 @@ class Graph:
 
     Attributes:
         kind: "ring", "torus", "exponential", "random", "complete" or "custom".
-        size: Ranks.
-        edges: Undirected, of "custom".
+        size: Number of ranks.
+        edges: Undirected edges of a "custom" graph.
         directed: Whether "random" lets each rank push to one other (SGP).
     """
 
@@ -72,21 +70,21 @@ class Graph:
         )
 
     def mixing(self, rank: int, step: int) -> MixingWeights:
-        """What `rank` does in `step`."""
+        """Return the mixing weights of `rank` in `step`."""
         columns = self._columns(step)
-        own = columns[rank]
-        sends = tuple((other, weight) for other, weight in sorted(own.items()) if other != rank)
+        column = columns[rank]
+        sends = tuple((other, weight) for other, weight in sorted(column.items()) if other != rank)
         receives = tuple(
             other for other, weights in enumerate(columns) if weights.get(rank) and other != rank
         )
-        return MixingWeights(own.get(rank, 0.0), sends, receives)
+        return MixingWeights(column.get(rank, 0.0), sends, receives)
 
     def _columns(self, step: int) -> Columns:
-        """What becomes of each rank's value in a step."""
+        """Return the sparse columns of the mixing matrix of a step."""
         return _columns(self, step % self.period if self.period else step)
 
     def matrix(self, step: int) -> NDArray[np.float64]:
-        """The mixing matrix (size, size) of a step: new = matrix @ old."""
+        """Return the (size, size) mixing matrix of a step: new = matrix @ old."""
         result = np.zeros((self.size, self.size))
         for rank, weights in enumerate(self._columns(step)):
             for other, weight in weights.items():
@@ -94,7 +92,7 @@ class Graph:
         return result
 
     def spectral_gap(self) -> float:
-        """How fast replicas become equal: 1 - rate.
+        """Return 1 - rate, which measures how fast the replicas reach consensus.
 
         The distance from consensus is multiplied by at most `rate` in a step, on average over a
         period. For random graphs the rate is that of the mean square.
@@ -112,10 +110,7 @@ class Graph:
         return 1.0 - min(rate, 1.0) if rate > 1e-9 else 1.0
 
     def _mean_square(self) -> float:
-        """What random graphs leave of the squared distance after a step, on average.
-
-        By symmetry it is the same in all directions.
-        """
+        """Return the expected contraction of the squared consensus distance in one random step."""
         others = self.size - 1
         if self.directed:  # two columns meet where one pushes to the other, or both to a third
             return 0.5 - 1 / (2 * others) - (others - 1) / (4 * others**2)
@@ -125,7 +120,7 @@ class Graph:
 
 @lru_cache(KEPT)
 def _columns(graph: Graph, step: int) -> Columns:
-    """What becomes of the ranks' values in a step, below the period for graphs that have one."""
+    """Return the sparse columns of the mixing matrix; `step` is reduced modulo the period."""
     size = graph.size
     if size == 1:
         return ({0: 1.0},)
@@ -135,34 +130,36 @@ def _columns(graph: Graph, step: int) -> Columns:
         return tuple({rank: 0.5, (rank + (1 << step)) % size: 0.5} for rank in range(size))
     if graph.kind == "random":
         return _directed(graph, step) if graph.directed else _matched(graph, step)
-    found = _neighbors(graph)
+    adjacency = _neighbors(graph)
     columns = []
-    for rank, neighbors in enumerate(found):
+    for rank, neighbors in enumerate(adjacency):
         # Metropolis weights: symmetric whatever the degrees are
-        weights = {other: 1 / (1 + max(len(neighbors), len(found[other]))) for other in neighbors}
+        weights = {
+            other: 1 / (1 + max(len(neighbors), len(adjacency[other]))) for other in neighbors
+        }
         columns.append(weights | {rank: 1 - sum(weights.values())})
     return tuple(columns)
 
 
 def _directed(graph: Graph, step: int) -> Columns:
-    """Each rank pushes half of its value to another that it draws."""
+    """Return columns in which each rank pushes half of its value to a random peer."""
     drawn = np.random.default_rng([graph.seed, step]).integers(1, graph.size, graph.size)
     return tuple({rank: 0.5, int((rank + hop) % graph.size): 0.5} for rank, hop in enumerate(drawn))
 
 
 def _matched(graph: Graph, step: int) -> Columns:
-    """Disjoint pairs; with an odd number of ranks one of them rests."""
+    """Return the columns of a random matching; with an odd rank count, one rank is idle."""
     order = np.random.default_rng([graph.seed, step]).permutation(graph.size).tolist()
     columns: list[dict[int, float]] = [{rank: 1.0} for rank in range(graph.size)]
-    for one, other in zip(order[::2], order[1::2], strict=False):
-        columns[one], columns[other] = {one: 0.5, other: 0.5}, {other: 0.5, one: 0.5}
+    for first, second in zip(order[::2], order[1::2], strict=False):
+        columns[first], columns[second] = {first: 0.5, second: 0.5}, {second: 0.5, first: 0.5}
     return tuple(columns)
 
 
 @cache
 def _neighbors(graph: Graph) -> tuple[frozenset[int], ...]:
     size = graph.size
-    found: list[set[int]] = [set() for _ in range(size)]
+    adjacency: list[set[int]] = [set() for _ in range(size)]
     pairs: list[tuple[int, int]] = list(graph.edges)
     if graph.kind == "ring":
         pairs = [(rank, (rank + 1) % size) for rank in range(size)]
@@ -177,18 +174,18 @@ def _neighbors(graph: Graph) -> tuple[frozenset[int], ...]:
         ]
     for a, b in pairs:
         if a != b:
-            found[a].add(b)
-            found[b].add(a)
-    return tuple(frozenset(others) for others in found)
+            adjacency[a].add(b)
+            adjacency[b].add(a)
+    return tuple(frozenset(others) for others in adjacency)
 
 
 class GraphOptions(Section, frozen=True):
-    """Options of strategies that exchange along a graph.
+    """Options of the gossip strategies.
 
     Attributes:
-        graph: Its kind.
-        edges: Pairs of ranks, of a "custom" graph.
-        period: Steps between exchanges.
+        graph: Communication topology.
+        edges: Edges of a "custom" graph, as pairs of ranks.
+        period: Number of steps between gossip rounds.
     """
 
     graph: Literal["ring", "torus", "exponential", "random", "complete", "custom"] = "exponential"
@@ -196,15 +193,15 @@ class GraphOptions(Section, frozen=True):
     period: Positive = 1
 
     def build(self, ranks: int, seed: int, *, directed: bool = False) -> Graph:
-        """The graph among `ranks` ranks."""
+        """Build the graph for `ranks` ranks."""
         return Graph(self.graph, ranks, seed, self.edges, directed=directed)
 
     def check(self, place: Place) -> None:
-        """Refuse edges that are none."""
+        """Validate the edges while the number of ranks is still unknown."""
         self.check_ranks(0)
 
     def check_ranks(self, ranks: int) -> None:
-        """Refuse edges that are none among `ranks` ranks, or do not connect them; 0: any number."""
+        """Check that the edges are valid and connect `ranks` ranks (0: unknown)."""
         check_graph(self.graph, self.edges, ranks or None)
 
 
@@ -216,12 +213,12 @@ def check_graph(kind: str, edges: Edges, size: int | None = None) -> None:
         size: Number of ranks; None: not known yet.
 
     Raises:
-        ConfigError: Edges are given for a graph that has its own, or do not connect all ranks.
+        ConfigError: Edges are given for a built-in graph, are invalid, or do not connect all ranks.
     """
     if kind != "custom":
         if edges:
             raise ConfigError(
-                "edges are given for a graph that has its own",
+                "edges can only be given for a custom graph",
                 setting="sync.edges",
                 remedy='set graph = "custom"',
             )

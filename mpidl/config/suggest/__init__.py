@@ -17,10 +17,10 @@ from mpidl.toml import write_comment, write_value
 
 
 def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:
-    """A configuration.
+    """Return the sections as TOML, with a comment above each setting.
 
     Args:
-        header: Lines of the comment at its top.
+        header: Lines of the comment at the top of the file.
     """
     lines = [line for text in header for line in write_comment(text)]
     for block in blocks:
@@ -75,11 +75,13 @@ def suggest_custom(
     parts = max(4, 1 << (ranks - 1).bit_length())
     train = (
         Setting("epochs", 10, "passes over the training data"),
-        Setting("global_batch", max(batch, parts), "samples of a step over all ranks"),
+        Setting("global_batch", max(batch, parts), "batch size, summed over all ranks"),
         Setting(
-            "micro_batches", parts, f"1 to {parts} ranks, as powers of two, give the same bits"
+            "micro_batches",
+            parts,
+            f"gradient accumulation; identical results on any rank count that divides {parts}",
         ),
-        Setting("output", f"runs/{name}", "checkpoints, metrics and curves go there"),
+        Setting("output", f"runs/{name}", "run directory for checkpoints, metrics and the report"),
     )
     return [
         Block("data", (*sets, collate, workers)),
@@ -92,10 +94,10 @@ def suggest_custom(
 
 @dataclass(frozen=True)
 class Suggestion:
-    """A configuration.
+    """A suggested configuration.
 
     Attributes:
-        ranks: Number of ranks to start it with.
+        ranks: Suggested number of ranks.
     """
 
     blocks: tuple[Block, ...]
@@ -104,11 +106,11 @@ class Suggestion:
 
 
 def suggest(facts: Facts, name: str, model: str = "") -> Suggestion:
-    """All sections for a data set.
+    """Suggest all sections of a configuration for a dataset.
 
     Args:
         name: Name of the run.
-        model: Name of the model that the user wants; "": what suits the data.
+        model: Name of the requested model; "" chooses a model from the data.
 
     Raises:
         ConfigError: There are fewer samples than ranks.

@@ -1,4 +1,4 @@
-"""Collects the facts of data sets: manifests, and labels where they must be counted."""
+"""Collects `Facts` about datasets from their manifests and a sample of their labels."""
 
 from __future__ import annotations
 
@@ -23,20 +23,17 @@ from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
 from mpidl.task.spec import join_shapes
 
-CLOSE = 1e-5  # relative to the spread: files may round the two otherwise
+CLOSE = 1e-5  # tolerance relative to the std: inputs and labels may be rounded differently
 FARTHEST = 512  # steps
-SHARE = 0.9  # of the steps: a series may have gaps that were filled
+SHARE = 0.9  # fraction of steps that must match: missing values may have been imputed
 
 
 def leads(series: NDArray[np.floating], labels: NDArray[np.floating]) -> int:
-    """By how many steps the labels are ahead of the input.
+    """Return the forecast horizon: by how many steps the labels lead the input, or 0.
 
     Args:
         series: Inputs of a few samples, (n, steps, channels).
-        labels: Their labels, (n, steps, channels).
-
-    Returns:
-        The smallest number that makes some channel of both equal; 0: there is none.
+        labels: Labels of the same samples, (n, steps, channels).
     """
     steps = series.shape[1]
     moving = np.ptp(labels, axis=1).max(axis=0) > 0  # constants are equal at any distance
@@ -58,12 +55,12 @@ SPLIT_FOLDERS: dict[Split, tuple[str, ...]] = {
     "validation": ("validation", "val", "valid"),
     "test": ("test",),
 }
-LOOKED_AT = 64 << 20  # bytes of labels of each sample with many
+LOOKED_AT = 64 << 20  # maximum bytes of labels to inspect
 COMPARED = 1 << 16  # bytes of series that are compared with their labels, at every distance
 BYTE_MASK = 256  # values of masks in bytes
-FEW = 20  # whole numbers: they look like classes
+FEW = 20  # up to this many distinct integer values look like classes
 ROLLOUT_OR_LABEL = MessageText(
-    "where samples are trajectories (t, ...), whose next frame is "
+    "if samples are trajectories (t, ...), whose next frame is "
     "predicted, add --task rollout; else ",
     Phrase("shard_again", "shard the data again"),
     " with ",
@@ -79,7 +76,7 @@ OTHER_LABEL = MessageText(
 
 @dataclass(frozen=True)
 class DataWish:
-    """What the user says of the data.
+    """The user's choices for the data.
 
     Attributes:
         task: Name of the task, or "auto".
@@ -157,15 +154,11 @@ def collect(
     cores: int,
     validation: Path | None = None,
 ) -> Facts:
-    """The facts of a data set.
-
-    Args:
-        folders: The training data.
-        cores: Number of cores of this machine.
+    """Collect the facts about the training datasets in `folders`.
 
     Raises:
-        DataError: A data set cannot be used, or they do not agree.
-        ConfigError: A field or the task does not fit.
+        DataError: A dataset is unusable, or the datasets are incompatible.
+        ConfigError: A requested field or task does not match the data.
     """
     readers = [Reader(folder, driver="posix", verify=False) for folder in folders]
     with Mixture(readers) as mixture:
@@ -177,17 +170,10 @@ def collect(
 def read_manifest(
     manifest: Manifest, folders: Sequence[Path], test: Path | None, wish: DataWish, cores: int
 ) -> Facts:
-    """The facts that a manifest tells.
-
-    Args:
-        manifest: Manifest of all training data together.
-        folders: See `collect`.
-        test: See `collect`.
-        wish: See `collect`.
-        cores: See `collect`.
+    """Return the facts that follow from the combined manifest of the training datasets.
 
     Raises:
-        DataError: The data have not what a task needs.
+        DataError: The data lacks a field that the task needs.
     """
     where = ", ".join(map(str, folders))
     if not manifest.samples:
@@ -210,9 +196,9 @@ def read_manifest(
 
 
 def _are_trajectories(manifest: Manifest, features: Mapping[str, Field]) -> bool:
-    """Whether samples are several steps of one field in space, cut from a series, and no more."""
+    """Return whether samples are unlabeled time windows of a single spatial field."""
     (field, *others) = features.values()
-    alone = not others and all(one.role != "label" for one in manifest.fields.values())
+    alone = not others and all(other.role != "label" for other in manifest.fields.values())
     return alone and len(field.shape) > 2 and is_cut(field)
 
 
@@ -259,12 +245,12 @@ def _labels(
     real = all(np.dtype(field.dtype).kind == "f" for field in labels.values())
     if len(labels) > 1 and wish.task != "multilabel" and not real:
         raise DataError(
-            f"has several labels, of which not all are real numbers: {', '.join(labels)}",
+            f"has several labels, and not all of them are floats: {', '.join(labels)}",
             file=where,
             remedy=MessageText(
                 "name one with ",
                 Option("--label"),
-                ", or several of real numbers; for labels of 0 and 1 choose --task multilabel",
+                ", or several float labels; for labels of 0 and 1 choose --task multilabel",
             ),
         )
     _check_joinable(labels, "label", where)
@@ -282,7 +268,7 @@ def _labels(
 
 
 def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
-    """Refuse fields that cannot be read as one."""
+    """Check that the fields can be concatenated along their channels."""
     try:
         join_shapes([field.shape for field in fields.values()], "image")
     except DataError as error:
@@ -293,7 +279,7 @@ def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
 
 
 def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Facts:
-    """Count classes, and refuse labels from which nothing can be learned."""
+    """Add label statistics to the facts, and reject constant labels."""
     if len(facts.labels) != 1:
         return facts
     (name, field), *_ = facts.labels.items()
@@ -328,11 +314,11 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
 
 
 def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> int:
-    """By how many steps the labels of series are ahead of the inputs."""
+    """Return by how many steps the labels of a time series lead its inputs."""
     if facts.kind != "series" or not facts.has_field_targets or not facts.has_real_inputs:
         return 0
-    given = [_sample(readers, one, own, COMPARED) for one, own in facts.features.items()]
-    series = np.concatenate([one.reshape(*one.shape[:2], -1) for one in given], axis=-1)
+    given = [_sample(readers, *feature, COMPARED) for feature in facts.features.items()]
+    series = np.concatenate([values.reshape(*values.shape[:2], -1) for values in given], axis=-1)
     labels = _sample(readers, name, field, COMPARED)
     return leads(series, labels.reshape(*labels.shape[:2], -1))
 
@@ -342,7 +328,7 @@ def _count(labels: NDArray[np.int64], classes: int) -> tuple[int, ...]:
 
 
 def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> Facts:
-    """Pixels of each class in evenly spaced masks; 255 beside few classes is no class."""
+    """Count pixels per class in a sample of masks, and detect 255 as the ignore index."""
     values = _sample(readers, name, field)
     inside = values[(values >= 0) & (values < facts.classes)].astype(np.int64)
     counts = _count(inside, facts.classes)
@@ -356,20 +342,20 @@ def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str, field: Fie
 def _sample(
     readers: Sequence[Reader], name: str, field: Field, limit: int = LOOKED_AT
 ) -> NDArray[Any]:
-    """The values of evenly spaced samples of each data set, (n, ...), of about `limit` bytes."""
-    found = []
+    """Read about `limit` bytes of evenly spaced samples from each dataset, as (n, ...)."""
+    parts = []
     for reader in readers:
-        with Reader(reader.folder, driver="posix", verify=False, fields=[name]) as own:
-            most = max(1, limit // max(1, field.sample_bytes))
-            count = min(len(own), most)
+        with Reader(reader.folder, driver="posix", verify=False, fields=[name]) as dataset:
+            max_rows = max(1, limit // max(1, field.sample_bytes))
+            count = min(len(dataset), max_rows)
             if count:
-                rows = [index * len(own) // count for index in range(count)]
-                found.append(own.read([(row, row + 1) for row in rows])[name])
-    return np.concatenate(found)
+                rows = [index * len(dataset) // count for index in range(count)]
+                parts.append(dataset.read([(row, row + 1) for row in rows])[name])
+    return np.concatenate(parts)
 
 
 def _looks_like_classes(name: str, field: Field, readers: Sequence[Reader]) -> bool:
-    """Whether real numbers, one a sample, are few whole ones."""
+    """Return whether a scalar float label takes only a few integer values."""
     if field.shape not in ((), (1,)):
         return False
     values = np.unique(_sample(readers, name, field))
@@ -382,16 +368,16 @@ def check_test(
     """Return the manifest of a held-out dataset.
 
     Raises:
-        ConfigError: They are training data too.
+        ConfigError: The dataset is also used for training.
     """
     if folder is None:
         return None
-    if folder.resolve() in {one.resolve() for one in folders}:
+    if folder.resolve() in {path.resolve() for path in folders}:
         raise ConfigError(
-            "is also training data: results on it would be too good",
+            "is also training data: metrics on it would be too optimistic",
             where=f"--{split} {folder}",
             file=folder,
             option=f"--{split}",
-            remedy="name other data, or divide these: mpidl shard --split 0.9,0.1",
+            remedy="use another dataset, or split this one: mpidl shard --split 0.9,0.1",
         )
     return load_manifest(folder)

@@ -1,16 +1,15 @@
-"""Suggests the sections on the data: what is read, the task, the loss, augmentation."""
+"""Suggests the sections [data], [task], [loss] and [augment]."""
 
 from __future__ import annotations
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.data.loading.training import UNEVEN
 
-LISTED = 50  # classes whose weights are written down
-FLIPPED = ("left", "right")  # words of classes that a mirror exchanges
+LISTED = 50  # maximum number of class weights to write
+FLIPPED = ("left", "right")  # class names that a horizontal flip would swap
 
 
 def suggest_data(facts: Facts) -> Block:
-    """The section [data]."""
     folders: object = facts.folders[0] if len(facts.folders) == 1 else list(facts.folders)
     settings = [Setting("train", folders, f"{facts.samples:,} samples")]
     settings += _held_out(facts)
@@ -21,7 +20,7 @@ def suggest_data(facts: Facts) -> Block:
         settings.append(_normalization(facts))
     if facts.task == "classification" and facts.imbalance >= UNEVEN and all(facts.counts):
         settings.append(
-            Setting("balance", "sqrt", f"{_spread(facts)}: draws rare ones more often", False)
+            Setting("balance", "sqrt", f"{_spread(facts)}: oversamples rare classes", False)
         )
     return Block("data", tuple(settings))
 
@@ -32,7 +31,7 @@ def _held_out(facts: Facts) -> list[Setting]:
     if facts.validation is None and facts.test is not None:
         return [Setting("test", facts.test, selects)]
     if facts.validation is None:
-        why = "none known: results on the training data flatter; see mpidl shard --split 0.9,0.1"
+        why = "none found, and training metrics are optimistic; see mpidl shard --split 0.9,0.1"
         return [Setting("validation", "FOLDER", why, active=False)]
     why = "evaluated once, after training, on the best checkpoint"
     if facts.test is None:
@@ -44,17 +43,17 @@ def _held_out(facts: Facts) -> list[Setting]:
 
 
 def _names(facts: Facts) -> list[Setting]:
-    """The fields, where there is a choice."""
-    found = []
+    """Return the `feature` and `label` settings if the dataset offers a choice."""
+    settings = []
     for key, chosen in (("feature", facts.features), ("label", facts.labels)):
         others = [n for n, f in facts.manifest.fields.items() if f.role == key and n not in chosen]
         odd = [n for n in chosen if facts.manifest.fields[n].role != key]
         if len(chosen) > 1:
-            why = "all of this kind, joined along their channels"
-            found.append(Setting(key, list(chosen), why))
+            why = "these fields are concatenated along the channel axis"
+            settings.append(Setting(key, list(chosen), why))
         elif chosen and (others or odd):
-            found.append(Setting(key, next(iter(chosen)), "the one that was asked for"))
-    return found
+            settings.append(Setting(key, next(iter(chosen)), "as requested"))
+    return settings
 
 
 def _layout(facts: Facts) -> Setting:
@@ -63,80 +62,85 @@ def _layout(facts: Facts) -> Setting:
     if facts.layout == "image":
         why = f'{rows} x {columns} looks like a gray image; "series": {rows} steps of {columns}'
     else:
-        why = f'{rows} steps of {columns} channel(s); "image" where they are rows and columns'
+        why = f'{rows} steps of {columns} channel(s); use "image" if the axes are rows and columns'
     return Setting("layout", facts.layout, why)
 
 
 def _normalization(facts: Facts) -> Setting:
     if facts.is_bytes:
-        return Setting("normalize", "field", "bytes share one unit: one mean and deviation")
+        return Setting(
+            "normalize", "field", "8-bit values: one mean and standard deviation for all channels"
+        )
     if facts.kind == "vector":
-        return Setting("normalize", "channel", "each column has a unit, mean and deviation")
-    return Setting("normalize", "channel", "channels may have different units and sizes")
+        return Setting("normalize", "channel", "standardize each column separately")
+    return Setting("normalize", "channel", "channels may have different units and scales")
 
 
 def _spread(facts: Facts) -> str:
-    """How uneven classes are, in words."""
+    """Describe the class imbalance."""
     known = [count for count in facts.counts if count]
     return f"classes have {min(known):,} to {max(known):,} samples"
 
 
 def suggest_task(facts: Facts) -> Block:
-    """The section [task]."""
     settings = [Setting("name", facts.task, _why_task(facts))]
     if facts.task == "classification" and facts.classes >= 100:
         settings.append(
-            Setting("top_k", 5, f"usual beside the accuracy of {facts.classes} classes")
+            Setting(
+                "top_k", 5, f"also report top-5 accuracy, as is usual for {facts.classes} classes"
+            )
         )
     if facts.task == "rollout":
         settings += _rollout(facts)
     if facts.task == "segmentation" and facts.ignore >= 0:
         classes = len(facts.counts)
         settings += [
-            Setting("ignore", facts.ignore, "masks use this number for pixels without a class"),
-            Setting("classes", classes, f"the others are 0 to {classes - 1}"),
+            Setting("ignore", facts.ignore, "mask value of unlabeled pixels"),
+            Setting("classes", classes, f"class ids are 0 to {classes - 1}"),
         ]
     return Block("task", tuple(settings))
 
 
 def _rollout(facts: Facts) -> list[Setting]:
     field = next(iter(facts.features.values()))
-    found = []
+    settings = []
     if field.shape[0] >= 3:
-        why = "frames predicted from one another: more are slower, and stay closer to the truth"
-        found.append(Setting("steps", 2, why))
+        why = "autoregressive steps per sample: more are slower, but reduce drift"
+        settings.append(Setting("steps", 2, why))
     shapes = [feature.shape for feature in facts.features.values()]
     ambiguous = len(field.shape) == 3 or len(shapes) > 1 or not facts.frame_axes
     if ambiguous and len(set(shapes)) == 1:  # fields of different shapes show their common grid
-        why = f"frames {field.shape[1:]} have so many axes of space"
-        found.append(Setting("dimensions", facts.frame_axes, why))
-    return found
+        why = f"number of spatial axes in frames of shape {field.shape[1:]}"
+        settings.append(Setting("dimensions", facts.frame_axes, why))
+    return settings
 
 
 def _why_task(facts: Facts) -> str:
     label = ", ".join(repr(name) for name in facts.labels)
     if facts.task == "regression":
         if facts.look_like_classes:
-            return f"{label}: real numbers, but few whole ones: for classes shard them as integers"
-        return f"{label}: real numbers"
+            return f"{label}: floats with few integer values; shard classes as integers"
+        return f"{label}: continuous target"
     if facts.task == "rollout":
         frames = next(iter(facts.features.values())).shape[0]
         return f"trajectories of {frames} frames {facts.shape}: the next frame is the target"
     if facts.task == "language_model":
         return "tokens without a label: the next token is the target"
     if facts.task == "segmentation":
-        return f"{label}: a class for each place of the input"
+        return f"{label}: a class for each pixel of the input"
     if facts.task == "classification" and facts.classes * 5 > facts.samples:
-        return f"{label}: {facts.classes:,} classes; if they are amounts, shard with --real-labels"
+        return (
+            f"{label}: {facts.classes:,} classes; for a continuous target, shard with --real-labels"
+        )
     return f"{label}: one of {facts.classes:,} classes" if facts.classes else f"{label}: as asked"
 
 
 def suggest_loss(facts: Facts) -> Block | None:
-    """The section [loss], where another one than the task's first may be better."""
+    """Return [loss] if an alternative to the task's default loss may work better."""
     if facts.task in ("regression", "rollout"):
-        why = "the default is mse; huber where outliers spoil it"
+        why = "the default is mse; huber is more robust to outliers"
         if facts.has_field_targets:
-            why = "the default is mse; relative_l2 compares fields of different size fairly"
+            why = "the default is mse; relative_l2 weights fields of different magnitude equally"
         name = "relative_l2" if facts.has_field_targets else "huber"
         return Block("loss", (Setting("name", name, why, active=False),))
     if facts.task == "multilabel":
@@ -145,7 +149,7 @@ def suggest_loss(facts: Facts) -> Block | None:
     if facts.imbalance < UNEVEN or len(known) < len(facts.counts):
         return None
     what = "pixels" if facts.task == "segmentation" else "samples"
-    why = f"classes have {min(known):,} to {max(known):,} {what}: weights count rare ones more"
+    why = f"classes have {min(known):,} to {max(known):,} {what}: class weights compensate for this"
     settings = [Setting("name", "cross_entropy", why, active=False)]
     if len(known) <= LISTED:
         weights = class_weights(facts.counts)
@@ -156,11 +160,11 @@ def suggest_loss(facts: Facts) -> Block | None:
 
 
 def _suggest_positives(shares: tuple[float, ...]) -> Block | None:
-    """Weights of positives, where few samples have some label."""
+    """Suggest `pos_weight` if some label is rare."""
     if not shares or not 0 < min(shares) < 1 / (1 + UNEVEN) or max(shares) == 1:
         return None
     weights = [float(f"{(1 - share) / share:.4g}") for share in shares]
-    why = f"{100 * min(shares):.2g} % of the samples have the rarest label: weights count it more"
+    why = f"{100 * min(shares):.2g} % of the samples have the rarest label: pos_weight compensates"
     settings = [Setting("name", "bce", why, active=False)]
     if len(weights) <= LISTED:
         settings.append(
@@ -170,20 +174,20 @@ def _suggest_positives(shares: tuple[float, ...]) -> Block | None:
 
 
 def class_weights(counts: tuple[int, ...]) -> list[float]:
-    """Weights with which all classes count alike, and the mean over samples is 1."""
+    """Return inverse-frequency class weights whose mean over all samples is 1."""
     total = sum(counts)
     return [float(f"{total / (len(counts) * count):.4g}") for count in counts]
 
 
 def suggest_augmentation(facts: Facts) -> Block | None:
-    """The section [augment], for images and fields."""
+    """Return [augment] for images and spatial fields."""
     if facts.kind != "image" or min(facts.shape[:2]) < 8 or facts.is_rollout:
         return None
     if facts.task == "regression":
         if not facts.has_field_targets:
-            why = "a shifted or mirrored image may have another value: only where it has not"
+            why = "enable only if flipping an image does not change its target"
             return Block("augment", (Setting("flip", {"horizontal": 0.5}, why, active=False),))
-        why = "where fields are periodic and the law is the same everywhere"
+        why = "enable only for periodic, translation-invariant problems"
         return Block("augment", (Setting("roll", {}, why, active=False),))
     padding = max(1, min(facts.shape[:2]) // 8)
     mode = "reflect" if facts.has_field_targets else "zero"
@@ -200,11 +204,13 @@ def _flip(facts: Facts) -> Setting:
     value = {"horizontal": 0.5}
     words = [name.lower() for name in facts.class_names]
     if any(side in name for side in FLIPPED for name in words):
-        return Setting("flip", value, "a mirror exchanges left and right, as classes do", False)
+        return Setting(
+            "flip", value, "disabled: a flip would swap the left and right classes", False
+        )
     if words and all(len(name) == 1 for name in words):
-        return Setting("flip", value, "mirrored letters and digits are others: only if not", False)
+        return Setting("flip", value, "disabled: a flip changes letters and digits", False)
     if not facts.is_bytes or facts.shape[2] != 3:
         return Setting(
-            "flip", value, "only where a mirrored sample is one too, not for text", False
+            "flip", value, "enable only if a flipped sample is still valid; not for text", False
         )
-    return Setting("flip", value, "mirrored photographs are photographs; not for text")
+    return Setting("flip", value, "random horizontal flips suit photographs; remove for text")

@@ -1,4 +1,4 @@
-"""What is known of a data set when a configuration for it is suggested."""
+"""The dataset properties on which a suggested configuration is based."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from mpidl.task.spec import Shape, join_shapes
 
 Layout = Literal["image", "series"]
 Kind = Literal["tokens", "vector", "series", "image", "other"]
-NARROW = 8  # fewer rows or columns are no image
-FEWEST = 4  # points of an axis of space
-CHANNELS = 8  # an axis of at most so many holds channels, not places
+NARROW = 8  # minimum height and width of an image
+FEWEST = 4  # minimum length of a spatial axis
+CHANNELS = 8  # an axis up to this length is taken for channels
 
 
 @dataclass(frozen=True)
 class Setting:
-    """One line of a configuration.
+    """One suggested setting.
 
     Attributes:
-        key: Its name in the section.
-        active: False: only shown, as a comment.
+        why: The comment to write above the setting.
+        active: If False, the setting is commented out.
     """
 
     key: str
@@ -38,38 +38,30 @@ class Setting:
 
 @dataclass(frozen=True)
 class Block:
-    """One section of a configuration.
-
-    Attributes:
-        settings: Its lines.
-    """
+    """One section of a suggested configuration."""
 
     name: str
     settings: tuple[Setting, ...]
 
     def value(self, key: str) -> Any:
-        """The value of an active setting; None where there is none."""
+        """Return the value of an active setting, or None."""
         return next((s.value for s in self.settings if s.key == key and s.active), None)
 
 
 @dataclass(frozen=True)
 class Facts:
-    """A data set and the machine it is to be trained on.
+    """Properties of a dataset and of the machine that will train on it.
 
     Attributes:
-        folders: The training data.
-        test: The test data, if there are any.
-        manifest: Manifest of all training data together.
-        labels: The label fields; none where inputs are their own targets.
-        task: What will be trained.
-        cores: Cores of this machine.
-        ranks: Number of ranks that the user wants; None: any.
-        counts: Samples (pixels of masks) of each class, where they were counted; without `ignore`.
-        ignore: Number in masks that stands for no class; -1: there is none.
-        look_like_classes: Whether labels of real numbers are few whole numbers.
-        positives: Share of the samples that have each label, of several.
-        lead: By how many steps the labels of a series are ahead of it; 0: they are no forecast.
-        validation: The validation set, if there is one.
+        folders: The training datasets.
+        manifest: Combined manifest of the training datasets.
+        labels: The label fields; empty for self-supervised tasks.
+        ranks: Requested number of ranks, if any.
+        counts: Samples (or mask pixels) per class, if they were counted; excludes `ignore`.
+        ignore: Mask value of unlabeled pixels; -1 if there is none.
+        look_like_classes: Whether a float label takes only a few integer values.
+        positives: Fraction of positive samples for each label of a multilabel task.
+        lead: By how many steps the labels of a time series lead its inputs; 0 if they do not.
     """
 
     folders: tuple[str, ...]
@@ -89,12 +81,11 @@ class Facts:
 
     @property
     def samples(self) -> int:
-        """Training samples."""
         return self.manifest.samples
 
     @cached_property
     def layout(self) -> Layout | None:
-        """What fields (a, b) are; None where the inputs have none."""
+        """How to interpret 2-D input fields; None if there are none."""
         if self.is_rollout:
             return None
         flat = [field for field in self.features.values() if len(field.shape) == 2]
@@ -107,7 +98,7 @@ class Facts:
 
     @cached_property
     def frame_axes(self) -> int:
-        """Axes of space in a frame of a trajectory (t, *space, channels); 0 for vectors."""
+        """Number of spatial axes in a trajectory (t, *space, channels); 0 for vectors."""
         frame = next(iter(self.features.values())).shape[1:]
         if len(frame) == 1:
             return int(frame[0] >= FEWEST)
@@ -117,7 +108,7 @@ class Facts:
 
     @cached_property
     def shape(self) -> Shape:
-        """Shape of a sample for the model, all input fields together; of a trajectory, a frame."""
+        """Shape of the model input, with all fields joined; one frame for trajectories."""
         if self.is_rollout:
             frame = next(iter(self.features.values())).shape[1:]
             return frame if len(frame) > self.frame_axes else (*frame, 1)
@@ -129,7 +120,6 @@ class Facts:
 
     @cached_property
     def kind(self) -> Kind:
-        """What a sample is."""
         if self.task == "language_model":
             return "tokens"
         kinds: dict[int, Kind] = {0: "vector", 1: "vector", 2: "series", 3: "image"}
@@ -137,12 +127,12 @@ class Facts:
 
     @property
     def elements(self) -> int:
-        """Numbers in a sample."""
+        """Number of elements in a sample."""
         return math.prod(self.shape)
 
     @property
     def is_bytes(self) -> bool:
-        """Whether inputs are bytes, as pixels of photographs are."""
+        """Whether all inputs are uint8."""
         return all(np.dtype(field.dtype) == np.uint8 for field in self.features.values())
 
     @property
@@ -152,7 +142,7 @@ class Facts:
 
     @property
     def has_field_targets(self) -> bool:
-        """Whether there is a target for every place of the input."""
+        """Whether there is a target for every spatial position of the input."""
         if self.is_rollout:
             return self.frame_axes > 0
         space = self.shape[:-1]
@@ -164,24 +154,23 @@ class Facts:
 
     @property
     def classes(self) -> int:
-        """Classes of the label, or tokens; 0 for real numbers."""
+        """Number of classes or vocabulary size; 0 for continuous targets."""
         fields = self.labels or self.features
         return next(iter(fields.values())).classes or 0
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """Names of the classes, if they have any."""
         return next((f.class_names or () for f in self.labels.values()), ())
 
     @property
     def imbalance(self) -> float:
-        """Samples of the largest class for each one of the smallest that has any."""
+        """Size ratio of the largest class to the smallest non-empty class."""
         known = [count for count in self.counts if count]
         return max(known) / min(known) if known else 1.0
 
 
 def choose_layout(field: Field, labels: dict[str, Field]) -> Layout:
-    """Whether a field (a, b) is a gray image (height, width) or a series (steps, channels)."""
+    """Guess whether a 2-D field is an image (height, width) or a series (steps, channels)."""
     if is_cut(field):
         return "series"
     rows, columns = field.shape
@@ -198,5 +187,5 @@ def choose_layout(field: Field, labels: dict[str, Field]) -> Layout:
 
 
 def power_below(number: float) -> int:
-    """The largest power of two that is at most `number`; 1 for less than 1."""
+    """Return the largest power of two that is at most `number`, and at least 1."""
     return 1 << max(0, int(number).bit_length() - 1)

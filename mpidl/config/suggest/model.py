@@ -1,4 +1,4 @@
-"""Suggests a model and its size, by the shape of the samples and by how many there are."""
+"""Suggests a model and its size from the shape and number of the samples."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ SMOOTH = 16  # points of an axis, from which Fourier modes describe a field well
 
 
 def suggest_model(facts: Facts, wanted: str = "") -> Block:
-    """The section [model], of the model that the user wants if there is one."""
+    """Return [model], for the model `wanted` if that is given."""
     if wanted == "mlp":
         return Block("model", _mlp(facts))
     try:
-        found = _suited(facts)
+        block = _suited(facts)
     except ConfigError:
         if not wanted:
             raise
-        found = Block("model", ())
-    if wanted not in ("", found.value("name")):
-        return Block("model", (Setting("name", wanted, "the one that was asked for"),))
-    return found
+        block = Block("model", ())
+    if wanted not in ("", block.value("name")):
+        return Block("model", (Setting("name", wanted, "as requested"),))
+    return block
 
 
 def _suited(facts: Facts) -> Block:
-    """The section [model] that suits the data."""
+    """Return the [model] section that suits the data."""
     if facts.kind == "tokens":
         return Block("model", _gpt(facts))
     if facts.is_rollout and (facts.kind == "other" or min(facts.shape[:-1], default=9) < FEWEST):
         raise ConfigError(
-            f"no model goes from frames {facts.shape} to the next ones",
+            f"no built-in model can predict frames of shape {facts.shape}",
             file=", ".join(facts.folders),
-            remedy=f"frames have one or two axes of space of {FEWEST} points or more, or none",
+            remedy=f"use frames with at most two spatial axes, each of at least {FEWEST} points",
         )
     if facts.kind == "image":
         settings = _field_model(facts) if facts.has_field_targets else _image_model(facts)
@@ -55,10 +55,12 @@ def _mlp(facts: Facts) -> tuple[Setting, ...]:
         "image": f"images {facts.shape} are too small to convolve: dense layers",
     }.get(facts.kind, f"samples of the shape {facts.shape}: dense layers take any shape")
     if any(field.classes for field in facts.features.values()):
-        why = "tokens with a label: dense layers take them as plain numbers, a weak start"
-    amount = f"{facts.samples:,} samples: more units would learn them by heart"
+        why = (
+            "tokens with a label: dense layers treat token ids as numbers, which is a weak baseline"
+        )
+    amount = f"{facts.samples:,} samples: more units would overfit"
     if facts.samples >= 50_000:
-        amount = f"{facts.samples:,} samples carry layers of this width"
+        amount = f"{facts.samples:,} samples are enough for layers of this width"
     return Setting("name", "mlp", why), Setting("hidden", list(hidden), amount)
 
 
@@ -70,8 +72,12 @@ def _image_model(facts: Facts) -> tuple[Setting, ...]:
         many = n >= 100_000
         return (
             Setting("name", "resnet", f"{n:,} color images {facts.shape}: enough for a deep net"),
-            Setting("depth", 18 if many else 10, "deeper nets want more than 100,000 images"),
-            Setting("width", 64 if many else 32, "half of the paper's 64 costs a quarter of it"),
+            Setting("depth", 18 if many else 10, "deeper networks need more than 100,000 images"),
+            Setting(
+                "width",
+                64 if many else 32,
+                "base channels: 32 needs a quarter of the compute of the usual 64",
+            ),
         )
     base = 16 if n < 5_000 else 32
     levels = min(5, max(1, round(math.log2(side / 7))))
@@ -83,9 +89,9 @@ def _image_model(facts: Facts) -> tuple[Setting, ...]:
             channels,
             f"{levels} level(s): pooling leaves about {side >> levels} of {side} pixels a side",
         ),
-        Setting("hidden", [4 * base], f"{n:,} samples: more units would learn them by heart")
+        Setting("hidden", [4 * base], f"{n:,} samples: more units would overfit")
         if n < 5_000
-        else Setting("hidden", [4 * base], f"{n:,} samples carry a layer of this width"),
+        else Setting("hidden", [4 * base], f"{n:,} samples are enough for a layer of this width"),
     )
 
 
@@ -96,15 +102,15 @@ def _series_model(facts: Facts) -> tuple[Setting, ...]:
         return _fno(facts, f"a value at each of {steps} points from {channels} channel(s)")
     why = f"samples are series: {steps} steps of {channels} channel(s)"
     if facts.lead:
-        why = f"the label is the input {facts.lead} step(s) later: this net sees no later steps"
+        why = f"the label is the input {facts.lead} step(s) later: an LSTM is causal"
     units = 32 if facts.samples < 1_000 else 64 if facts.samples < 20_000 else 128
     settings: tuple[Setting, ...] = (
         Setting("name", "lstm", why),
         Setting("units", units, f"{facts.samples:,} samples: a state of this size generalizes"),
-        Setting("depth", 1, "one layer; a second one where the training loss stays high"),
+        Setting("depth", 1, "one layer; add a second if the training loss stays high"),
     )
     if facts.samples < 1_000:
-        settings += (Setting("dropout", 0.2, "few samples: dropout against learning by heart"),)
+        settings += (Setting("dropout", 0.2, "few samples: dropout reduces overfitting"),)
     if facts.has_field_targets:
         settings += (Setting("sequences", True, "the label has an entry for each step"),)
     return settings
@@ -115,7 +121,7 @@ def _field_model(facts: Facts) -> tuple[Setting, ...]:
     levels = unet_levels(*facts.shape[:2])
     operator = facts.task in ("regression", "rollout") and facts.has_real_inputs
     if operator and side >= SMOOTH:
-        return _fno(facts, "fields of real numbers: Fourier modes suit solutions of equations")
+        return _fno(facts, "continuous fields: a Fourier neural operator suits PDE solutions")
     if levels < 3 and side >= SMOOTH:
         what = f"{facts.shape[0]} x {facts.shape[1]} cannot be halved twice, as a U-Net needs it"
         return _fno(facts, what)
@@ -128,7 +134,7 @@ def _field_model(facts: Facts) -> tuple[Setting, ...]:
             f"{levels} level(s): the size can be halved {levels - 1} time(s); {facts.samples:,} "
             "samples",
         ),
-        Setting("groups", 8, "of the group norms; divides all channels"),
+        Setting("groups", 8, "groups of each GroupNorm; must divide all channel counts"),
     )
 
 
@@ -137,18 +143,18 @@ def _fno(facts: Facts, why: str) -> tuple[Setting, ...]:
     width = 24 if facts.samples < 5_000 else 32
     return (
         Setting("name", "fno", why),
-        Setting("width", width, f"{facts.samples:,} samples: wider nets want more of them"),
+        Setting("width", width, f"{facts.samples:,} samples: a wider network would need more"),
         Setting(
             "modes",
             min(12, side // 4),
-            f"of at most {side // 2}: the smooth part of a field",
+            f"low-frequency Fourier modes to keep, at most {side // 2}",
         ),
         Setting("depth", 4, "as in the paper (Li et al., 2021)"),
     )
 
 
 def unet_levels(height: int, width: int) -> int:
-    """Levels of a U-Net: as often as both sizes can be halved, to no less than 4, at most 4."""
+    """Return the number of U-Net levels: at most 4, with sides of at least 4 pixels."""
     levels = 1
     while levels < 4 and not (height | width) >> (levels - 1) & 1:
         if min(height, width) >> levels < 4:

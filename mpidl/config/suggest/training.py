@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.errors import ConfigError
 
-STEPS_A_PASS = 20  # at least: small data sets get small batches
-SAMPLES_A_RANK = 8  # of a step: with fewer, ranks wait for each other more than they compute
-NUMBERS = 1 << 24  # of the inputs of a step; activations take many times that
+STEPS_A_PASS = 20  # minimum steps per epoch, so small datasets get small batches
+SAMPLES_A_RANK = 8  # minimum per step; below it, communication dominates
+NUMBERS = 1 << 24  # maximum input elements per step; activations need many times more
 LONGEST, SHORTEST = 100, 3  # epochs
 NARROW = 128  # channels up to which a transformer bears a larger learning rate
 
 
 @dataclass(frozen=True)
 class TrainingRecipe:
-    """How a model is trained.
+    """Default hyperparameters of a model.
 
     Attributes:
-        batch: Largest global batch worth its time.
-        steps: Steps after which it has usually learned most.
-        clip: Largest norm of all gradients; 0: no limit.
+        batch: Largest useful global batch size.
+        steps: Typical number of steps to convergence.
+        clip: Gradient clipping norm; 0 disables clipping.
     """
 
     batch: int
@@ -45,19 +45,15 @@ RECIPES = {
 
 
 def recipe_of(model: str) -> TrainingRecipe:
-    """The recipe of a model, or of the one that its name begins with, as resnet18."""
-    return next((one for name, one in RECIPES.items() if model.startswith(name)), RECIPES["mlp"])
+    """Return the recipe of a model family; "resnet18" matches "resnet"."""
+    return next(
+        (recipe for name, recipe in RECIPES.items() if model.startswith(name)), RECIPES["mlp"]
+    )
 
 
 @dataclass(frozen=True)
 class StepDivision:
-    """How a step is divided.
-
-    Attributes:
-        batch: Samples of a step over all ranks, a power of two.
-        micro_batches: Its parts, a power of two.
-        ranks: Processes.
-    """
+    """Global batch size, micro-batch count (both powers of two) and rank count."""
 
     batch: int
     micro_batches: int
@@ -67,14 +63,13 @@ class StepDivision:
 def divide(
     samples: int, elements: int, largest: int, cores: int, ranks: int | None
 ) -> StepDivision:
-    """Choose global batch, micro-batches and ranks.
+    """Choose the global batch size, the number of micro-batches and the number of ranks.
 
     Args:
-        samples: Number of samples of the training data.
-        elements: Numbers in an input.
-        largest: The largest batch.
-        cores: Number of cores of this machine.
-        ranks: As the user wants; None: as many as there are cores and work.
+        samples: Size of the training set.
+        elements: Number of elements in one input.
+        largest: Maximum batch size.
+        ranks: Requested number of ranks; None chooses it from `cores` and the batch size.
 
     Raises:
         ConfigError: There are fewer samples than ranks.
@@ -96,12 +91,12 @@ def divide(
 
 
 def choose_epochs(samples: int, batch: int, steps: int) -> int:
-    """Epochs that come to about `steps` steps."""
+    """Return the number of epochs that gives about `steps` steps."""
     return min(LONGEST, max(SHORTEST, math.ceil(steps / math.ceil(samples / batch))))
 
 
 def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDivision]:
-    """The section [train], and how a step is divided.
+    """Return [train] and the chosen batch size, micro-batches and ranks.
 
     Args:
         name: Name of the run.
@@ -111,9 +106,9 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
     epochs = choose_epochs(facts.samples, plan.batch, recipe.steps)
     steps = math.ceil(facts.samples / plan.batch)
     if plan.ranks & (plan.ranks - 1):
-        bits = f"{plan.ranks} ranks: equal to rounding; powers of two give the same bits"
+        bits = f"gradient accumulation; {plan.ranks} ranks match other rank counts up to rounding"
     else:
-        bits = f"1 to {plan.micro_batches} ranks, as powers of two, give the same bits"
+        bits = f"gradient accumulation; identical results if ranks divide {plan.micro_batches}"
     ending = []
     if facts.validation or facts.test:
         why = "early stopping: stop after this many epochs without improvement"
@@ -125,7 +120,9 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
             *ending,
             Setting("global_batch", plan.batch, _why_batch(facts, plan.batch, steps)),
             Setting("micro_batches", plan.micro_batches, bits),
-            Setting("output", f"runs/{name}", "checkpoints, metrics and curves go there"),
+            Setting(
+                "output", f"runs/{name}", "run directory for checkpoints, metrics and the report"
+            ),
         ),
     )
     return block, plan
@@ -136,15 +133,11 @@ def _why_batch(facts: Facts, batch: int, steps: int) -> str:
         return f"samples of {facts.elements:,} numbers: the memory of a step stays bounded"
     if steps < 2 * STEPS_A_PASS:
         return f"{facts.samples:,} samples: small enough for {steps} steps in each epoch"
-    return "larger batches would take fewer and not much better steps"
+    return "batch size over all ranks; a larger batch would gain little per step"
 
 
 def suggest_optimizer(facts: Facts, chosen: Block, plan: StepDivision, epochs: int) -> Block:
-    """The section [optim].
-
-    Args:
-        chosen: The section [model].
-    """
+    """Return [optim] for the [model] section `chosen`."""
     model = chosen.value("name")
     recipe = recipe_of(model)
     width = chosen.value("width")
@@ -157,18 +150,32 @@ def suggest_optimizer(facts: Facts, chosen: Block, plan: StepDivision, epochs: i
             recipe.optimizer,
             "the best known for residual nets" if sgd else "works well without much tuning",
         ),
-        Setting("lr", rate, f"a usual start for {model}; try a third and three times that"),
         Setting(
-            "base_batch", plan.batch, "lr is for this batch: with another global_batch it scales"
+            "lr", rate, f"a typical learning rate for {model}; also try 3x lower and 3x higher"
+        ),
+        Setting(
+            "base_batch",
+            plan.batch,
+            "lr is tuned for this batch size, and is scaled if global_batch differs",
         ),
         Setting("scaling", "linear" if sgd else "sqrt", f"the usual rule for {recipe.optimizer}"),
         _weight_decay(facts.samples, model),
-        Setting("schedule", "cosine", "down to zero at the last step: no milestones to choose"),
-        Setting("warmup_epochs", min(0.5, epochs / 20), "the first steps are noisy: small ones"),
+        Setting("schedule", "cosine", "the learning rate decays to zero at the last step"),
+        Setting(
+            "warmup_epochs",
+            min(0.5, epochs / 20),
+            "learning rate warmup stabilizes the first steps",
+        ),
     ]
     settings += [Setting("nesterov", True, "converges a little faster")] if sgd else []
     if recipe.clip:
-        settings.append(Setting("clip_norm", recipe.clip, f"{model}: rare large gradients"))
+        settings.append(
+            Setting(
+                "clip_norm",
+                recipe.clip,
+                f"gradient clipping: {model} has occasional large gradients",
+            )
+        )
     return Block("optim", tuple(settings))
 
 
@@ -177,5 +184,5 @@ def _weight_decay(samples: int, model: str) -> Setting:
     if model in usual:
         return Setting("weight_decay", usual[model], f"usual for {model}: regularization")
     value = 0.1 if samples < 1_000 else 0.03 if samples < 20_000 else 0.01
-    amount = "few samples want more" if samples < 20_000 else "many samples need little"
+    amount = "small datasets need more" if samples < 20_000 else "many samples need little"
     return Setting("weight_decay", value, f"{samples:,} samples: {amount} regularization")

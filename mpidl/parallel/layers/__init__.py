@@ -1,1 +1,1 @@
-"""Layers of which each rank has a part."""
+"""Model-parallel versions of the layers."""

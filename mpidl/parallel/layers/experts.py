@@ -1,4 +1,4 @@
-"""Mixtures of experts whose experts are divided among ranks with different samples."""
+"""Expert parallelism for mixture-of-experts layers."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from mpidl.parallel.layers.sharded import cut_parameter
 
 
 class DividedExperts(MixtureOfExperts):
-    """Has some of the experts; tokens travel to theirs and back (Lepikhin et al., 2021, GShard).
+    """Holds a subset of the experts and routes tokens by all-to-all (Lepikhin et al., 2021).
 
     Raises:
-        ConfigError: Its experts cannot be divided equally.
+        ConfigError: The number of ranks does not divide the number of experts.
     """
 
     needs_collective = True
@@ -45,8 +45,8 @@ class DividedExperts(MixtureOfExperts):
             )
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        own = self.experts // self.group.size
-        part = self.group.rank * own, (self.group.rank + 1) * own
+        count = self.experts // self.group.size
+        part = self.group.rank * count, (self.group.rank + 1) * count
         router, *others = super().declare(shape)
         return [router, *(cut_parameter(spec, 0, part, "expert") for spec in others)]
 
@@ -57,28 +57,28 @@ class DividedExperts(MixtureOfExperts):
 
     def to_experts(self, inbox: Array) -> Array:
         ranks, (_, room, width) = self.group.size, inbox.shape
-        arrived = self._travel(inbox).reshape(ranks, -1, room, width)
-        own: Array = self.ops.xp.ascontiguousarray(arrived.transpose(1, 0, 2, 3))
-        return own.reshape(own.shape[0], ranks * room, width)
+        arrived = self._all_to_all(inbox).reshape(ranks, -1, room, width)
+        local: Array = self.ops.xp.ascontiguousarray(arrived.transpose(1, 0, 2, 3))
+        return local.reshape(local.shape[0], ranks * room, width)
 
     def from_experts(self, outputs: Array, room: int) -> Array:
-        own, _, width = outputs.shape
-        apart = outputs.reshape(own, self.group.size, room, width).transpose(1, 0, 2, 3)
-        sent = self.ops.xp.ascontiguousarray(apart)
-        return self._travel(sent).reshape(self.experts, room, width)
+        count, _, width = outputs.shape
+        by_rank = outputs.reshape(count, self.group.size, room, width).transpose(1, 0, 2, 3)
+        sent = self.ops.xp.ascontiguousarray(by_rank)
+        return self._all_to_all(sent).reshape(self.experts, room, width)
 
-    def _travel(self, rows: Array) -> Array:
-        """The first part of the rows goes to the first rank, and so on."""
+    def _all_to_all(self, rows: Array) -> Array:
+        """All-to-all: send the i-th block of `rows` to rank i."""
         arrived: Array = self.ops.xp.empty_like(rows)
         all_to_all(rows.reshape(-1), arrived.reshape(-1), comm=self.group, name=self.name)
         return arrived
 
 
 def divide_experts(layers: Sequence[Layer], group: Group) -> list[Layer]:
-    """Give this rank its experts of each mixture; layers inside others are replaced in place.
+    """Return the layers with their experts sharded. Nested layers are replaced in place.
 
     Raises:
-        ConfigError: The model has no experts, or they cannot be divided among so many.
+        ConfigError: The model has no experts, or the group size does not divide their number.
     """
     if not any(isinstance(inner, MixtureOfExperts) for layer in layers for inner in layer.walk()):
         raise ConfigError(

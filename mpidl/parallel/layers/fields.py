@@ -1,7 +1,7 @@
-"""Layers on fields whose rows are divided among ranks: what they need from the others.
+"""Layers for spatial fields whose rows are partitioned among ranks (domain parallelism).
 
-Convolutions and pooling take the rows beside their own from the neighbors (halo exchange).
-Spectral convolutions sum the few Fourier modes that they keep. Norms and means sum statistics.
+Convolutions and pooling use a halo exchange. Spectral convolutions all-reduce the Fourier modes
+that they keep, and normalization and mean layers all-reduce their statistics.
 """
 
 from __future__ import annotations
@@ -23,40 +23,40 @@ from mpidl.parallel.samples import SETTING, ArrayExchange, SampleParts
 
 
 class Halo(Wrapper, base=True):
-    """A convolution or pooling of rows that are divided among ranks.
+    """Wraps a convolution or pooling layer with a halo exchange.
 
     Args:
         group: The ranks, in the order of their rows.
 
     Attributes:
-        before: Rows that each rank needs of the one before it.
-        behind: Rows that each rank needs of the one behind it.
+        before: Number of halo rows needed from the previous rank.
+        behind: Number of halo rows needed from the next rank.
     """
 
     def __init__(self, layer: Any, group: Group) -> None:
-        own = copy.copy(layer)
-        super().__init__(own, group)
+        local = copy.copy(layer)
+        super().__init__(local, group)
         self.layer = layer
         if hasattr(layer, "kernel_size"):
             extent = layer.dilation[0] * (layer.kernel_size[0] - 1)
             self.stride, self.before = layer.strides[0], layer.pads[0]
-            own.pads = (0, *layer.pads[1:])
+            local.pads = (0, *layer.pads[1:])
         else:
             extent, self.stride, self.before = layer.kernel - 1, layer.stride, layer.pad
         self.behind = max(extent - self.before - self.stride + 1, 0)
 
     def fits(self, shape: Shape) -> bool:
-        """Whether the rows of such samples can be divided: equally, and where windows begin."""
+        """Return whether the rows split evenly, at window boundaries, with halos that fit."""
         rows, left = divmod(shape[0], self.group.size)
-        found: Shape = self.layer.output_shape(shape)
-        whole = not left and rows % self.stride == 0 and found[0] * self.stride == shape[0]
+        output: Shape = self.layer.output_shape(shape)
+        whole = not left and rows % self.stride == 0 and output[0] * self.stride == shape[0]
         pools = not hasattr(self.layer, "kernel_size")
-        apart = pools and (self.before or self.behind)  # padding of a maximum is not 0
-        return whole and not apart and max(self.before, self.behind) <= rows
+        padded_pool = pools and (self.before or self.behind)  # padding of a maximum is not 0
+        return whole and not padded_pool and max(self.before, self.behind) <= rows
 
     def output_shape(self, shape: Shape) -> Shape:
         self.layer.name = self.name
-        found: Shape = self.layer.output_shape(shape)
+        output: Shape = self.layer.output_shape(shape)
         if not self.fits(shape):
             raise ConfigError(
                 f"the {shape[0]} rows of this layer cannot be divided among {self.group.size} "
@@ -66,7 +66,7 @@ class Halo(Wrapper, base=True):
                 f"here, or another {SETTING}",
                 agreed=True,
             )
-        return found
+        return output
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         before, rows = self.before, x.shape[1]
@@ -86,7 +86,7 @@ class Halo(Wrapper, base=True):
                 return None
             dx = self.space("dx", x.shape, x.dtype)
             dx[...] = dwide[:, before : before + rows]
-            # what others have computed for the rows that they had from here
+            # add the gradients that the neighbors computed for their halo copies of our rows
             theirs = self.ops.xp.zeros((x.shape[0], before, *x.shape[2:]), x.dtype)
             self._swap(dwide[:, :before], theirs, -1)
             dx[:, rows - before :] += theirs
@@ -131,11 +131,7 @@ class MeanOverParts(Wrapper, base=True):
 
 
 class WholeSamples(Wrapper, base=True):
-    """A layer that needs whole samples: each rank gets them, and does the same from there on.
-
-    Args:
-        parts: Which positions each rank has.
-    """
+    """All-gathers the samples for a layer that needs them whole; later layers run replicated."""
 
     def __init__(self, layer: Layer, parts: SampleParts) -> None:
         super().__init__(layer, parts.group)
@@ -161,7 +157,7 @@ class WholeSamples(Wrapper, base=True):
 
 
 class DividedReshape(Reshape):
-    """A reshape of samples of which this rank has a part."""
+    """A reshape of partitioned samples."""
 
     def __init__(self, layer: Reshape, group: Group) -> None:
         super().__init__(*layer.shape)
@@ -169,14 +165,14 @@ class DividedReshape(Reshape):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         before = x.shape
-        own = self.shape[0] // self.group.size
-        return x.reshape(len(x), own, *self.shape[1:]), lambda dy: dy.reshape(before)
+        rows = self.shape[0] // self.group.size
+        return x.reshape(len(x), rows, *self.shape[1:]), lambda dy: dy.reshape(before)
 
 
 class DividedBatchNorm(BatchNorm):
     """A batch norm over positions that are divided among ranks."""
 
-    capturable = False  # ranks meet within a pass
+    capturable = False  # communicates during the pass
 
     def __init__(self, layer: BatchNorm, group: Group) -> None:
         super().__init__(
@@ -201,7 +197,7 @@ class DividedBatchNorm(BatchNorm):
 class DividedGroupNorm(GroupNorm):
     """A group norm over positions that are divided among ranks."""
 
-    capturable = False  # ranks meet within a pass
+    capturable = False  # communicates during the pass
 
     def __init__(self, layer: GroupNorm, group: Group) -> None:
         super().__init__(layer.groups, relu=layer.has_relu, eps=layer.eps)
@@ -226,7 +222,7 @@ class DividedSpectralConv(SpectralConv):
         group: The ranks, in the order of their rows.
     """
 
-    capturable = False  # ranks meet within a pass
+    capturable = False  # communicates during the pass
 
     def __init__(self, layer: SpectralConv, group: Group) -> None:
         super().__init__(layer.channels, layer.modes)
@@ -236,9 +232,9 @@ class DividedSpectralConv(SpectralConv):
         return (size[0] * self.group.size, *size[1:])
 
     def _waves(self, size: Shape) -> Array:
-        """exp(-2 pi i f r / rows) of the kept frequencies f and this rank's rows r."""
-        own = size[0] // self.group.size
-        rows = self.group.rank * own + np.arange(own)
+        """Return exp(-2 pi i f r / rows) for the kept frequencies f and local rows r."""
+        count = size[0] // self.group.size
+        rows = self.group.rank * count + np.arange(count)
         last = np.arange(self.modes)
         kept = last if len(size) == 1 else np.concatenate([last, last - self.modes])
         angle = np.outer(kept, rows) % size[0] * (2 * math.pi / size[0])
@@ -254,14 +250,16 @@ class DividedSpectralConv(SpectralConv):
             columns = xp.fft.rfft(exact, axis=2)[:, :, : self.modes]
             low = xp.einsum("fr,nrmc->fmnc", waves, columns)
         modes = low.reshape(-1, len(x), x.shape[-1]).astype(waves.dtype)
-        found: Any = xp.ascontiguousarray(modes)
-        all_reduce(found.view(self.parameters.dtype).reshape(-1), comm=self.group, name=self.name)
-        return found
+        spectrum: Any = xp.ascontiguousarray(modes)
+        all_reduce(
+            spectrum.view(self.parameters.dtype).reshape(-1), comm=self.group, name=self.name
+        )
+        return spectrum
 
     def _field(self, low: Array, size: Shape, out: Array) -> None:
         xp, waves, n = self.ops.xp, self._waves(size).conj(), len(out)
         if len(size) == 1:
-            # the modes that are left out are the conjugates of these
+            # the modes that are omitted are the conjugates of these
             both = low * self._multiplicity(size)
             out[...] = xp.einsum("fr,fnc->nrc", waves, both).real / size[0]
             return
@@ -271,5 +269,5 @@ class DividedSpectralConv(SpectralConv):
         out[...] = xp.fft.irfft(spectrum, n=size[1], axis=2)
 
     def _write_gradient(self, gradient: Array) -> None:
-        # every rank has the gradient of all rows; the ranks add theirs up
+        # every rank already has the full gradient, and a later all-reduce sums them
         super()._write_gradient(gradient / self.group.size)

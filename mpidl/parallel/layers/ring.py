@@ -1,9 +1,7 @@
-"""Attention among ranks that have different tokens: keys and values go round a ring.
+"""Ring attention (Liu et al., 2023): keys and values circulate among sequence-parallel ranks.
 
-Liu et al., 2023 (ring attention). Each rank sees the keys of one other rank at a time; what it has
-found so far is combined by the logarithms of the sums of exponentials, so no score is ever lost or
-too large. With `SampleParts.balanced` all ranks do as much under a causal mask (Brandon et al.,
-2023, striped attention).
+Each rank attends to one other rank's keys at a time and merges the partial results by their
+log-sum-exp. `SampleParts.balanced` equalizes the work under a causal mask (Brandon et al., 2023).
 """
 
 from __future__ import annotations
@@ -17,18 +15,15 @@ from mpidl.parallel.samples import ArrayExchange
 
 
 class RingAttention(Attention):
-    """Lets the queries of this rank meet the keys and values of all.
+    """Attends this rank's queries to the keys and values of all ranks.
 
-    Args:
-        group: The ranks; each has one block of tokens from the beginning of a sample, and one from
-            its end, where the mask is causal.
+    With a causal mask, each rank must hold one block of tokens from each end of the sequence.
     """
 
     def __init__(self, group: Group) -> None:
         self.group = group
 
     def forward(self, ops: Ops, x: Heads, out: Array, lse: Array, *, causal: bool) -> None:
-        """As of one rank with all tokens."""
         parts = _Parts(x, self.group.rank, causal=causal)
         keys = _contiguous(ops, x.k, x.v)
         for step in range(self.group.size):
@@ -38,10 +33,10 @@ class RingAttention(Attention):
             if step == 0:
                 super().forward(ops, here, out, lse, causal=masked)
             else:
-                found = ops.xp.empty(here.q.shape, out.dtype)
-                sums = ops.xp.empty((*lse.shape[:2], here.q.shape[1]), lse.dtype)
-                super().forward(ops, here, found, sums, causal=masked)
-                _combine(ops.xp, out[:, queries], lse[:, :, queries], found, sums)
+                block_out = ops.xp.empty(here.q.shape, out.dtype)
+                block_lse = ops.xp.empty((*lse.shape[:2], here.q.shape[1]), lse.dtype)
+                super().forward(ops, here, block_out, block_lse, causal=masked)
+                _combine(ops.xp, out[:, queries], lse[:, :, queries], block_out, block_lse)
             if arriving is not None:
                 arriving.finish()
                 keys = coming
@@ -49,7 +44,7 @@ class RingAttention(Attention):
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
     ) -> None:
-        """As of one rank with all tokens; the gradients of keys and values travel with them."""
+        """Compute the gradients; those of keys and values circulate with their block."""
         xp, size = ops.xp, self.group.size
         parts = _Parts(x, self.group.rank, causal=causal)
         keys = _contiguous(ops, x.k, x.v)
@@ -59,22 +54,22 @@ class RingAttention(Attention):
             coming, arriving = self._begin(ops, keys, step)
             queries, seen, masked = parts.of((self.group.rank - step) % size)
             here = _cut(xp, x.q, queries, keys, seen)
-            d = Heads(*(xp.empty(one.shape, one.dtype) for one in here))
-            down, found = (xp.ascontiguousarray(one[:, queries]) for one in (dout, out))
+            d = Heads(*(xp.empty(array.shape, array.dtype) for array in here))
+            down, block_out = (xp.ascontiguousarray(array[:, queries]) for array in (dout, out))
             logs = xp.ascontiguousarray(lse[:, :, queries])
-            super().backward(ops, down, here, found, logs, d, causal=masked)
+            super().backward(ops, down, here, block_out, logs, d, causal=masked)
             dx.q[:, queries] += d.q
             sums[0][:, seen] += d.k
             sums[1][:, seen] += d.v
             if arriving is not None:
                 arriving.finish()
                 keys = coming
-            if size > 1:  # after the last step they are at home
+            if size > 1:  # the last hop returns the gradients to their owner
                 sums = self._pass_on(ops, sums)
         dx.k[...], dx.v[...] = sums[0], sums[1]
 
     def _begin(self, ops: Ops, keys: Array, step: int) -> tuple[Array, ArrayExchange | None]:
-        """Begin to hand on the keys, but for the last step."""
+        """Start sending the keys to the next rank, except in the last step."""
         if step == self.group.size - 1:
             return keys, None
         coming = ops.xp.empty(keys.shape, keys.dtype)
@@ -93,7 +88,7 @@ class RingAttention(Attention):
 
 
 class _Parts:
-    """Which queries of this rank see which keys of another."""
+    """Selects the local queries that attend to another rank's keys."""
 
     def __init__(self, x: Heads, rank: int, *, causal: bool) -> None:
         self.rank = rank
@@ -101,10 +96,10 @@ class _Parts:
         self.half = x.q.shape[1] // 2
 
     def of(self, other: int) -> tuple[slice, slice, bool]:
-        """Queries, keys, and whether there is a mask among them.
+        """Return the query slice, the key slice, and whether a causal mask applies.
 
-        The blocks of rank r are r and 2 P - 1 - r of 2 P. Those of an earlier rank's first block
-        are before both, those of its second block behind both.
+        With P ranks, rank r holds blocks r and 2P - 1 - r. So a lower rank's first block precedes
+        both local blocks, and its second block follows both.
         """
         every = slice(None)
         if not self.causal or other == self.rank:
@@ -114,30 +109,25 @@ class _Parts:
 
 
 def _contiguous(ops: Ops, k: Array, v: Array) -> Array:
-    """Keys and values in one array (2, n, t, heads, dim)."""
+    """Stack keys and values into one array (2, n, t, heads, dim)."""
     both: Array = ops.xp.empty((2, *k.shape), k.dtype)
     both[0], both[1] = k, v
     return both
 
 
 def _cut(xp: Any, q: Array, queries: slice, keys: Array, seen: slice) -> Heads:
-    """Some queries, and some keys and values, contiguous as the kernels need them."""
+    """Return contiguous copies of the selected queries, keys and values."""
     parts = q[:, queries], keys[0][:, seen], keys[1][:, seen]
     return Heads(*(xp.ascontiguousarray(part) for part in parts))
 
 
-def _combine(xp: Any, out: Array, lse: Array, found: Array, sums: Array) -> None:
-    """Add what other keys have given, in place.
+def _combine(xp: Any, out: Array, lse: Array, block_out: Array, block_lse: Array) -> None:
+    """Merge the attention over another block of keys into `out` and `lse`, in place.
 
-    Args:
-        xp: The array module.
-        out: (n, t, heads, dim) outputs so far.
-        lse: (n, heads, t) logarithms of the sums of exponentials that belong to `out`.
-        found: Outputs of other keys.
-        sums: (n, heads, t) logarithms of their sums of exponentials.
+    Outputs have the shape (n, t, heads, dim), and their log-sum-exp values (n, heads, t).
     """
-    total = xp.logaddexp(lse, sums)
-    for part, logs in ((out, lse), (found, sums)):
+    total = xp.logaddexp(lse, block_lse)
+    for part, logs in ((out, lse), (block_out, block_lse)):
         part *= xp.exp(logs - total).transpose(0, 2, 1)[..., None].astype(part.dtype, copy=False)
-    out += found
+    out += block_out
     lse[...] = total

@@ -1,4 +1,4 @@
-"""Self-attention whose heads are divided among ranks."""
+"""Tensor-parallel linear, embedding and attention layers, as in Megatron-LM."""
 
 from __future__ import annotations
 
@@ -32,10 +32,8 @@ from mpidl.nn.specs import ParameterPart
 
 
 class Wrapper(Layer, base=True):
-    """Takes the place, the name and the parameters of a layer.
-
-    Args:
-        inner: The layer, which computes on what this rank has.
+    """Base class of layers that add communication around `inner` and take over its name and
+    parameters.
     """
 
     def __init__(self, inner: Layer, group: Group) -> None:
@@ -72,12 +70,12 @@ class Wrapper(Layer, base=True):
         self.inner.bind(ops, parameters, runtime)
 
     def pass_inside(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        """The forward pass of the inner layer."""
+        """Run the forward pass of the inner layer."""
         self.inner.workspace_name = self.workspace_name  # it may be shared by several layers
         return self.inner.forward(x, train=train)
 
     def space(self, name: str, shape: Shape, dtype: DTypeLike) -> Array:
-        """Memory for this pass, apart from that of the inner layer."""
+        """Return a workspace buffer that is separate from the inner layer's buffers."""
         return self.workspace.get(f"{type(self).__name__} {name}", shape, dtype)
 
     def sum(self, array: Array) -> None:
@@ -97,12 +95,12 @@ LINEAR: dict[type[Layer], tuple[str, int, int]] = {
 
 
 def is_linear(layer: Layer) -> bool:
-    """Whether a layer can be divided by inputs and outputs."""
+    """Return whether a layer can be sharded along its input or output features."""
     return type(layer) in LINEAR and getattr(layer, "groups", 1) == 1
 
 
 def outputs_of(layer: Any) -> int:
-    """Number of outputs (channels) of a linear layer."""
+    """Return the number of output features of a linear layer."""
     count: int = getattr(layer, LINEAR[type(layer)][0])
     return count
 
@@ -110,12 +108,10 @@ def outputs_of(layer: Any) -> int:
 def cut_parameter(
     spec: ParameterSpec, axis: int, part: tuple[int, int], among: str = "tensor"
 ) -> ParameterSpec:
-    """The part of a parameter that a rank has.
+    """Return the spec of a parameter's shard [start, stop) = `part` along `axis`.
 
     Args:
-        axis: The axis that is divided.
-        part: First index of this rank, and the one behind its last.
-        among: See `ParameterPart`.
+        among: The mesh axis over which the parameter is sharded.
     """
     axis %= len(spec.shape)
     shape = (*spec.shape[:axis], part[1] - part[0], *spec.shape[axis + 1 :])
@@ -125,13 +121,13 @@ def cut_parameter(
 
 
 class _Divided(Wrapper, base=True):
-    """Base of divided linear layers.
+    """Base class of sharded linear layers.
 
     Args:
-        size: Number of inputs or outputs that they divide.
+        size: Number of input or output features that are sharded.
 
     Raises:
-        ConfigError: Some rank would have nothing.
+        ConfigError: There are fewer features than ranks.
     """
 
     def __init__(self, layer: Layer, group: Group, size: int) -> None:
@@ -139,16 +135,16 @@ class _Divided(Wrapper, base=True):
             raise ConfigError(
                 f"{size} outputs cannot be divided among {group.size} ranks",
                 where=f"layer {layer.name}",
-                remedy="choose a wider layer or a smaller parallel.tensor, or leave the layer out "
-                "of the rules of the model (split)",
+                remedy="choose a wider layer or a smaller parallel.tensor, or remove the layer "
+                "from the rules of the model (split)",
                 agreed=True,
             )
-        own: Any = copy.copy(layer)
-        if isinstance(own, Conv2D):
-            own.relu_gradient_is_fused = False
-        if isinstance(own, Dense):
-            own.rectifies = False  # its outputs may be sums of one rank
-        super().__init__(own, group)
+        local: Any = copy.copy(layer)
+        if isinstance(local, Conv2D):
+            local.relu_gradient_is_fused = False
+        if isinstance(local, Dense):
+            local.rectifies = False  # the local outputs may be partial sums
+        super().__init__(local, group)
         self.layer = layer
         self.size = size
         self.part = block_range(group.rank, group.size, size)
@@ -158,7 +154,7 @@ class _Divided(Wrapper, base=True):
 
 
 class ColumnParallel(_Divided, base=True):
-    """Has some of the outputs of a layer; `RowParallel` follow."""
+    """Computes a slice of a layer's output features, for a following `RowParallel`."""
 
     def __init__(self, layer: Layer, group: Group) -> None:
         super().__init__(layer, group, outputs_of(layer))
@@ -184,11 +180,11 @@ class ColumnParallel(_Divided, base=True):
 
 
 class Gathered(ColumnParallel, base=True):
-    """Has some of the outputs of a layer, and gets the others from the other ranks.
+    """A column-parallel layer whose outputs are all-gathered.
 
     Attributes:
-        leaves_apart: The others are not wanted in training passes: the loss takes the outputs as
-            they are (`mpidl.parallel.loss`).
+        leaves_apart: Skip the all-gather in training, because the loss accepts sharded logits
+            (`mpidl.parallel.loss`).
     """
 
     leaves_apart = False
@@ -198,32 +194,31 @@ class Gathered(ColumnParallel, base=True):
         return self.layer.output_shape(shape)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        own, step = super().forward(x, train=train)
+        local, step = super().forward(x, train=train)
         if train and self.leaves_apart:
-            return own, step
-        y = self.space("gathered", (*own.shape[:-1], self.size), own.dtype)
-        gather_last(own, y, self.group, self.space, self.name)
+            return local, step
+        y = self.space("gathered", (*local.shape[:-1], self.size), local.dtype)
+        gather_last(local, y, self.group, self.space, self.name)
 
         def backward(dy: Array) -> Array | None:
-            part = self.space("dpart", own.shape, own.dtype)
+            part = self.space("dpart", local.shape, local.dtype)
             part[...] = dy.reshape(y.shape)[..., slice(*self.part)]
             return step(part)
 
         return y, backward
 
 
-def gather_last(own: Array, whole: Array, group: Group, space: Any, name: str) -> None:
-    """Put arrays of all ranks side by side along the last axis.
+def gather_last(local: Array, whole: Array, group: Group, space: Any, name: str) -> None:
+    """All-gather arrays along their last axis into `whole`.
 
     Args:
-        own: (..., c): as many as `block_range` gives this rank of the last axis.
-        whole: (..., size), is filled.
-        space: Gives memory: takes a name, a shape and a dtype.
+        local: This rank's slice of the last axis, as given by `block_range`.
+        space: Allocates a buffer from a name, a shape and a dtype.
     """
-    rows, size = math.prod(own.shape[:-1]), whole.shape[-1]
+    rows, size = math.prod(local.shape[:-1]), whole.shape[-1]
     most = -(-size // group.size)
-    blocks = space("blocks", (group.size, rows, most), own.dtype)
-    blocks[group.rank, :, : own.shape[-1]] = own.reshape(rows, -1)
+    blocks = space("blocks", (group.size, rows, most), local.dtype)
+    blocks[group.rank, :, : local.shape[-1]] = local.reshape(rows, -1)
     all_gather(blocks.reshape(-1), comm=group, name=name)
     flat = whole.reshape(rows, size)
     for rank in range(group.size):
@@ -232,12 +227,12 @@ def gather_last(own: Array, whole: Array, group: Group, space: Any, name: str) -
 
 
 class RowParallel(_Divided, base=True):
-    """Has the weights of some of the inputs of a layer, which `ColumnParallel` have computed.
+    """Multiplies a slice of the input features and all-reduces the partial results.
 
-    Each rank has the bias. It is added to the sum of all ranks, before the activation.
+    The bias is replicated, and added after the all-reduce and before the activation.
 
     Args:
-        inputs: Number of inputs of the whole layer.
+        inputs: Number of input features of the unsharded layer.
     """
 
     def __init__(self, layer: Any, group: Group, inputs: int) -> None:
@@ -296,7 +291,7 @@ class RowParallel(_Divided, base=True):
 
 
 class DividedVocabulary(Wrapper, base=True):
-    """Has some rows of an embedding; tokens of other ranks are zero here, and the sum has all.
+    """A vocabulary-parallel embedding: tokens of other ranks give zeros, then an all-reduce.
 
     Attributes:
         rows: Number of rows on all ranks together.
@@ -304,8 +299,8 @@ class DividedVocabulary(Wrapper, base=True):
 
     def __init__(self, layer: Embedding, group: Group) -> None:
         self.part = block_range(group.rank, group.size, layer.rows)
-        own = Embedding(self.part[1] - self.part[0], layer.width)
-        super().__init__(own, group)
+        local = Embedding(self.part[1] - self.part[0], layer.width)
+        super().__init__(local, group)
         self.layer = layer
         self.rows = layer.rows
 
@@ -319,7 +314,7 @@ class DividedVocabulary(Wrapper, base=True):
         self.layer.bind(ops, parameters, runtime)  # adds the positions
 
     def look_up(self, x: Any, *, train: bool) -> tuple[Array, Backward]:
-        """The rows of tokens, of any shape, without their positions."""
+        """Embed tokens of any shape, without adding positional embeddings."""
         start, stop = self.part
         foreign = (x < start) | (x >= stop)
         y, step = self.pass_inside(self.ops.xp.where(foreign, 0, x - start), train=train)
@@ -327,9 +322,9 @@ class DividedVocabulary(Wrapper, base=True):
         self.sum(y)
 
         def backward(dy: Array) -> Array | None:
-            own = dy.reshape(y.shape).copy()
-            own[foreign] = 0
-            return step(own)
+            local = dy.reshape(y.shape).copy()
+            local[foreign] = 0
+            return step(local)
 
         return y, backward
 
@@ -347,12 +342,10 @@ class DividedVocabulary(Wrapper, base=True):
 
 
 class DividedHeads(SelfAttention):
-    """Has some heads of an attention, and the weights that belong to them.
-
-    Ranks exchange activations once in a forward pass, and once in a backward pass.
+    """Self-attention with its heads sharded; one all-reduce per forward and per backward pass.
 
     Raises:
-        ConfigError: Its heads cannot be divided equally.
+        ConfigError: The number of ranks does not divide the number of heads.
     """
 
     def __init__(self, layer: SelfAttention, group: Group) -> None:
@@ -370,20 +363,20 @@ class DividedHeads(SelfAttention):
             )
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        width, every = shape[1], self.heads
-        dim, own = width // every, every // self.group.size
-        part = self.group.rank * own, (self.group.rank + 1) * own
+        width, heads = shape[1], self.heads
+        dim, local = width // heads, heads // self.group.size
+        part = self.group.rank * local, (self.group.rank + 1) * local
         views: dict[str, tuple[Shape, Shape, int]] = {
-            "qkv.weight": ((width, 3 * own * dim), (width, 3, every, dim), 2),
-            "qkv.bias": ((3 * own * dim,), (3, every, dim), 1),
-            "out.weight": ((own * dim, width), (every, dim, width), 0),
+            "qkv.weight": ((width, 3 * local * dim), (width, 3, heads, dim), 2),
+            "qkv.bias": ((3 * local * dim,), (3, heads, dim), 1),
+            "out.weight": ((local * dim, width), (heads, dim, width), 0),
         }
         specs = []
         for spec in self._declare_whole(shape):
             if spec.name in views:
-                own_shape, view, axis = views[spec.name]
+                local_shape, view, axis = views[spec.name]
                 spec = replace(
-                    spec, shape=own_shape, slab=ParameterPart(spec.shape, view, axis, *part)
+                    spec, shape=local_shape, slab=ParameterPart(spec.shape, view, axis, *part)
                 )
             specs.append(spec)
         return specs
@@ -406,7 +399,7 @@ class DividedHeads(SelfAttention):
         return y
 
     def _bias(self, name: str) -> Array | None:
-        # what is added to the sum of all ranks is added by one of them
+        # the output bias precedes the all-reduce, so only one rank may add it
         return super()._bias(name) if name == "qkv" or self.group.rank == 0 else None
 
     def _project_back(self, name: str, x: Array, dy: Array, dx: Array | None) -> None:

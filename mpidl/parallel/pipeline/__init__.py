@@ -1,1 +1,1 @@
-"""Stages of a pipeline: where layers are cut, in which order passes run, what stages exchange."""
+"""Pipeline parallelism: stage boundaries, schedules and communication between stages."""

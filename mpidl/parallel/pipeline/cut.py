@@ -1,4 +1,4 @@
-"""Where the layers of a model are cut into stages."""
+"""Partitions a model's layers into pipeline stages."""
 
 from __future__ import annotations
 
@@ -17,37 +17,36 @@ from mpidl.nn.layer import Shape
 from mpidl.nn.model import declare_layers
 
 SETTING = "parallel.pipeline"
-SAMPLES = 4  # of a measured pass
+SAMPLES = 4  # batch size for timing layers
 MOVED = 10  # operations that take as long as moving one activation
 
 
 def cut_layers(
     layers: Sequence[Layer], shape: Shape, stages: int, by: str, seconds: Sequence[float] = ()
 ) -> list[range]:
-    """Ranges of layers that cost about the same.
+    """Split the layers into `stages` ranges of about equal cost.
 
     Args:
-        stages: Number of ranges.
         by: "compute": floating-point operations and memory traffic of a pass; "parameters"; or
             "measured": `seconds`.
-        seconds: What passes of each layer take, see `measure_layers`.
+        seconds: Measured time of each layer; see `measure_layers`.
 
     Raises:
         ConfigError: There are more stages than layers with parameters.
     """
     counts, operations = [], []
     for layer in layers:
-        own = [spec for spec in layer.declare(shape) if spec.trainable and not spec.tied]
-        counts.append(sum(spec.size for spec in own))
-        # what layers without products cost is the moving of their values
+        trainable = [spec for spec in layer.declare(shape) if spec.trainable and not spec.tied]
+        counts.append(sum(spec.size for spec in trainable))
+        # layers without matmuls are memory-bound
         operations.append(layer.flops(shape) + MOVED * layer.activation_elements(shape))
         shape = layer.output_shape(shape)
-    every: dict[str, Sequence[float]] = {
+    costs_by: dict[str, Sequence[float]] = {
         "compute": operations,
         "parameters": counts,
         "measured": seconds,
     }
-    starts, costs = _group(counts, every[by])
+    starts, costs = _group(counts, costs_by[by])
     if stages > len(costs):
         raise ConfigError(
             f"the model has {len(costs)} layer(s) with parameters, too few for {stages} stages",
@@ -75,15 +74,13 @@ def _group(counts: Sequence[int], costs: Sequence[float]) -> tuple[list[int], li
 
 
 def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: int) -> list[range]:
-    """Ranges of layers that begin where somebody has said.
+    """Split the layers into `stages` ranges at the named layers.
 
     Args:
-        layers: All layers of the model; they get their names.
-        names: Names of the first layer of each range but the first one.
-        stages: Number of ranges.
+        names: The first layer of each stage after the first.
 
     Raises:
-        ConfigError: They are not so many, in the order of the model, or one has no parameters.
+        ConfigError: The names have the wrong count or order, or a stage has no parameters.
     """
     declared, _ = declare_layers(layers, shape)
     known = [layer.name for layer in layers]
@@ -96,8 +93,8 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
             remedy=f"name {stages - 1} of these, in their order: {', '.join(known[1:])}",
             agreed=True,
         )
-    found = [range(low, high) for low, high in pairwise(edges)]
-    for part in found:
+    ranges = [range(low, high) for low, high in pairwise(edges)]
+    for part in ranges:
         specs = [spec for index in part for spec in declared[index]]
         if not any(spec.trainable and not spec.tied for spec in specs):
             raise ConfigError(
@@ -107,21 +104,18 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
                 remedy="move these layers to the previous or the next stage",
                 agreed=True,
             )
-    return found
+    return ranges
 
 
 def measure_layers(layers: Sequence[Layer], shape: Shape, ops: Ops) -> list[float]:
-    """Seconds that the passes of each layer take for a few samples.
+    """Return the forward plus backward time of each layer, in seconds, on a small batch.
 
-    No more than one layer is in memory at a time.
-
-    Args:
-        layers: All layers of the model; they are not changed.
+    Only one layer's parameters are allocated at a time, and `layers` is not modified.
     """
-    found = []
+    seconds = []
     for index in range(len(layers)):
-        own = copy.deepcopy(list(layers))
-        model = Model(own, shape, ops, part=[range(index, index + 1)])
+        copies = copy.deepcopy(list(layers))
+        model = Model(copies, shape, ops, part=[range(index, index + 1)])
         model.parameters.initialize(0)
         size = (SAMPLES, *model.input_shape)
         x = ops.xp.zeros(size, np.int64 if model.takes_ids else np.float32)
@@ -132,8 +126,8 @@ def measure_layers(layers: Sequence[Layer], shape: Shape, ops: Ops) -> list[floa
             backward(ops.xp.zeros(y.shape, y.dtype), None)
             ops.synchronize()
             times.append(time.perf_counter() - begin)
-        found.append(min(times))
-    return found
+        seconds.append(min(times))
+    return seconds
 
 
 def balance(costs: Sequence[float], parts: int) -> list[range]:
@@ -149,13 +143,13 @@ def balance(costs: Sequence[float], parts: int) -> list[range]:
     least = [0.0] + [math.inf] * count
     begins: list[list[int]] = []
     for part in range(parts):
-        found, begin = [math.inf] * (count + 1), [0] * (count + 1)
+        best, begin = [math.inf] * (count + 1), [0] * (count + 1)
         for stop in range(part + 1, count + 1):
             for start in range(part, stop):
                 largest = max(least[start], sums[stop] - sums[start])
-                if largest < found[stop]:
-                    found[stop], begin[stop] = largest, start
-        least = found
+                if largest < best[stop]:
+                    best[stop], begin[stop] = largest, start
+        least = best
         begins.append(begin)
     edges = [count]
     for begin in reversed(begins):

@@ -1,9 +1,8 @@
-"""Tied parameters whose layers lie in different stages: one stage has them, others borrow them.
+"""Parameters that are tied across pipeline stages: one stage owns each, and others hold copies.
 
-Copies get their values before a step, while the pipeline fills, and give their gradients back at
-its end, while it drains. So there is one parameter for everything that follows: optimizer, norms,
-strategies and checkpoints. Megatron-LM updates all copies instead; these stay equal only as long as
-whatever stands between gradient and update computes the same bits in both stages.
+Copies receive their values while the pipeline fills and return their gradients while it drains. The
+optimizer, strategies and checkpoints thus see a single parameter. Megatron-LM updates every copy
+instead, which keeps them equal only if all stages compute bitwise identical updates.
 """
 
 from __future__ import annotations
@@ -22,31 +21,31 @@ MOST = 1 << 30  # bytes of one message: MPI libraries count in 32 bits
 
 
 class TiedCopies:
-    """Copies of tied parameters. Making it is collective, and so are its methods.
+    """Synchronizes copies of tied parameters. Construction and all methods are collective.
 
     Args:
         parameters: Parameters of this rank's stages.
         stages: The ranks of the pipeline.
 
     Attributes:
-        names: The parameters that any stage borrows.
-        outdated: The copies may have other values than the parameters.
+        names: The parameters of which some stage holds a copy.
+        outdated: Whether the copies may differ from the owner's values.
     """
 
     def __init__(self, parameters: FlatParameters, stages: Group) -> None:
         self.parameters = parameters
         self.rank = stages.rank
         self.outdated = True
-        every: list[tuple[list[str], list[str]]] = []
+        gathered: list[tuple[list[str], list[str]]] = []
         if stages.size > 1:
-            own = list(parameters.lent), list(parameters.slots)
-            every = objects.allgather(stages.comm, own, tuple[list[str], list[str]])
-        self.names = sorted({name for lent, _ in every for name in lent})
+            local = list(parameters.lent), list(parameters.slots)
+            gathered = objects.allgather(stages.comm, local, tuple[list[str], list[str]])
+        self.names = sorted({name for lent, _ in gathered for name in lent})
         self._users = [
-            [rank for rank, (lent, _) in enumerate(every) if name in lent] for name in self.names
+            [rank for rank, (lent, _) in enumerate(gathered) if name in lent] for name in self.names
         ]
         self._owners = [
-            next(rank for rank, (_, owned) in enumerate(every) if name in owned)
+            next(rank for rank, (_, owned) in enumerate(gathered) if name in owned)
             for name in self.names
         ]
         if self.names:
@@ -54,7 +53,7 @@ class TiedCopies:
             self._messages = Neighbors(group, parameters.ops)
 
     def renew(self) -> None:
-        """Give all copies the values of the parameters."""
+        """Send the current values from the owners to all copies."""
         self.outdated = False
         owned = [number for number, owner in enumerate(self._owners) if owner == self.rank]
         if owned:
@@ -70,11 +69,11 @@ class TiedCopies:
                 self._take(self.parameters.lent[name].value, self._owners[number], VALUES, number)
 
     def give_back(self, chunk: int, finish: Callable[[Array], None]) -> None:
-        """Send the gradients of the copies in a chunk, which are complete.
+        """Send the final gradients of a chunk's copies to their owners.
 
         Args:
             chunk: Number of the chunk on this rank.
-            finish: Called with each before it is sent.
+            finish: Called with each gradient before it is sent.
         """
         for spec in self.parameters.ties.lent[chunk] if self.names else ():
             gradient, number = self.parameters.lent[spec.name].gradient, self.names.index(spec.name)
@@ -114,7 +113,7 @@ class TiedCopies:
 
 
 def _pieces(array: Array) -> Iterator[Array]:
-    """Views of a contiguous array, each small enough for a message."""
+    """Yield views of a contiguous array that each fit in one MPI message."""
     flat = array.reshape(-1)
     for start, stop in segments((0, flat.size), MOST // flat.itemsize):
         yield flat[start:stop]

@@ -1,4 +1,4 @@
-"""Activations and gradients between the stages of a pipeline."""
+"""Sends activations and gradients between pipeline stages, optionally quantized."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Bytes = NDArray[np.uint8]
 
 
 class Wire:
-    """As they are."""
+    """The lossless wire format."""
 
     def encode(self, array: NDArray[Any]) -> Bytes:
-        """The bytes to send, (n,); a copy."""
+        """Return a copy of the array as flat bytes."""
         return np.array(array).reshape(-1).view(np.uint8)
 
     def size(self, shape: Shape, dtype: np.dtype[Any]) -> int:
-        """Number of bytes of an array."""
+        """Return the encoded size of an array in bytes."""
         return math.prod(shape) * dtype.itemsize
 
     def decode(self, data: Bytes, into: NDArray[Any]) -> None:
@@ -33,12 +33,10 @@ class Wire:
 
 
 class Rounded(Wire):
-    """Rounded to fewer bits; each row of the last axis by a scale of its own.
-
-    So the small gradients of a large batch are not lost.
+    """A low-precision wire format with one scale per row, so that small gradients do not underflow.
 
     Args:
-        largest: What the largest element of a row becomes.
+        largest: The value to which each row's largest magnitude is scaled.
     """
 
     def __init__(self, dtype: Any, largest: float) -> None:
@@ -50,7 +48,6 @@ class Rounded(Wire):
         return (math.prod(shape) // width if width else 0), width
 
     def encode(self, array: NDArray[Any]) -> Bytes:
-        """See `Wire.encode`."""
         rows, width = self._rows(array.shape)
         flat = array.reshape(rows, width).astype(np.float32, copy=False)
         scales = np.abs(flat).max(axis=1, keepdims=True, initial=0) / self.largest
@@ -61,12 +58,10 @@ class Rounded(Wire):
         return np.concatenate([part.reshape(-1) for part in parts])
 
     def size(self, shape: Shape, dtype: np.dtype[Any]) -> int:
-        """See `Wire.size`."""
         rows, width = self._rows(shape)
         return int(rows * (4 + width * self.dtype.itemsize))
 
     def decode(self, data: Bytes, into: NDArray[Any]) -> None:
-        """See `Wire.decode`."""
         rows, width = self._rows(into.shape)
         scales = data[: 4 * rows].view(np.float32).reshape(rows, 1)
         values = data[4 * rows :].view(self.dtype).reshape(rows, width).astype(np.float32)
@@ -85,11 +80,10 @@ ACTIVATIONS, GRADIENTS = 1, 2  # tags
 
 
 class Neighbors:
-    """Messages to the stages before and after this one, in the background.
+    """Nonblocking point-to-point transfers between pipeline stages.
 
     Args:
         group: The ranks of one pipeline, in order.
-        ops: The backend, whose arrays travel.
         wire: Format in which arrays are sent.
 
     Attributes:
@@ -105,7 +99,7 @@ class Neighbors:
         self._awaited: dict[tuple[int, int], tuple[Any, Bytes]] = {}
 
     def send(self, array: Array, to: int, tag: int, number: int) -> None:
-        """Begin to send an array, of which a copy is made."""
+        """Start sending a copy of an array."""
         data = self.wire.encode(self.ops.to_host(array))
         request = self.group.comm.Isend(data, to, 2 * number + tag)
         self._sending = [pair for pair in self._sending if not pair[0].Test()]
@@ -113,14 +107,14 @@ class Neighbors:
         self.sent += data.nbytes
 
     def expect(self, shape: Shape, dtype: DTypeLike, source: int, tag: int, number: int) -> None:
-        """Begin to receive an array, which `take` completes."""
+        """Post the receive for an array; `take` completes it."""
         place = 2 * number + tag
         if (source, place) not in self._awaited:
             data = np.empty(self.wire.size(shape, np.dtype(dtype)), np.uint8)
             self._awaited[source, place] = self.group.comm.Irecv(data, source, place), data
 
     def take(self, into: Array, source: int, tag: int, number: int) -> Array:
-        """Wait for an array; arguments as of `expect`, which need not have been called."""
+        """Receive an array into `into`, posting the receive if `expect` has not."""
         self.expect(into.shape, into.dtype, source, tag, number)
         request, data = self._awaited.pop((source, 2 * number + tag))
         with self.group.during("recv", into, f"from rank {source}", f"message {number}"):

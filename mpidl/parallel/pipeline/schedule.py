@@ -1,11 +1,10 @@
-"""Schedules of a pipeline: in which order a rank does the passes of its micro-batches.
+"""Pipeline schedules: the order of a rank's forward and backward passes over micro-batches.
 
-A schedule is a generator of actions, written from the point of view of one rank. Interpreters give
-the actions a meaning: `mpidl.train.step.divided` runs them over MPI,
-`mpidl.parallel.pipeline.simulate` plays all ranks in one process and finds deadlocks, idle time and
-memory.
+A schedule generates the actions of one rank. The model-parallel training step executes them over
+MPI; `mpidl.parallel.pipeline.simulate` simulates all ranks to find deadlocks, idle time and memory
+use.
 
-A rank may have several stages of the model ("chunks"): chunk c of rank r is stage c * ranks + r.
+A rank may hold several stages ("chunks"): chunk c of rank r is stage c * ranks + r.
 """
 
 from __future__ import annotations
@@ -19,16 +18,14 @@ from mpidl.parallel.section import SCHEDULES as SCHEDULES
 
 
 class Action(NamedTuple):
-    """What a rank does for one of its stages.
+    """One unit of work of a pipeline rank.
 
     Attributes:
-        what: "forward": take the activations of the stage before, and hand on the output;
-            "backward": take the gradient of the output from the next stage, and hand back that of
-            the input; "weights": compute the gradients of the parameters. In a schedule without
-            that action the backward pass does so too. "exchange": sum the gradients, which are
-            complete, over the ranks that have other samples; see `plan_passes`.
-        micro_batch: Number of the micro-batch in the step.
-        chunk: Number of the stage among those of this rank.
+        what: "forward" or "backward" pass; "weights" computes the weight gradients, if the schedule
+            separates them from the backward pass; "exchange" all-reduces the final gradients over
+            the data-parallel ranks (see `plan_passes`).
+        micro_batch: Index of the micro-batch in the step.
+        chunk: Index of the stage among this rank's stages.
     """
 
     what: Literal["forward", "backward", "weights", "exchange"]
@@ -42,7 +39,7 @@ Schedule = Callable[[int, int, int, int], Iterator[Action]]
 
 
 def gpipe(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> Iterator[Action]:
-    """All forward passes, then all backward passes (Huang et al., 2019).
+    """Run all forward passes, then all backward passes (GPipe: Huang et al., 2019).
 
     Keeps the activations of all micro-batches.
     """
@@ -57,16 +54,17 @@ def gpipe(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> Iterato
 def one_forward_one_backward(
     rank: int, ranks: int, micro_batches: int, chunks: int = 1
 ) -> Iterator[Action]:
-    """A backward pass as soon as there can be one (Narayanan et al., 2019, PipeDream-Flush).
+    """Alternate forward and backward passes (1F1B, PipeDream-Flush: Narayanan et al., 2019).
 
-    Takes as long as `gpipe`, and keeps the activations of `ranks - rank` micro-batches at most.
+    This takes as long as `gpipe`, but stores the activations of at most `ranks - rank`
+    micro-batches.
 
     Raises:
         ConfigError: There are several chunks.
     """
     if chunks > 1:
         raise ConfigError(
-            f"this schedule has one stage on each rank, not {chunks}",
+            f"this schedule supports one stage on each rank, not {chunks}",
             setting="parallel.schedule",
             remedy='set parallel.schedule = "interleaved", or parallel.chunks = 1',
             agreed=True,
@@ -77,10 +75,9 @@ def one_forward_one_backward(
 
 
 def interleaved(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> Iterator[Action]:
-    """As "1f1b" with several stages on each rank (Narayanan et al., 2021, Megatron-LM).
+    """Run 1F1B with several stages per rank (Megatron-LM: Narayanan et al., 2021).
 
-    The pipeline fills and drains in smaller steps: ranks wait 1 / chunks as long, and exchange
-    chunks times as many activations.
+    This divides the idle time by `chunks` and multiplies the communication by `chunks`.
 
     Raises:
         ConfigError: The number of micro-batches is not a multiple of the ranks.
@@ -105,7 +102,7 @@ def interleaved(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
 
 
 def _alternate(forwards: list[Action], backwards: list[Action], ahead: int) -> Iterator[Action]:
-    """Some forward passes, then one of each in turn, then the backward passes that are left."""
+    """Yield `ahead` warmup forward passes, then alternate, then drain the backward passes."""
     ahead = min(ahead, len(forwards))
     yield from forwards[:ahead]
     for forward, backward in zip(forwards[ahead:], backwards, strict=False):
@@ -115,9 +112,9 @@ def _alternate(forwards: list[Action], backwards: list[Action], ahead: int) -> I
 
 
 def zero_bubble(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> Iterator[Action]:
-    """Gradients of parameters are computed while a rank would wait (Qi et al., 2023).
+    """Fill idle time with weight gradient computation (Qi et al., 2023).
 
-    Once it has begun no rank waits, if the three passes take equally long; rank r keeps the
+    If all three kinds of pass take equally long, no rank idles after its start. Rank r keeps the
     activations of 2 * ranks - 1 - r micro-batches.
 
     Raises:
@@ -130,10 +127,9 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
 
 @cache
 def _fill_bubbles(ranks: int, micro_batches: int) -> tuple[tuple[Action, ...], ...]:
-    """Play all ranks with passes of one time unit; each does what is most urgent and possible."""
+    """Schedule greedily with unit-time passes, by priority: backward, forward, weights."""
     plans: list[list[Action]] = [[] for _ in range(ranks)]
     done: dict[tuple[int, str], int] = {}  # how many micro-batches, by rank and pass
-    time = 0
     while any(len(plan) < 3 * micro_batches for plan in plans):
         finished = dict(done)
         for rank, plan in enumerate(plans):
@@ -151,21 +147,13 @@ def _fill_bubbles(ranks: int, micro_batches: int) -> tuple[tuple[Action, ...], .
             if what:
                 plan.append(Action(what, count[what]))  # type: ignore[arg-type]
                 done[rank, what] = count[what] + 1
-        time += 1
     return tuple(map(tuple, plans))
 
 
 def plan_passes(
     schedule: Schedule, rank: int, ranks: int, micro_batches: int, chunks: int = 1
 ) -> list[Action]:
-    """All that a rank does in a step: its passes, and an exchange as soon as a stage has done them.
-
-    Args:
-        schedule: Gives the order of the passes.
-        rank: Number of the rank in the pipeline.
-        ranks: Number of ranks of the pipeline.
-        chunks: Stages of each rank.
-    """
+    """Return a rank's actions for one step, with an "exchange" after each chunk's last pass."""
     passes = list(schedule(rank, ranks, micro_batches, chunks))
     last = _last_pass(passes)
     plan = []
@@ -179,50 +167,49 @@ def plan_passes(
 def check_plan(
     plan: Iterable[Action], chunks: int, *, defers: bool, reduces: bool, gathers: bool
 ) -> None:
-    """Refuse a schedule that the model or the strategy cannot follow.
+    """Check that the model and the strategy support a schedule.
 
     Args:
-        plan: What a rank does in a step.
-        chunks: Stages of each rank.
-        defers: Whether the gradients of parameters can be computed later.
-        reduces: Whether the strategy takes the gradients of each micro-batch.
-        gathers: Whether parameters are there only while a pass is at their layer.
+        plan: One rank's actions in a step.
+        defers: Whether the model can defer its weight gradients.
+        reduces: Whether the strategy reduces gradients after every micro-batch.
+        gathers: Whether parameters are gathered on demand (ZeRO stage 3).
     """
     apart = any(action.what == "weights" for action in plan)
     what, remedy = "", 'set parallel.schedule = "1f1b"'
     if apart and not defers:
         what = (
-            "the gradients of parameters cannot wait: recomputed blocks (recompute) overwrite "
-            "what they depend on, and some layers compute all gradients at once"
+            "this schedule defers weight gradients, which is not supported by activation "
+            "checkpointing (recompute) or by layers that compute all gradients at once"
         )
     elif reduces and chunks > 1:
         what = (
-            "this strategy sends the gradients of each micro-batch from the last layer to the "
-            "first, but the stages of a rank (chunks) pass several micro-batches in turn"
+            "this strategy reduces gradients after every micro-batch, so it cannot be used with "
+            "several stages per rank (chunks)"
         )
         remedy += ', or sync.strategy = "allreduce"'
     elif apart and gathers:
-        what = "in stage 3 of zero parameters are there only while a pass is at their layer"
+        what = "this schedule defers weight gradients, which ZeRO stage 3 does not support"
         remedy += ", or sync.stage = 2"
     if what:
         raise ConfigError(what, setting="parallel.schedule", remedy=remedy)
 
 
 def _last_pass(plan: list[Action]) -> str:
-    """After which a micro-batch has left a stage."""
+    """Return the kind of pass that finishes a micro-batch in this plan."""
     return "weights" if any(action.what == "weights" for action in plan) else "backward"
 
 
 def most_in_flight(plan: Iterable[Action]) -> int:
-    """The most micro-batches of a chunk that a rank has begun and not finished at any time."""
+    """Return the peak number of unfinished micro-batches in any chunk."""
     actions = list(plan)
     last = _last_pass(actions)
-    held: dict[int, int] = {}
-    most = 0
+    in_flight: dict[int, int] = {}
+    peak = 0
     for what, _, chunk in actions:
-        held[chunk] = held.get(chunk, 0) + (what == "forward") - (what == last)
-        most = max(most, held[chunk])
-    return most
+        in_flight[chunk] = in_flight.get(chunk, 0) + (what == "forward") - (what == last)
+        peak = max(peak, in_flight[chunk])
+    return peak
 
 
 # The public name

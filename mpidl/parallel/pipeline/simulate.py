@@ -1,4 +1,4 @@
-"""Plays the schedule of a pipeline for all its ranks: time, idle time, memory, deadlocks."""
+"""Simulates a pipeline schedule to find its step time, idle time, memory use and deadlocks."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ BEFORE: dict[str, Literal["forward", "backward"]] = {"backward": "forward", "wei
 
 @dataclass(frozen=True)
 class Timeline:
-    """What a step of a pipeline takes.
+    """The result of simulating one pipeline step.
 
     Attributes:
-        seconds: Time from the first pass to the last, or to the last exchange of gradients.
-        busy: Seconds in which each rank computes or exchanges.
-        in_flight: The most micro-batches of a stage whose activations are kept at once, for each
-            rank.
+        seconds: Duration of the step, including the gradient all-reduce.
+        busy: Seconds that each rank spends computing or all-reducing.
+        in_flight: For each rank, the peak number of micro-batches whose activations a stage stores.
     """
 
     seconds: float
@@ -30,7 +29,7 @@ class Timeline:
 
     @property
     def bubble(self) -> float:
-        """Share of the time in which a rank waits, on average."""
+        """The mean fraction of the time in which a rank is idle."""
         return 1 - sum(self.busy) / (len(self.busy) * self.seconds)
 
 
@@ -45,22 +44,20 @@ def simulate(
     weights: float = 0.5,
     exchange: Sequence[float] = (),
 ) -> Timeline:
-    """Play one step.
+    """Simulate one step of a pipeline schedule.
 
     Args:
-        schedule: Gives the order of the passes of a rank.
-        forward: Seconds of the forward passes of a micro-batch, for each rank.
-        backward: Seconds of its backward passes, with the gradients of parameters.
-        transfer: Seconds from the end of a pass until the neighbor has its result.
-        chunks: Stages of each rank.
-        weights: Share of the backward pass that computes the gradients of parameters, for schedules
-            that do so apart.
-        exchange: Seconds in which the gradients of a rank are summed with those of other samples,
-            for each rank; by default none.
+        schedule: An entry of `PIPELINE_SCHEDULES`, or a custom schedule function.
+        forward: Forward time of one micro-batch on each rank, in seconds.
+        backward: Backward time of one micro-batch on each rank, including weight gradients.
+        transfer: Seconds to send a result to the neighboring stage.
+        chunks: Number of stages per rank.
+        weights: Fraction of the backward time spent on weight gradients, if the schedule defers
+            them.
+        exchange: Gradient all-reduce time of each rank, in seconds; zero by default.
 
     Raises:
-        ConfigError: Ranks wait for each other for ever, a pass comes before one that it needs, or
-            one is missing.
+        ConfigError: The schedule deadlocks, violates a dependency or omits a pass.
     """
     ranks = len(forward)
     plans = [plan_passes(schedule, rank, ranks, micro_batches, chunks) for rank in range(ranks)]
@@ -76,7 +73,9 @@ def simulate(
         for rank, plan in enumerate(plans):
             while positions[rank] < len(plan):
                 action = plan[positions[rank]]
-                needed = [done.get(one) for one in _needs(rank, ranks, action, chunks)]
+                needed = [
+                    done.get(dependency) for dependency in _needs(rank, ranks, action, chunks)
+                ]
                 before = BEFORE.get(action.what)
                 if None in needed or (before and (rank, action._replace(what=before)) not in done):
                     break
@@ -94,7 +93,7 @@ def simulate(
 
 
 def _needs(rank: int, ranks: int, action: Action, chunks: int) -> list[tuple[int, Action]]:
-    """The passes of other ranks whose results a pass takes."""
+    """Return the passes of other ranks on which an action depends."""
     if action.what in ("weights", "exchange"):
         return []
     step = -1 if action.what == "forward" else 1

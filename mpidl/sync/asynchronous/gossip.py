@@ -1,4 +1,4 @@
-"""Asynchronous gossip: after a step a rank averages with one other, which need not wait."""
+"""Asynchronous gossip: after a step, a rank averages with one peer without blocking it."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from mpidl.sync.topology import Graph
 
 
 class AsyncGossip(AsynchronousStrategy):
-    """Averages of pairs of ranks by one-sided communication (AD-PSGD: Lian et al., 2018).
+    """Pairwise averaging by one-sided communication (AD-PSGD: Lian et al., 2018).
 
-    Every rank's parameters lie in a window that the others can read and add to. What one gains in
-    an average the other loses, by atomic sums of elements, so the mean over all ranks never changes
-    but by gradients, however the exchanges interleave.
+    Each rank exposes its parameters in an MPI window. An average atomically adds opposite amounts
+    to both ranks, so it preserves the global mean however the operations interleave.
 
     Attributes:
-        graph: Where partners come from.
+        graph: The topology from which peers are chosen.
     """
 
     uses_windows = True
@@ -35,8 +34,8 @@ class AsyncGossip(AsynchronousStrategy):
         """Options of async_gossip.
 
         Attributes:
-            graph: Where partners come from: "random", "exponential" or "complete".
-            period: Steps between exchanges.
+            graph: Topology from which peers are chosen: "random", "exponential" or "complete".
+            period: Number of steps between gossip rounds.
         """
 
         graph: Literal["random", "exponential", "complete"] = "exponential"
@@ -66,7 +65,7 @@ class AsyncGossip(AsynchronousStrategy):
         self._put_own(whole)
 
     def _put_own(self, values: Any) -> None:
-        """Replace this rank's window, while nobody else works on it. Collective."""
+        """Overwrite this rank's window between two barriers. Collective."""
         self.context.barrier()
         self._window.replace(self.context.rank, values)
         self.context.barrier()
@@ -109,11 +108,11 @@ class AsyncGossip(AsynchronousStrategy):
         self.sent += 2 * self._other.nbytes
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return whether the ranks have just been given one model."""
+        """Return True only directly after `synchronize`."""
         return synchronized
 
     def synchronize(self) -> StepScalars:
-        """All windows become the mean of all."""
+        """Replace every rank's parameters with the mean over all ranks."""
         self.context.barrier()
         self._window.get(self.context.rank, self._before)
         values = self.parameters.values

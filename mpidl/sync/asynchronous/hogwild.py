@@ -20,14 +20,13 @@ from mpidl.sync.strategy import RunInfo, StepScalars
 
 
 class Hogwild(AsynchronousStrategy):
-    """Lock-free SGD on the parameters of a node; nodes are averaged now and then.
+    """Lock-free SGD on parameters in a node's shared memory (Recht et al., 2011).
 
-    Where gradients are sparse, updates seldom touch the same element and little is lost; where
-    they are dense, updates of others get partly overwritten, and the noise grows with the number of
-    ranks: the paper's caveat (Recht et al., 2011).
+    Sparse updates rarely collide. Dense updates partly overwrite each other, which adds noise that
+    grows with the number of ranks. Nodes are averaged periodically.
 
-    Each rank has an optimizer state of its own. The learning rate is divided by the number of
-    ranks, since each takes a step where a synchronous run takes one for all.
+    Each rank has a local optimizer state. The learning rate is divided by the number of ranks,
+    because each rank takes a step of its own.
     """
 
     uses_windows = True
@@ -37,8 +36,8 @@ class Hogwild(AsynchronousStrategy):
         """Options of hogwild.
 
         Attributes:
-            sparse: Change only elements that have a gradient (plain SGD only).
-            average_every: Steps between averages of the nodes.
+            sparse: Update only elements with a nonzero gradient (plain SGD only).
+            average_every: Number of steps between parameter averages across nodes.
         """
 
         sparse: bool = False
@@ -48,12 +47,12 @@ class Hogwild(AsynchronousStrategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse sparse updates with an optimizer that changes every element."""
+        """Also reject sparse updates with an optimizer that changes every element."""
         super().check(options, run)
         if options.sparse and not run.sparse_updates:
             raise ConfigError(
-                "sparse updates leave alone what has no gradient; momentum, weight decay and other "
-                "optimizers change it too",
+                "sparse updates require plain SGD: momentum, weight decay and other optimizers "
+                "also change elements with zero gradient",
                 setting="sync.sparse",
                 remedy='set optim.name = "sgd" with momentum = 0 and weight_decay = 0, or '
                 "sync.sparse = false",
@@ -123,28 +122,20 @@ class Hogwild(AsynchronousStrategy):
         self.staleness[self._tickets.count_update() - self._seen] += 1
 
     def add(self, indices: NDArray[np.integer[Any]], values: NDArray[Any]) -> None:
-        """Add to single parameters without a lock: for gradients that are known to be sparse.
+        """Add `values` to the flat buffer at `indices`, without locking.
 
-        For loops of one's own: the paper's update, of as many elements as a sample has features.
-        Does not count as a step.
-
-        Args:
-            indices: (k,) elements of the flat buffer.
-            values: (k,) added to them.
+        This is the paper's sparse update, for custom training loops. It does not count as a step.
         """
         self.parameters.values[indices] += values
 
     def end_epoch(self) -> None:
-        """The leaders make up for averages that their last steps have not come to.
-
-        All of them do the same number.
-        """
+        """Run the remaining cross-node averages, so that all node leaders do the same number."""
         if self.leaders is not None:
             while self._rounds < self._round_limit:
                 self._average_nodes(self.leaders)
 
     def _average_nodes(self, leaders: Group) -> None:
-        """Add the difference to the mean, so that what other ranks write meanwhile stays."""
+        """Average across nodes by adding a difference, which keeps concurrent updates."""
         if self._rounds >= self._round_limit:
             return
         self._rounds += 1
@@ -155,7 +146,7 @@ class Hogwild(AsynchronousStrategy):
         self.parameters.values += mean - snapshot
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return whether the ranks have just been given one model."""
+        """Return True only directly after `synchronize`."""
         return synchronized
 
     def synchronize(self) -> StepScalars:

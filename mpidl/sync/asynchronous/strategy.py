@@ -1,4 +1,4 @@
-"""The contract of strategies whose ranks take steps without waiting for each other."""
+"""The base class of strategies whose ranks take steps without waiting for each other."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ Update = Callable[[float], None]
 
 
 class AsynchronousStrategy(Strategy):
-    """An epoch is a budget of steps of single ranks; whoever is free takes the next one.
+    """A strategy in which each free rank claims the next step from the epoch's budget.
 
-    So a slow rank takes fewer steps. An error on one rank ends the job: the others do not wait for
-    this one. Every rank, also one that does not train, calls in each epoch:
+    Slow ranks therefore take fewer steps. An error on one rank aborts the job. In each epoch, every
+    rank (including servers) runs:
 
         strategy.begin_epoch(budget)
         strategy.serve()
@@ -30,9 +30,9 @@ class AsynchronousStrategy(Strategy):
         strategy.end_epoch()
 
     Attributes:
-        workers: Ranks that train: the first ones.
-        staleness: How many updates of others came between a step's reading the parameters and its
-            own update, counted.
+        workers: Number of training ranks; these are the lowest ranks.
+        staleness: Histogram of the number of other ranks' updates between reading the parameters
+            and updating them.
     """
 
     averages_locally = True
@@ -51,26 +51,25 @@ class AsynchronousStrategy(Strategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse what needs ranks that meet in each step."""
+        """Also reject features that need the ranks to synchronize in every step."""
         super().check(options, run)
         if run.precision == "float16":
             raise ConfigError(
-                "float16 needs ranks that agree on a loss scale; with an asynchronous strategy "
-                "they do not meet in a step",
+                "float16 needs a common loss scale, which asynchronous strategies cannot keep",
                 setting="train.precision",
                 remedy='set train.precision = "bfloat16"',
             )
         if run.saves_within_epochs:
             raise ConfigError(
-                "checkpoint.every_steps, every_minutes and memory_steps need ranks in step; with "
-                "an asynchronous strategy they meet at the end of each epoch only",
+                "checkpoint.every_steps, every_minutes and memory_steps cannot be used with an "
+                "asynchronous strategy, whose ranks synchronize only at the end of each epoch",
                 setting="checkpoint.every_steps",
                 remedy="set all of them to 0",
             )
         if run.collective_reads:
             raise ConfigError(
-                "asynchronous strategies let ranks read when they need data, but the driver "
-                "mpio-collective reads together",
+                "the mpio-collective driver cannot be used with asynchronous strategies, whose "
+                "ranks read data independently",
                 setting="data.driver",
                 remedy='set data.driver = "auto"',
             )
@@ -84,7 +83,6 @@ class AsynchronousStrategy(Strategy):
 
     @classmethod
     def runs_in_lockstep(cls, options: Any) -> bool:
-        """Never."""
         return False
 
     def start(self) -> None:
@@ -97,41 +95,39 @@ class AsynchronousStrategy(Strategy):
         """Begin an epoch of `budget` steps of single ranks. Collective."""
 
     def serve(self) -> None:
-        """On ranks that do not train: work for the others until the epoch is over."""
+        """On server ranks, serve the workers until the epoch ends."""
 
     @abstractmethod
     def next_step(self) -> int | None:
-        """Take the next step, and fetch the parameters for it.
+        """Claim the next step and fetch its parameters.
 
         Returns:
-            Its number in the epoch; None where the budget is used up, and on ranks that do not
-            train.
+            The step's index in the epoch; None if no step is left or this rank does not train.
         """
 
     @abstractmethod
     def apply_gradients(self, lr: float, update: Update) -> None:
-        """After backward: use this rank's gradients.
+        """Apply this rank's gradients after the backward pass.
 
         Args:
             lr: The learning rate of a synchronous run.
-            update: Takes the step of this rank's optimizer at the rate it is given, if this rank
-                has an optimizer.
+            update: Runs the local optimizer step with a given learning rate.
         """
 
     def end_epoch(self) -> None:
-        """This rank takes no more steps, be the budget used up or not."""
+        """End the epoch on this rank, even if steps are left."""
 
     # --- figures ---
     def meet(self, scalars: StepScalars) -> StepScalars:
-        """Sums over all ranks. Collective."""
+        """Return the scalars summed over all ranks. Collective."""
         total = StepScalars()
         for other in self.context.allgather_object(scalars, StepScalars):
             total.add(other)
         return total
 
     def report(self) -> dict[str, Any]:
-        own = dict(self.staleness), self.sent
-        everyone = self.context.allgather_object(own, tuple[dict[int, int], int])
+        local = dict(self.staleness), self.sent
+        everyone = self.context.allgather_object(local, tuple[dict[int, int], int])
         total: Counter[int] = Counter()
         for counted, _ in everyone:
             total.update(counted)
@@ -143,7 +139,7 @@ class AsynchronousStrategy(Strategy):
 
 
 def mean_and_largest(report: dict[str, Any]) -> tuple[float, int] | None:
-    """Mean and largest staleness in a strategy's report; None where there is none."""
+    """Return the mean and maximum staleness from a strategy's report, or None."""
     counted = {int(late): times for late, times in report.get("staleness", {}).items()}
     total = sum(counted.values())
     if not total:

@@ -1,4 +1,4 @@
-"""Counters that all ranks reach: who takes which step, and how many updates there were."""
+"""Shared atomic counters for step numbers, update counts and worker clocks."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class Tickets:
     """Hands out the steps of an epoch one by one, and counts updates, by one-sided communication.
 
     Args:
-        home: The rank in whose memory the counters are.
-        everywhere: Every rank has a counter of updates of its own.
-        workers: Also a counter for each of so many ranks, that only this one raises: its clock.
+        home: The rank that stores the counters.
+        everywhere: Also keep a separate update counter on every rank.
+        workers: Number of per-worker clocks to keep.
 
     Attributes:
         budget: Steps of the epoch.
@@ -39,7 +39,7 @@ class Tickets:
         self._clocks = np.zeros(workers, np.int64)
 
     def open(self, budget: int) -> None:
-        """Begin an epoch: no step is taken, and all clocks are 0. Collective."""
+        """Reset the step counter and the clocks for a new epoch. Collective."""
         self.budget = budget
         self.comm.Barrier()
         if self.rank == self.home:
@@ -48,22 +48,22 @@ class Tickets:
         self.comm.Barrier()
 
     def take(self) -> int:
-        """The number of the next step; the budget or more where all are taken."""
+        """Claim the next step number; a value of at least `budget` means that none is left."""
         return self._counters.fetch_and_add(self.home, TICKETS)
 
     def updates(self, rank: int | None = None) -> int:
-        """Updates so far, as counted at the home, or at `rank`."""
+        """Return the update counter of `rank`, by default of the home rank."""
         return self._counters.fetch(self.home if rank is None else rank, UPDATES)
 
     def count_update(self, rank: int | None = None) -> int:
-        """One more update, at the home or at `rank`; returns how many there were before."""
+        """Increment the update counter of `rank` (default: home); return its old value."""
         return self._counters.fetch_and_add(self.home if rank is None else rank, UPDATES)
 
     def advance(self, by: int = 1) -> None:
-        """Raise this rank's clock."""
+        """Advance this rank's clock."""
         self._counters.fetch_and_add(self.home, OWN + self.rank, by)
 
     def slowest(self) -> int:
-        """The lowest of all clocks."""
+        """Return the lowest worker clock."""
         self._counters.get(self.home, self._clocks, OWN)
         return int(self._clocks.min())

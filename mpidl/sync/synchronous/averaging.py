@@ -1,4 +1,4 @@
-"""What strategies share whose replicas differ for some steps: averaging models and optimizers."""
+"""The base class of strategies whose replicas diverge and are averaged periodically."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from mpidl.sync.synchronous.strategy import SynchronousStrategy
 
 
 class ParameterAveraging(SynchronousStrategy):
-    """Every rank has a model and an optimizer of its own.
+    """A strategy in which each rank updates a local model with a local optimizer.
 
-    Failures and stop requests are remembered until the ranks meet.
+    Failures and stop requests are deferred until the ranks next synchronize.
     """
 
     averages_locally = True
@@ -33,21 +33,17 @@ class ParameterAveraging(SynchronousStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        # parameters may differ; `replicas_differ` also where only the optimizers do
+        # parameters may differ; `replicas_differ` is also set if only the optimizers do
         self._diverged = False
         self._pending = StepScalars()
 
     def remember(self, scalars: StepScalars) -> StepScalars:
-        """Keep failures and stop requests for the next meeting.
-
-        Returns:
-            The scalars of a step in which the ranks do not meet.
-        """
+        """Defer the failure and stop flags, and return the scalars with all flags cleared."""
         self._pending.add(StepScalars(failed=scalars.failed, stop=scalars.stop))
         return replace(scalars, failed=0.0, stop=0.0, written=0.0, due=0.0)
 
     def meet(self, scalars: StepScalars) -> StepScalars:
-        """Sum the scalars of all ranks, with what has been remembered. Collective."""
+        """All-reduce the scalars, including the deferred flags. Collective."""
         self._pending.add(scalars)
         message = np.array(astuple(self._pending))
         self._pending = StepScalars()
@@ -55,10 +51,10 @@ class ParameterAveraging(SynchronousStrategy):
         return StepScalars(*message.tolist())
 
     def average(self, weight: float | None = None) -> None:
-        """Parameters become the mean over the ranks. Collective.
+        """Average the parameters over all ranks. Collective.
 
         Args:
-            weight: How much this rank counts, in any unit; None: all ranks alike.
+            weight: This rank's unnormalized weight; None weights all ranks equally.
         """
         values = self.parameters.values
         if weight is None:
@@ -73,7 +69,7 @@ class ParameterAveraging(SynchronousStrategy):
         self._diverged = False
 
     def synchronize(self) -> StepScalars:
-        """The mean of the replicas and of their optimizers."""
+        """Average the replicas and their optimizer states."""
         sums = self.meet(StepScalars())
         if sums.failed:
             return sums
@@ -90,17 +86,17 @@ class ParameterAveraging(SynchronousStrategy):
         return synchronized
 
     def diverge(self) -> None:
-        """This rank's optimizer has taken a step of its own."""
+        """Record that this rank has taken a local optimizer step."""
         self.replicas_differ = True
         self._diverged = True
 
     def combine(self) -> None:
-        """Make one model of the replicas. Collective."""
+        """Merge the replicas into one model. Collective."""
         self.average()
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Between averages also this rank's parameters and optimizer, copied."""
+        """Add copies of the local parameters and optimizer state if replicas differ."""
         state = super().state()
         if self.replicas_differ:
             to_host = self.parameters.ops.to_host

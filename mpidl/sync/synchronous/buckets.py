@@ -1,4 +1,4 @@
-"""Buckets: slices of the flat gradient buffer that leave one by one while backward still runs.
+"""Gradient buckets: slices of the flat buffer that are sent during the backward pass.
 
 Backward runs from the last layer to the first, and so do the buckets.
 """
@@ -19,18 +19,16 @@ Tensor = tuple[int, int, tuple[int, ...]]  # start and stop in a bucket, shape
 
 
 def bucket_bytes(mebibytes: float) -> int:
-    """The size of a bucket from a setting in MiB, of which 0 is the default."""
+    """Convert a bucket size from MiB to bytes; 0 selects the default."""
     return int(mebibytes * (1 << 20)) or DEFAULT_BYTES
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """Elements [start, stop) of the flat buffer.
+    """The elements [start, stop) of the flat buffer.
 
     Attributes:
-        start: First element.
-        stop: The one after the last.
-        name: Its number and its parameters, for error messages and as the key of state.
+        name: The bucket's index and parameter names, used in error messages and as a state key.
     """
 
     start: int
@@ -38,23 +36,20 @@ class Bucket:
     name: str
 
     def layouts(self, parameters: FlatParameters) -> dict[str, list[Tensor]]:
-        """The tensors in it, by the axis of the mesh whose ranks have the other parts of them.
-
-        Whole ones are under "".
-        """
-        found: dict[str, list[Tensor]] = {}
+        """Return the bucket's tensors by the mesh axis that shards them, or "" if unsharded."""
+        tensors: dict[str, list[Tensor]] = {}
         for slot in parameters.slots.values():
             if self.start <= slot.start and slot.stop <= self.stop:
                 among = "" if slot.spec.slab is None else slot.spec.slab.among
                 tensor = slot.start - self.start, slot.stop - self.start, slot.spec.shape
-                found.setdefault(among, []).append(tensor)
-        return found
+                tensors.setdefault(among, []).append(tensor)
+        return tensors
 
 
 def lengths(parameters: FlatParameters) -> dict[str, int]:
-    """About how many elements each parameter has on a rank, with its padding.
+    """Return the approximate padded length of each parameter on one rank.
 
-    The same on all ranks that divide tensors. Collective among those.
+    Collective over the model-parallel ranks, which all get the same result.
     """
     ranks = np.ones(len(parameters.slots))
     if parameters.reduce_parts is not None:
@@ -66,14 +61,10 @@ def lengths(parameters: FlatParameters) -> dict[str, int]:
 
 
 def cut_buckets(parameters: FlatParameters, sizes: Mapping[str, int], nbytes: int) -> list[Bucket]:
-    """Cut the flat buffer between parameters into buckets of about `nbytes`.
+    """Split the flat buffer at parameter boundaries into buckets of about `nbytes`, last first.
 
     Args:
-        sizes: Their `lengths`.
-        nbytes: The size of a bucket.
-
-    Returns:
-        Buckets of at least one parameter each, in the order in which they leave.
+        sizes: The result of `lengths`.
     """
     limit = nbytes // parameters.dtype.itemsize
     spans = []
@@ -100,8 +91,8 @@ class BucketDispatcher:
     """Sends each bucket as soon as all its gradients are final.
 
     Args:
-        buckets: In the order in which they become final, from the end to the beginning.
-        send: Called for each bucket once a step, in this order.
+        buckets: The buckets in backward order.
+        send: Called once per step for each bucket, in that order.
     """
 
     def __init__(self, buckets: list[Bucket], send: Callable[[Bucket], None]) -> None:
@@ -110,30 +101,30 @@ class BucketDispatcher:
         self._next = 0
 
     def ready(self, start: int) -> None:
-        """Everything from element `start` on is final."""
+        """Send all unsent buckets that begin at or after element `start`."""
         while self._next < len(self.buckets) and self.buckets[self._next].start >= start:
             self._next += 1
             self.send(self.buckets[self._next - 1])
 
     def flush(self) -> None:
-        """Send what is left, and begin anew."""
+        """Send the remaining buckets and reset for the next step."""
         self.ready(0)
         self.restart()
 
     def restart(self) -> None:
-        """Nothing has been sent in this step."""
+        """Mark all buckets as unsent."""
         self._next = 0
 
 
 class BucketTuner:
-    """Tries bucket sizes for some steps each; stays with the one of the smallest median step time.
+    """Times several bucket sizes and selects the one with the lowest median step time.
 
     Args:
-        candidates: Sizes in bytes.
-        steps: To try each of them.
+        candidates: Bucket sizes in bytes.
+        steps: Number of steps to time per candidate.
 
     Attributes:
-        best: The size that was found, in bytes; None before.
+        best: The selected size in bytes; None while tuning.
     """
 
     def __init__(self, candidates: Iterable[int], steps: int = 8) -> None:
@@ -150,14 +141,7 @@ class BucketTuner:
         return next(size for size in self.candidates if len(self.times[size]) < self.steps)
 
     def record(self, seconds: float) -> bool:
-        """Take the time of a step.
-
-        Args:
-            seconds: The same on all ranks.
-
-        Returns:
-            Whether the next step has another bucket size.
-        """
+        """Record a step time, which must be equal on all ranks; return whether the size changes."""
         if self.best is not None:
             return False
         before = self.current

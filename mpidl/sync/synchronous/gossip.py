@@ -1,4 +1,4 @@
-"""Gossip: after each step a rank averages its parameters with a few others, never with all."""
+"""Gossip SGD: after each step, a rank averages its parameters with a few neighbors."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ MEET = 16  # steps between checks of whether a rank has failed
 
 
 class Gossip(ParameterAveraging):
-    """Decentralized SGD along the edges of a graph (D-PSGD: Lian et al., 2017).
+    """Decentralized SGD over a communication graph (D-PSGD: Lian et al., 2017).
 
-    Push-sum sends along directed edges, and corrects for ranks that got more than they gave (SGP:
-    Assran et al., 2019).
+    With push-sum, edges are directed and a per-rank weight removes the resulting bias (SGP: Assran
+    et al., 2019).
 
     Attributes:
-        graph: Who exchanges with whom, in which step.
-        exchanges: Done so far; they choose the edges of the graph.
+        graph: The communication graph.
+        exchanges: Number of gossip rounds done; selects the edges of a time-varying graph.
         weight: The push-sum weight of this rank.
     """
 
@@ -38,9 +38,7 @@ class Gossip(ParameterAveraging):
         """Options of gossip.
 
         Attributes:
-            graph: Who exchanges with whom (see docs/reference/strategies.md).
-            edges: Pairs of ranks, of a "custom" graph.
-            period: Steps between exchanges.
+            graph: Communication topology (see docs/reference/strategies.md).
             push_sum: Send along directed edges, corrected by push-sum weights (SGP).
         """
 
@@ -50,7 +48,7 @@ class Gossip(ParameterAveraging):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse graphs that leave ranks alone."""
+        """Also check that the graph connects all ranks."""
         super().check(options, run)
         options.check_ranks(run.ranks)
 
@@ -96,11 +94,11 @@ class Gossip(ParameterAveraging):
         host: NDArray[Any],
         sends: Sequence[tuple[int, float]],
         receives: Sequence[int],
-        own: float,
+        self_weight: float,
     ) -> None:
-        """Messages are (x * weight / sum of weights, weight).
+        """Mix `host` in place with the neighbors' parameters.
 
-        x are the parameters times this rank's push-sum weight.
+        With w = edge weight * push-sum weight, each message holds (w * parameters, w).
         """
         comm, boxes = self.group.comm, self._inbox
         requests = [
@@ -116,8 +114,8 @@ class Gossip(ParameterAveraging):
             requests.append(comm.Isend(message, dest=dest, tag=TAG))
         for request in requests:
             request.Wait()
-        host *= host.dtype.type(own * self.weight)
-        total = own * self.weight
+        host *= host.dtype.type(self_weight * self.weight)
+        total = self_weight * self.weight
         for box in boxes[: len(receives)]:
             host += box[:-1]
             total += float(box[-1])
@@ -125,13 +123,13 @@ class Gossip(ParameterAveraging):
         self.weight = total if self.options.push_sum else 1.0
 
     def combine(self) -> None:
-        """The mean, weighted where push-sum has made ranks unequal."""
+        """Average the replicas, using the push-sum weights if enabled."""
         self.average(self.weight if self.options.push_sum else None)
         self.weight = 1.0
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Also steps, exchanges (which choose the edges), and this rank's push-sum weight."""
+        """Add the counters and this rank's push-sum weight."""
         state = super().state()
         state.set_numbers(count=self.count, exchanges=self.exchanges)
         if self.replicas_differ:

@@ -1,4 +1,4 @@
-"""Local SGD: every rank takes several steps on its own, then the parameters are averaged."""
+"""Local SGD: each rank takes several local steps between parameter averages."""
 
 from __future__ import annotations
 
@@ -19,17 +19,16 @@ from mpidl.sync.synchronous.strategy import Update
 
 
 class LocalSGD(ParameterAveraging):
-    """Local steps between averages of the parameters (McMahan et al., 2017; Stich, 2019).
+    """Local SGD with periodic parameter averaging (McMahan et al., 2017; Stich, 2019).
 
-    Averages are weighted by the samples that each rank has seen. Post-local SGD averages gradients
-    in every step first, and begins local steps later (Lin et al., 2020). Slow momentum treats the
-    change between two averages as a gradient, with a momentum of its own (SlowMo: Wang et al.,
-    2020).
+    Replicas are weighted by the number of samples they have seen. Post-local SGD averages gradients
+    in every step until `start_epoch` (Lin et al., 2020). SlowMo applies outer momentum to the
+    change between two averages (Wang et al., 2020).
 
     Attributes:
-        start_step: The first local step of the run; before it gradients are averaged.
-        count: Steps of the run so far.
-        averages: Done so far.
+        start_step: The first local step; earlier steps average gradients.
+        count: Number of steps taken.
+        averages: Number of parameter averages done.
     """
 
     class Options(Section, frozen=True):
@@ -37,9 +36,10 @@ class LocalSGD(ParameterAveraging):
 
         Attributes:
             steps: Local steps between averages.
-            start_epoch: Before it gradients are averaged in each step (post-local SGD).
-            slow_momentum: Momentum of the change between averages (SlowMo).
-            slow_rate: Rate of the change between averages (SlowMo).
+            start_epoch: Epoch at which local steps begin. Earlier steps average gradients
+                (post-local SGD).
+            slow_momentum: Outer momentum, applied to the change between averages (SlowMo).
+            slow_rate: Outer learning rate, applied to the change between averages (SlowMo).
         """
 
         steps: Positive = 8
@@ -90,9 +90,8 @@ class LocalSGD(ParameterAveraging):
         return self.count <= self.start_step
 
     def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
-        """A step with averaged gradients.
-
-        They are weighted by samples with targets, since each rank has divided by its own.
+        """Take a step with the gradients averaged over ranks, weighted by their samples with
+        targets.
         """
         sums = self.meet(scalars)
         if not sums.failed:
@@ -119,12 +118,12 @@ class LocalSGD(ParameterAveraging):
     def _slow_buffers(self) -> dict[str, Array]:
         if self._slow is None:
             return {}
-        # where the replicas are equal, they are what they were after the last average
+        # identical replicas equal the last average, so it need not be saved
         average = {"average": self._slow.before} if self.replicas_differ else {}
         return {"slow_momentum": self._slow.momentum} | average
 
     def state(self) -> RunState:
-        """Also steps, the samples since the last average, and slow momentum."""
+        """Add the counters, the samples since the last average and the outer momentum."""
         state, to_host = super().state(), self.parameters.ops.to_host
         state.set_numbers(count=self.count, averages=self.averages)
         state.shared |= {
@@ -136,7 +135,7 @@ class LocalSGD(ParameterAveraging):
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
-        # of a run that had another strategy so far, the steps are known from its optimizer
+        # if the checkpoint used another strategy, take the step count from the optimizer
         before = self.optimizer.count if self.optimizer is not None else self.count
         self.count = int(state.take_number("count", before))
         self.averages = int(state.take_number("averages", self.averages))
@@ -152,11 +151,10 @@ class LocalSGD(ParameterAveraging):
 
 
 class SlowMomentum:
-    """Momentum of the change of the parameters from one average to the next.
+    """The outer optimizer of SlowMo.
 
     Attributes:
-        momentum: (n,).
-        before: (n,) the parameters after the last average.
+        before: The parameters after the last average.
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
@@ -165,11 +163,11 @@ class SlowMomentum:
         self.before: Array = parameters.ops.xp.zeros_like(parameters.values)
 
     def restart(self) -> None:
-        """The next change counts from the parameters as they are now."""
+        """Use the current parameters as the reference for the next change."""
         self.before[...] = self.parameters.values
 
     def step(self, decay: float, rate: float) -> None:
-        """Replace the average of the replicas by a step from the average before it."""
+        """Replace the new average with a momentum step from the previous average."""
         values = self.parameters.values
         self.before -= values  # the change, backwards
         self.momentum *= self.momentum.dtype.type(decay)

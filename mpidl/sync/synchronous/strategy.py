@@ -1,4 +1,4 @@
-"""The contract of strategies in which all ranks take each step together."""
+"""The base class of strategies in which all ranks take each step together."""
 
 from __future__ import annotations
 
@@ -13,55 +13,50 @@ Update = Callable[[], None]
 
 
 class SynchronousStrategy(Strategy):
-    """Every rank calls `step` equally often, whether or not the ranks meet in each step.
+    """A strategy whose `step` is called equally often on all ranks.
 
-    An error on one rank does not end its step: it goes through the exchanges that the others wait
-    in, with `failed` among its scalars, and the ranks raise together where they meet.
-
-    Attributes:
-        replicas_differ: Whether the replicas may differ now. `synchronize` then changes them, and
-            `load_state` restores them.
+    A rank that hits an error still takes part in the step's collectives, with `failed` set in its
+    scalars. All ranks then raise together at the next synchronization.
     """
 
     replicas_differ: bool = False
 
     @classmethod
     def runs_in_lockstep(cls, options: Any) -> bool:
-        """Whether all ranks run the same number of passes, one by one."""
         return True
 
     @property
     def queues(self) -> bool:
-        """Whether `queue_exchange` only queues work on the device, for which nothing waits."""
+        """Whether communication is stream-ordered, so that it does not block the host.
+
+        If true, the engine may call `begin_step` and the `queue_*` methods instead of `step`, and
+        may capture the `queue_*` calls in a CUDA graph.
+        """
         return False
 
     def begin_step(self) -> None:
-        """Where it `queues`: forget what was sent of a step that was broken off."""
+        """Discard the communication state of an aborted step."""
 
     def queue_exchange(self) -> None:
-        """Where it `queues`: sum `parameters.message` over the ranks, in the order of the stream.
-
-        Called behind `on_gradients_ready` for all gradients, instead of `step`. May be captured in
-        a graph of the device, as the next two.
-        """
+        """Enqueue the reduction of `parameters.message`, after all gradients are ready."""
         raise NotImplementedError
 
     def queue_sum(self, figure: Array) -> None:
-        """Where it `queues`: sum what was computed from the gradients of each shard, in place."""
+        """Enqueue the in-place sum over shards of a gradient statistic."""
 
     def queue_values(self) -> None:
-        """Where it `queues`: bring the values that the optimizers have changed to all ranks."""
+        """Enqueue the distribution of the updated parameters to all ranks."""
 
     @abstractmethod
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
-        """After backward: exchange and update, in the strategy's order. Collective.
+        """Synchronize and update the parameters after the backward pass. Collective.
 
         Args:
-            scalars: Sums over this rank's micro-batches. Where it has failed there are no
-                gradients, but the strategy goes through the same exchanges.
-            update: Takes the step of this rank's optimizer; called at most once.
+            scalars: Sums over this rank's micro-batches. A failed rank has no gradients, but must
+                take part in the same collectives.
+            update: Runs this rank's optimizer step; called at most once.
 
         Returns:
-            Sums over all ranks; in a step in which the ranks do not meet this rank's own, with
-            `failed` and `stop` 0.
+            The scalars summed over all ranks. In a step without global communication, the local
+            scalars with `failed` and `stop` set to 0.
         """

@@ -25,8 +25,8 @@ class ServerOptions(Section, frozen=True):
     """Options of parameter servers.
 
     Attributes:
-        servers: How many ranks only hold parameters: the last ones.
-        staleness: Steps that a worker may be ahead of the slowest.
+        servers: Number of ranks that act as parameter servers; these are the highest ranks.
+        staleness: Maximum number of steps that a worker may be ahead of the slowest.
     """
 
     servers: Positive = 1
@@ -34,12 +34,12 @@ class ServerOptions(Section, frozen=True):
 
     @property
     def bound(self) -> int | None:
-        """The staleness; None: any number of steps."""
+        """The staleness bound; None if unbounded."""
         return None if isinstance(self.staleness, str) else self.staleness
 
 
 class ServerStrategy(AsynchronousStrategy):
-    """The flat buffer is divided among the last ranks, the servers.
+    """Base class of strategies that shard the flat buffer over server ranks.
 
     Attributes:
         serves: Whether this rank is a server.
@@ -51,12 +51,11 @@ class ServerStrategy(AsynchronousStrategy):
 
     @classmethod
     def training_ranks(cls, options: Any, ranks: int) -> int:
-        """All but the servers."""
         return int(ranks - options.servers)
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse servers that leave no worker."""
+        """Also check that at least one rank is left as a worker."""
         super().check(options, run)
         if run.ranks and options.servers >= run.ranks:
             remedy = f"set servers to at most {run.ranks - 1}"
@@ -80,31 +79,30 @@ class ServerStrategy(AsynchronousStrategy):
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return whether the ranks have just been given one model."""
+        """Return True only directly after `synchronize`."""
         return synchronized
 
 
 class ParameterServer(ServerStrategy):
-    """Workers send gradients to servers, which hold the parameters and their optimizer.
+    """Workers send gradients to servers, which hold the parameters and the optimizer state.
 
-    A worker gets the parameters back when the rules of `Clocks` let it go on: with staleness 0 all
-    gradients of a round are averaged and used once, else each is used when it comes, at the
-    learning rate divided by the number of workers. A gradient that comes late can be corrected for
-    how far the parameters have moved meanwhile (DC-ASGD: Zheng et al., 2017).
+    With staleness 0, the gradients of a round are averaged and applied once. Otherwise each is
+    applied on arrival, with the learning rate divided by the number of workers. Stale gradients can
+    be corrected by delay compensation (DC-ASGD: Zheng et al., 2017).
 
     Attributes:
-        server: This rank's part, if it serves.
-        worker: This rank's part, if it trains.
+        server: The server loop; None on workers.
+        worker: The worker client; None on servers.
     """
 
     class Options(ServerOptions, frozen=True):
         """Options of parameter_server.
 
         Attributes:
-            servers: How many ranks only hold parameters: the last ones.
-            staleness: Steps that a worker may be ahead of the slowest: 0 synchronous,
-                "unbounded" asynchronous.
-            delay_compensation: How much gradients that come late are corrected (DC-ASGD).
+            staleness: Maximum number of steps that a worker may be ahead of the slowest. 0 is
+                synchronous and "unbounded" is fully asynchronous.
+            delay_compensation: Strength of the correction of stale gradients (DC-ASGD). 0 disables
+                it.
         """
 
         delay_compensation: NotNegativeNumber = 0.0
@@ -114,17 +112,17 @@ class ParameterServer(ServerStrategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse several servers for an optimizer that looks at whole tensors."""
+        """Also reject momentum schedules, and per-tensor optimizers on several servers."""
         super().check(options, run)
         if run.changes_momentum:
             raise ConfigError(
-                "workers tell the servers the learning rate of a step, but not its momentum",
+                "parameter_server does not support a schedule that changes the momentum",
                 setting="optim.one_cycle",
                 remedy="set optim.one_cycle.cycle_momentum = false, or another sync.strategy",
             )
         if options.servers > 1 and run.per_tensor:
             raise ConfigError(
-                f"{run.optimizer} looks at whole tensors, but several servers hold parts of them",
+                f"{run.optimizer} needs whole tensors, but several servers split them",
                 setting="sync.servers",
                 remedy='set servers = 1, strategy = "one_sided_server", or another optimizer',
             )
@@ -176,13 +174,13 @@ class ParameterServer(ServerStrategy):
             self.worker.end_epoch()
 
     def pause(self) -> None:
-        """Nobody waits for this worker until it takes its next step."""
+        """Let the other workers continue without this one until its next step."""
         if self.worker is not None:
             self.worker.pause()
 
     # --- consistency ---
     def synchronize(self) -> StepScalars:
-        """All ranks get what the servers hold."""
+        """Broadcast the servers' parameters to all ranks."""
         self.parameters.values[...] = self.gather_full(self.shard.values)
         return StepScalars()
 
@@ -214,17 +212,15 @@ class ParameterServer(ServerStrategy):
 
 
 FINISHED = 1 << 40  # on the clock of a worker that has finished the epoch
-POLL = 0.0002  # seconds between looks
+POLL = 0.0002  # polling interval in seconds
 
 
 class OneSidedParameterServer(ServerStrategy):
-    """Servers only lend their memory; they compute nothing.
+    """A parameter server that workers access by one-sided MPI; servers compute nothing.
 
-    A worker's optimizer takes its step on the parameters it has read, and the difference is added
-    on the servers, each element atomically. So the state of an optimizer is the worker's own, and
-    the learning rate is divided by the number of workers. The bound on staleness is kept by the
-    workers themselves: their clocks lie in the first server's memory, and who is too far ahead
-    waits.
+    Each worker has a local optimizer. It reads the parameters, takes a step with the learning rate
+    divided by the number of workers, and atomically adds the difference on the servers. Workers
+    enforce the staleness bound themselves, using clocks stored on the first server.
     """
 
     uses_windows = True
@@ -234,9 +230,8 @@ class OneSidedParameterServer(ServerStrategy):
         """Options of one_sided_server.
 
         Attributes:
-            servers: How many ranks only hold parameters: the last ones.
-            staleness: Steps that a worker may be ahead of the slowest: 1 or more, or
-                "unbounded" asynchronous.
+            staleness: Maximum number of steps that a worker may be ahead of the slowest: at least
+                1, or "unbounded".
         """
 
         staleness: Positive | Literal["unbounded"] = "unbounded"  # type: ignore[assignment]
@@ -279,7 +274,7 @@ class OneSidedParameterServer(ServerStrategy):
         self.tickets.open(budget)
 
     def serve(self) -> None:
-        """Keep MPI going until all workers have finished."""
+        """Drive MPI progress until all workers have finished."""
         if self.serves:
             self._wait_for_all()
 
@@ -333,7 +328,7 @@ class OneSidedParameterServer(ServerStrategy):
         return StepScalars()
 
     def gather_full(self, array: Array) -> Array:
-        """The mean of the workers' optimizers."""
+        """Return the mean of an optimizer buffer over the workers."""
         full = np.zeros(self.parameters.length, self.parameters.dtype)
         if not self.serves:
             full += array / self.workers

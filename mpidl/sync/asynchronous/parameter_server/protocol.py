@@ -1,4 +1,4 @@
-"""A worker: sends its gradients to all servers, and gets parameters back."""
+"""The parameter server protocol: messages, staleness clocks, and the server and worker loops."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
 
 
 class RequestKind(IntEnum):
-    """What a worker says."""
+    """The type of a worker's message."""
 
     PUSH = 0  # a gradient: number, learning rate
     ASK = 1  # wants parameters, without a gradient: its first step of an epoch
@@ -31,15 +31,12 @@ class RequestKind(IntEnum):
 
 
 class ServerMessage:
-    """A message of words of 8 bytes, since MPI counts elements in 32 bits.
-
-    Args:
-        count: Elements of the body.
+    """A message buffer. It is sent as 8-byte words, because MPI counts are limited to 32 bits.
 
     Attributes:
-        words: All of it, to be sent.
-        head: (HEAD,) float64.
-        body: (count,), a view.
+        words: The whole message.
+        head: View of the header, (HEAD,) float64.
+        body: View of the payload, (count,).
     """
 
     def __init__(self, count: int, dtype: np.dtype[Any]) -> None:
@@ -49,22 +46,20 @@ class ServerMessage:
 
     # --- from a worker ---
     def say(self, kind: RequestKind, number: int, lr: float) -> None:
-        """Fill the head: what it is, the gradient's number and its learning rate."""
+        """Fill the header of a request."""
         self.head[:] = kind, number, lr
 
     @property
     def kind(self) -> RequestKind:
-        """What the worker says."""
         return RequestKind(int(self.head[0]))
 
     @property
     def number(self) -> int:
-        """The number that the worker has given the gradient."""
+        """The sequence number of the gradient."""
         return int(self.head[1])
 
     @property
     def lr(self) -> float:
-        """The learning rate."""
         return float(self.head[2])
 
     # --- from a server ---
@@ -80,18 +75,17 @@ class ServerMessage:
 
 @dataclass
 class Clocks:
-    """The clocks of the workers: how many gradients of each have been used.
+    """Stale synchronous parallel (SSP) bookkeeping (Ho et al., 2013).
 
-    A worker may begin a step if its clock is at most `staleness` ahead of the slowest of those
-    present (Ho et al., 2013): 0 is bulk-synchronous, None asynchronous. Gradients carry numbers;
-    one that comes a second time, from a worker that was cut off before it heard of the first, is
-    not used again.
+    A worker may start a step if its clock is at most `staleness` ahead of the slowest active
+    worker: 0 is bulk-synchronous and None is fully asynchronous. Gradients have sequence numbers,
+    so that duplicates are ignored.
 
     Attributes:
-        clocks: The steps that each present worker has finished.
-        used: The number of the last gradient used, of all workers that ever were.
-        waiting: Workers that want to go on.
-        applied: Gradients used, by worker.
+        clocks: Number of finished steps of each active worker.
+        used: Sequence number of the last applied gradient of each worker, active or not.
+        waiting: Workers that are waiting for their next step.
+        applied: Number of applied gradients of each worker.
     """
 
     staleness: int | None
@@ -101,33 +95,25 @@ class Clocks:
     applied: Counter[int] = field(default_factory=Counter)
 
     def restart(self, workers: Iterable[int]) -> None:
-        """A new epoch: these workers are present, at equal clocks."""
+        """Start an epoch with these workers at equal clocks."""
         self.clocks.clear()
         self.waiting.clear()
         for worker in workers:
             self.join(worker)
 
     def join(self, worker: int) -> int:
-        """A worker joins, or comes back, with the clock of the slowest.
-
-        Returns:
-            The number of its last gradient that was used.
-        """
+        """Add a worker at the slowest clock; return the number of its last applied gradient."""
         self.clocks[worker] = min(self.clocks.values(), default=0)
         self.waiting.discard(worker)
         return self.used.setdefault(worker, 0)
 
     def leave(self, worker: int) -> None:
-        """A worker leaves, or is lost; nobody waits for it any more."""
+        """Remove a worker, so that the others no longer wait for it."""
         self.clocks.pop(worker, None)
         self.waiting.discard(worker)
 
     def accept(self, worker: int, number: int) -> bool:
-        """Gradient `number` of a worker has come. The worker then waits to go on.
-
-        Returns:
-            Whether the gradient is to be used.
-        """
+        """Register a gradient and mark its worker as waiting; return False for a duplicate."""
         self.ask(worker)
         if number <= self.used.get(worker, 0):
             return False
@@ -137,13 +123,13 @@ class Clocks:
         return True
 
     def ask(self, worker: int) -> None:
-        """A worker wants to go on, without a gradient: its first step."""
+        """Mark a worker as waiting, adding it if necessary."""
         if worker not in self.clocks:
             self.join(worker)
         self.waiting.add(worker)
 
     def release(self) -> list[int]:
-        """The waiting workers that may go on now, in ascending order; they wait no longer."""
+        """Remove and return the waiting workers that may continue, in ascending order."""
         slowest = min(self.clocks.values(), default=0)
         free = [
             worker
@@ -155,23 +141,21 @@ class Clocks:
 
     @property
     def complete(self) -> bool:
-        """Whether all that are present have equal clocks: with staleness 0, a round is over."""
+        """Whether all active workers have equal clocks; with staleness 0 this ends a round."""
         return len(set(self.clocks.values())) <= 1
 
 
 class ShardServer:
-    """One rank that holds parameters.
+    """A server rank, which holds and updates one shard of the parameters.
 
     Args:
         group: All ranks; the first `workers` of them are workers.
-        workers: See group.
-        staleness: Steps that a worker may be ahead of the slowest; None: any number.
-        delay_compensation: Factor of the correction of late gradients (DC-ASGD); 0: none.
+        staleness: Maximum lead of a worker over the slowest, in steps; None is unbounded.
+        delay_compensation: Strength of the DC-ASGD correction of stale gradients; 0 disables it.
 
     Attributes:
-        clocks: Who may go on, and which gradients count.
-        staleness: Updates between a worker's reading the parameters and its own, counted.
-        sent: Bytes that this rank has put on the wire.
+        staleness: Histogram of the number of updates between a worker's pull and its push.
+        sent: Number of bytes that this rank has sent.
     """
 
     def __init__(
@@ -201,13 +185,13 @@ class ShardServer:
         self._outgoing = ServerMessage(shard.length, shard.dtype)
 
     def begin_epoch(self, budget: int) -> None:
-        """All workers begin at equal clocks."""
+        """Reset the clocks for an epoch of `budget` steps."""
         self._budget = budget
         self._taken = 0
         self.clocks.restart(range(self.workers))
 
     def serve(self, optimizer: Optimizer) -> None:
-        """Until all workers are done with the epoch."""
+        """Handle requests until all workers have finished the epoch."""
         MPI = mpi.load()
         status = MPI.Status()
         left = set(range(self.workers))
@@ -229,7 +213,7 @@ class ShardServer:
                 self._answer(free)
 
     def _use(self, worker: int, message: ServerMessage, optimizer: Optimizer) -> None:
-        """Use a gradient, unless it was used before."""
+        """Apply or accumulate a gradient, unless it is a duplicate."""
         if not self.clocks.accept(worker, message.number):
             return
         gradient = message.body
@@ -259,7 +243,7 @@ class ShardServer:
         self._version += 1
 
     def _answer(self, worker: int) -> None:
-        """Parameters, with the number of the next step or the end of the epoch."""
+        """Send a worker the parameters and its next step number, or the end of the epoch."""
         answer = self._outgoing
         answer.step = self._taken if self._taken < self._budget else None
         self._taken += 1
@@ -272,16 +256,12 @@ class ShardServer:
 
 
 class GradientWorker:
-    """One rank that computes gradients.
+    """A worker rank, which pushes gradients to all servers and pulls parameters.
 
     Args:
-        parameters: The model's parameters; a step changes their values.
-        group: All ranks; those from `first` on are the servers.
-        first: See group.
-        ranges: Elements [start, stop) that each server holds.
-
-    Attributes:
-        sent: Bytes that this rank has put on the wire.
+        parameters: The model's parameters, which each pull overwrites.
+        first: Rank of the first server; all higher ranks are servers too.
+        ranges: The elements [start, stop) that each server holds.
     """
 
     def __init__(
@@ -303,11 +283,10 @@ class GradientWorker:
         self._expects_answer = False
 
     def begin_epoch(self) -> None:
-        """The next step is the first of an epoch."""
         self._asked = False
 
     def next_step(self) -> int | None:
-        """Wait until the servers let this worker go on; fills the parameters."""
+        """Wait for new parameters; return the step number, or None after the last."""
         if not self._asked:
             self._asked = True
             self._send(RequestKind.ASK)
@@ -319,20 +298,20 @@ class GradientWorker:
         self._send(RequestKind.PUSH, lr)
 
     def end_epoch(self) -> None:
-        """Tell the servers not to wait for this worker."""
-        if self._expects_answer:  # it was asked to stop: the servers must get rid of their answers
+        """Notify the servers that this worker has finished the epoch."""
+        if self._expects_answer:  # stopped early: drain the responses, or the servers would block
             self._receive()
         self._send(RequestKind.DONE)
 
     def pause(self) -> None:
-        """Tell the servers that nobody is to wait for this worker until its next step."""
+        """Notify the servers not to wait for this worker until its next step."""
         if self._expects_answer:
             self._receive()
         self._send(RequestKind.PAUSE)
         self._asked = False
 
     def _send(self, kind: RequestKind, lr: float = 0.0) -> None:
-        """To all servers; a gradient goes with a push."""
+        """Send a request to all servers; PUSH includes the gradients."""
         requests = []
         self._expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK)
         with host_view(self.parameters.gradients) as gradients:
@@ -348,7 +327,7 @@ class GradientWorker:
                 request.Wait()
 
     def _receive(self) -> int | None:
-        """The answers of all servers: parameters, and the number of the step."""
+        """Receive the parameters from all servers, and return the step number."""
         self._expects_answer = False
         comm = self.group.comm
         with self.group.during("parameters from the servers"):
@@ -360,4 +339,4 @@ class GradientWorker:
                 request.Wait()
         for message, (start, stop) in zip(self._inbox, self.ranges, strict=True):
             self.parameters.values[start:stop] = self.parameters.ops.to_device(message.body)
-        return self._inbox[0].step  # every server answers in an order of its own
+        return self._inbox[0].step  # servers may number steps differently; use the first

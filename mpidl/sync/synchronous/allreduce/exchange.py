@@ -1,4 +1,4 @@
-"""How one bucket is summed over the ranks, and who does it: this thread, one beside it, or GPUs."""
+"""All-reduces gradient buckets inline, in a background thread or on a side stream."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from mpidl.sync.synchronous.buckets import Bucket, Tensor
 
 
 def share_message(parameters: FlatParameters, group: Group) -> None:
-    """Let the ranks of a node reduce the gradients where these lie. Collective."""
-    held, node = parameters.message, group.fast
-    shared = node.share(held.size, held.dtype) if node is not None else None
+    """Move the gradients to shared memory, so that a node reduces them in place. Collective."""
+    message, node = parameters.message, group.fast
+    shared = node.share(message.size, message.dtype) if node is not None else None
     if shared is not None:
-        shared[:] = held
+        shared[:] = message
         parameters.use(WholeStorage(parameters.values, shared))
 
 
@@ -36,12 +36,12 @@ class BucketExchange:
 
     Args:
         algorithm: See `mpidl.collectives.all_reduce`.
-        exact: Choose only algorithms with a fixed order of sums.
-        compressor: Sums them with fewer bytes, approximately; None: exactly.
+        exact: Use only algorithms with a fixed summation order.
+        compressor: The gradient compressor, if any.
         overlap: See `choose_overlap`.
 
     Attributes:
-        sent: Bytes that this rank has put on the wire.
+        sent: Number of bytes that this rank has sent.
     """
 
     def __init__(
@@ -68,11 +68,11 @@ class BucketExchange:
 
     @property
     def sent(self) -> int:
-        """Bytes that this rank has put on the wire."""
+        """The number of bytes that this rank has sent."""
         return self._sent + (self.compressor.sent if self.compressor is not None else 0)
 
     def begin(self, bucket: Bucket) -> None:
-        """Sum a bucket: now, in the thread, or on the stream beside."""
+        """Start the all-reduce of a bucket."""
         work, side = partial(self._sum, bucket), self._side
         if self.thread is not None:
             # a device may still compute what the thread is to read
@@ -83,7 +83,7 @@ class BucketExchange:
             work()
 
     def finish(self) -> None:
-        """Later work sees the sums of all buckets; raises what the thread has raised."""
+        """Wait for all buckets, and re-raise any error of the background thread."""
         if self.thread is not None:
             self.thread.drain()
         elif self._side is not None:
@@ -117,35 +117,34 @@ class BucketExchange:
     def _sum_tensors(
         self, values: Any, layout: Sequence[Tensor], name: str, compressor: Compressor
     ) -> None:
-        """Sum some tensors of a bucket apart from the others.
+        """Compress and reduce a subset of a bucket's tensors separately.
 
-        Ranks that divide a model have some tensors alike. What a compressor makes of these must not
-        depend on the others, or they would drift apart.
+        Tensors that are replicated across model-parallel ranks must be compressed independently of
+        sharded tensors, or their copies would drift apart.
         """
         ends = [0, *accumulate(stop - start for start, stop, _ in layout)]
-        own = array_module(values).concatenate([values[start:stop] for start, stop, _ in layout])
+        packed = array_module(values).concatenate([values[start:stop] for start, stop, _ in layout])
         places = [
             (*edges, shape) for edges, (_, _, shape) in zip(pairwise(ends), layout, strict=True)
         ]
-        compressor.reduce(own, self.group, name, places)
+        compressor.reduce(packed, self.group, name, places)
         for (start, stop, _), (low, high, _) in zip(layout, places, strict=True):
-            values[start:stop] = own[low:high]
+            values[start:stop] = packed[low:high]
 
 
 def choose_overlap(
     wanted: str, group: Group, context: Context, on_host: bool, *, packed: bool = False
 ) -> str:
-    """How gradients leave during backward: "stream", "thread", "layers" or "off".
+    """Return how communication overlaps the backward pass: "stream", "thread", "layers" or "off".
 
     Args:
-        wanted: One of the last three, or "auto": a thread where it can win, that is between nodes
-            or with a GPU. Where GPUs exchange among themselves, each but "off" is a stream.
-        context: Says whether MPI allows several threads.
-        on_host: Whether the gradients lie in host memory.
-        packed: A compressor sends them, by the host.
+        wanted: "thread", "layers", "off", or "auto" (a thread across nodes or with GPUs). With
+            NCCL, all but "off" become "stream".
+        on_host: Whether the gradients are in host memory.
+        packed: Whether the gradients are compressed, and thus sent by the host.
 
     Raises:
-        ConfigError: A thread is wanted, but MPI does not allow it.
+        ConfigError: "thread" is requested, but the MPI library does not support threads.
     """
     queues = group.size > 1 and group.stream_ordered and not on_host and not packed
     if wanted != "off" and queues:
@@ -163,14 +162,9 @@ def choose_overlap(
 
 
 def split_state(state: RunState, buckets: set[str]) -> RunState:
-    """Take out of a compressor's state what belongs to buckets that do not exist.
+    """Remove and return the entries of a compressor's state that belong to none of `buckets`.
 
-    Args:
-        state: Names of arrays are "kind:bucket", perhaps with ", part N" behind.
-        buckets: The names of those that do exist.
-
-    Returns:
-        What was taken out.
+    Entry names have the form "kind:bucket", optionally followed by ", part N".
     """
     other = RunState()
     for target, source in ((other.shared, state.shared), (other.own, state.own)):

@@ -1,10 +1,9 @@
-"""Sums that show nothing of their terms: each rank adds masks that cancel over all ranks.
+"""Secure aggregation: each rank adds random masks that cancel in the sum over all ranks.
 
-Every pair of ranks agrees on a key (X25519, HKDF), from which both draw the same mask (ChaCha20) in
-every step; one adds it, the other subtracts it (Bonawitz et al., 2017, without its protocol for
-ranks that drop out: a job of MPI ends with its first rank). Numbers are 32-bit integers of a common
-scale, in which sums are exact, and no message shows anything but the sum once all terms are in it.
-What all ranks learn besides the sum is the largest absolute value of a bucket.
+Each pair of ranks agrees on a key (X25519, HKDF) and derives the same mask from it in every step
+(ChaCha20); one rank adds the mask and the other subtracts it. This is Bonawitz et al. (2017)
+without dropout recovery, since an MPI job ends when a rank fails. Values are 32-bit fixed-point
+numbers, so sums are exact. Ranks learn only the sum and each bucket's largest absolute value.
 """
 
 from __future__ import annotations
@@ -27,13 +26,9 @@ Words = NDArray[np.uint32]
 
 
 class MaskedSum(Compressor):
-    """Sums buckets under masks; the same bytes as in the clear.
+    """All-reduces masked buckets, with the same traffic as an unmasked all-reduce.
 
-    Args:
-        group: The ranks; keys are agreed on at once. Collective.
-
-    Raises:
-        ConfigError: The library is not there.
+    Construction performs the key agreement and is collective. It requires `cryptography`.
     """
 
     on_device = False
@@ -48,7 +43,7 @@ class MaskedSum(Compressor):
         self._mask = np.empty(CHUNK, np.uint32)
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """See `Compressor`; NaN or infinity on any rank makes all elements NaN."""
+        """Sum `values` in place; a non-finite value on any rank makes all elements NaN."""
         peak = np.array([np.abs(values).max(initial=0.0)], np.float64)
         if not np.isfinite(peak[0]):
             peak[0] = np.inf
@@ -65,7 +60,7 @@ class MaskedSum(Compressor):
         np.multiply(words.view(np.int32), 1 / scale, out=values, casting="unsafe")
 
     def _encode(self, values: NDArray[Any], scale: float) -> Words:
-        """Fixed-point numbers with all masks of this rank added."""
+        """Convert to fixed point and add this rank's masks."""
         streams = [(rank > self._rank, self._stream(key)) for rank, key in self._keys.items()]
         words = np.empty(values.size, np.uint32)
         for low in range(0, values.size, CHUNK):
@@ -83,7 +78,7 @@ class MaskedSum(Compressor):
         return words
 
     def _stream(self, key: bytes) -> Any:
-        """The mask of this step: no two steps of a key share a nonce."""
+        """Return this step's keystream. The step number is the nonce, so it is never reused."""
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
         nonce = struct.pack("<QQ", 0, self._step)  # counter of blocks, nonce
@@ -91,11 +86,7 @@ class MaskedSum(Compressor):
 
 
 def agree(group: Group) -> dict[int, bytes]:
-    """A key with every other rank. Collective.
-
-    Returns:
-        Keys by rank, each known to two ranks alone.
-    """
+    """Agree on a secret key with every other rank, and return the keys by rank. Collective."""
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -105,10 +96,10 @@ def agree(group: Group) -> dict[int, bytes]:
     public[group.rank] = np.frombuffer(private.public_key().public_bytes_raw(), np.uint8)
     all_gather(public.reshape(-1), comm=group, name="public keys")
     everybody = public.tobytes()
-    found = {}
+    keys = {}
     for rank in range(group.size):
         if rank != group.rank:
             shared = private.exchange(X25519PublicKey.from_public_bytes(public[rank].tobytes()))
             pair = struct.pack("<II", min(rank, group.rank), max(rank, group.rank))
-            found[rank] = HKDF(SHA256(), KEY, salt=everybody, info=INFO + pair).derive(shared)
-    return found
+            keys[rank] = HKDF(SHA256(), KEY, salt=everybody, info=INFO + pair).derive(shared)
+    return keys

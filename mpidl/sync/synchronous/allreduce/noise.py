@@ -1,4 +1,4 @@
-"""The gradient noise scale: up to which batch size more samples help (McCandlish et al., 2018)."""
+"""Estimates the gradient noise scale, or critical batch size (McCandlish et al., 2018)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class NoiseScale:
     is the noise scale, in samples.
 
     Args:
-        small: Samples of one rank's gradient.
-        big: Samples of the mean gradient.
+        small: Local batch size.
+        big: Global batch size.
         decay: The weight of earlier steps in the running means.
     """
 
@@ -36,7 +36,7 @@ class NoiseScale:
         self._weight = 0.0
 
     def add(self, small_squares: float, big_squares: float) -> None:
-        """One step. It does not count where 16-bit gradients have overflowed.
+        """Update the estimate with one step, ignoring steps whose gradients overflowed.
 
         Args:
             small_squares: The mean of |g|^2 over the ranks.
@@ -52,13 +52,12 @@ class NoiseScale:
 
     @property
     def value(self) -> float | None:
-        """In samples; None before there is an estimate, or where noise hides the gradient."""
+        """The noise scale in samples; None if there is no valid estimate."""
         if self._weight == 0 or self._signal <= 0:
             return None
         return max(self._noise, 0.0) / self._signal
 
     def state(self) -> RunState:
-        """The running means."""
         state = RunState()
         state.set_numbers(
             small=self.small,
@@ -70,7 +69,6 @@ class NoiseScale:
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on with saved running means."""
         self.small = state.take_number("small", self.small)
         self.big = state.take_number("big", self.big)
         self._noise = state.take_number("noise", self._noise)
@@ -78,7 +76,7 @@ class NoiseScale:
         self._weight = state.take_number("weight", self._weight)
 
     def report(self) -> dict[str, Any]:
-        """The estimate, and the batch it suggests: up to it twice the batch nearly halves steps."""
+        """Return the noise scale and the batch size that it suggests."""
         if self.value is None:
             return {}
         return {
@@ -101,11 +99,11 @@ class NoiseMeter:
         self._squares = 0.0
 
     def add_own(self, gradients: Array) -> None:
-        """Take this rank's gradients (a slice of them), before they leave."""
+        """Accumulate the squared norm of a slice of local gradients, before reduction."""
         self._squares += squared_norm(self.parameters, gradients)
 
     def measure(self, sums: StepScalars) -> None:
-        """After the exchange: one step of the estimate. Collective."""
+        """Update the estimate after the all-reduce. Collective."""
         # The mean gradient of a rank's own samples is `ranks` times its share of the global mean: a
         # factor of ranks^2 in the square, and 1 / ranks of that for the mean over the ranks
         ranks = self.group.size
@@ -120,15 +118,12 @@ class NoiseMeter:
             self.scale.add(float(small[0]), whole)
 
     def state(self) -> RunState:
-        """See `NoiseScale`; empty before there is an estimate."""
         return self.scale.state() if self.scale is not None else RunState()
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned."""
         if state.shared:
             self.scale = NoiseScale(0.0, 0.0)
             self.scale.load_state(state)
 
     def report(self) -> dict[str, Any]:
-        """See `NoiseScale`; empty before there is an estimate."""
         return self.scale.report() if self.scale is not None else {}

@@ -1,4 +1,4 @@
-"""The strategy: gradients are summed over all ranks by an all-reduce in every step (MPI-SGD)."""
+"""The default strategy: all-reduce the gradients in every step, as DDP does."""
 
 from __future__ import annotations
 
@@ -39,20 +39,18 @@ TUNED = tuple(1 << power for power in (19, 20, 21, 22, 23, 24, 25))  # bytes
 
 
 class AllReduce(SynchronousStrategy):
-    """Sums gradients and scalars over the ranks.
+    """Sums gradients and step scalars over all ranks with an all-reduce.
 
-    Ranks divide their gradients by the samples of the global batch, so the sum is the mean. It
-    travels in one message after backward, or in buckets that leave while backward still runs: on a
-    stream of their own between GPUs with NCCL ("stream"), handed to a communication thread where
-    MPI allows several threads ("thread"), else exchanged between layers ("layers"). A compressor
-    may stand between bucket and collective.
+    Each rank divides its gradients by the global batch size, so the sum is the mean. Gradients are
+    sent either in one message after the backward pass, or in buckets that overlap it (see
+    `choose_overlap`). Buckets may be compressed.
 
     Attributes:
-        overlap: "stream", "thread", "layers" or "off", chosen.
-        compressor: Makes gradients smaller on their way; None: nothing does.
-        dispatcher: Sends buckets in order.
-        tuner: Finds the bucket size; None: it is set.
-        meter: Measures the gradient noise; None: nothing does.
+        overlap: The selected overlap mode: "stream", "thread", "layers" or "off".
+        compressor: The gradient compressor, if any.
+        dispatcher: Sends the buckets in order.
+        tuner: The bucket size tuner, if enabled.
+        meter: The gradient noise scale meter, if enabled.
     """
 
     admits_unequal_shares = True
@@ -62,20 +60,20 @@ class AllReduce(SynchronousStrategy):
         """Options of allreduce.
 
         Attributes:
-            algorithm: All-reduce algorithm; "auto": one that makes results independent of the
-                number of ranks where there is one (see train.micro_batches), else by size and
-                placement.
-            overlap: Gradients leave during backward: handed to a thread, exchanged between
-                layers, or "off"; "auto": a thread between nodes and with GPUs. With NCCL on a
-                stream of the GPU, unless "off".
-            bucket_mib: Size of a bucket in MiB; 0: 4 MiB.
-            tune_buckets: Try several sizes during the first steps.
-            compression: How buckets are compressed.
-            guard: "on": compare what the ranks do before each exchange; "auto": where it is free,
-                and before native rounds.
-            noise_scale: Measure the gradient noise, to suggest a batch size.
-            masked: Sum gradients under masks that cancel, so that no message shows those of a rank
-                (secure aggregation).
+            algorithm: All-reduce algorithm. "auto" prefers one whose result is independent of the
+                number of ranks (see train.micro_batches), and otherwise chooses by message size and
+                rank placement.
+            overlap: Overlap communication with the backward pass: in a background "thread", between
+                "layers", or "off". "auto" uses a thread across nodes and with GPUs. With NCCL, any
+                value but "off" uses a separate CUDA stream.
+            bucket_mib: Bucket size in MiB. 0 selects 4 MiB.
+            tune_buckets: Time several bucket sizes during the first steps and keep the fastest.
+            compression: Gradient compression.
+            guard: Check that all ranks call the same collective. "on" checks before every
+                collective; "auto" checks if it costs nothing, and before native all-reduce rounds.
+            noise_scale: Measure the gradient noise scale, to suggest a batch size.
+            masked: Secure aggregation: add masks that cancel in the sum, so that no message reveals
+                a single rank's gradients.
         """
 
         EXCLUSIVE: ClassVar[tuple[str, ...]] = (
@@ -99,20 +97,20 @@ class AllReduce(SynchronousStrategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse what would show what masks hide, and the noise of a part of the model."""
+        """Also reject unsupported combinations with `masked` and `noise_scale`."""
         super().check(options, run)
         if options.noise_scale and run.parts > 1:
             raise ConfigError(
-                "the gradient noise is that of a whole model, but [parallel] divides it",
+                "the gradient noise scale cannot be measured with model parallelism ([parallel])",
                 setting="sync.noise_scale",
                 remedy="measure it in a run without that section",
             )
         other = "noise_scale" if options.noise_scale else "compression"
         if options.masked and (options.noise_scale or options.compression.name != "none"):
             raise ConfigError(
-                f"sums under masks do not go with {other}",
+                f"secure aggregation (masked) cannot be combined with {other}",
                 setting="sync.masked",
-                remedy=f"leave out {other}, or masked",
+                remedy=f"remove {other} or masked",
             )
 
     @classmethod
@@ -145,7 +143,7 @@ class AllReduce(SynchronousStrategy):
         self.overlaps = self.overlap in ("thread", "layers") and context.size > 1
         self.sends_early = self.overlap != "off" and context.size > 1
         self.allows_extra_gradients = not chosen.masked
-        # a compressor keeps what it has not sent yet, and changes it before the ranks meet
+        # a compressor has a per-rank residual, which it updates before communicating
         self.replicated = self.compressor is None
         self.exchange = BucketExchange(
             parameters,
@@ -159,7 +157,7 @@ class AllReduce(SynchronousStrategy):
         self.meter = NoiseMeter(parameters, self.group) if measures else None
         tunes = chosen.tune_buckets and self.overlap != "off"
         self.tuner = BucketTuner(TUNED) if tunes else None
-        # nothing leaves early, so gradients and scalars can travel in one message
+        # without overlap, gradients and scalars share one message
         self._single = self.compressor is None and self.overlap == "off"
         if self._single and on_host and chosen.algorithm == "auto":
             share_message(parameters, self.group)
@@ -200,26 +198,26 @@ class AllReduce(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Also without what looks at gradients or at the time."""
-        looks = self.compressor is not None or self.meter is not None or self.tuner is not None
-        return self.group.stream_ordered and not looks
+        """Whether the all-reduce is stream-ordered; not with compression, noise scale or tuning."""
+        needs_host = self.compressor is not None or self.meter is not None or self.tuner is not None
+        return self.group.stream_ordered and not needs_host
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True: all ranks apply the same update."""
         return True
 
     def begin_step(self) -> None:
-        """All buckets are to be sent."""
+        """Mark all buckets as unsent."""
         self.dispatcher.restart()
 
     @property
     def way(self) -> str:
-        """Packets of a compressor are sent by the host."""
+        """The transport between GPUs; compressed gradients go through the host."""
         packed = super().way and self.compressor is not None
         return "packed, through host memory" if packed else super().way
 
     def queue_exchange(self) -> None:
-        """Sum what is left of the gradients, and the scalars behind them."""
+        """All-reduce the remaining buckets and the step scalars."""
         self.dispatcher.flush()
         self.exchange.finish()
         if not self._single:
@@ -253,7 +251,7 @@ class AllReduce(SynchronousStrategy):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Also that of the compressor, and the measured gradient noise."""
+        """Add the state of the compressor and of the noise scale meter."""
         state = super().state()
         if self.compressor is not None:
             state.add("compression", self.compressor.state())
@@ -268,7 +266,7 @@ class AllReduce(SynchronousStrategy):
             unused = split_state(saved, self._bucket_names())  # other bucket sizes now
             self.compressor.load_state(saved)
             state.add("compression", unused)
-            state.add("compression", saved)  # what it has left, under settings of its own
+            state.add("compression", saved)  # entries that the compressor did not use
         if self.meter is not None:
             self.meter.load_state(state.take_section("noise"))
 

@@ -1,4 +1,4 @@
-"""Synchronous data-parallel SGD that outliers among the ranks do not steer."""
+"""Byzantine-robust data-parallel SGD: screens out ranks whose gradients are outliers."""
 
 from __future__ import annotations
 
@@ -23,17 +23,16 @@ from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
 
 Flags = NDArray[np.bool_]
 Values = NDArray[np.float64]
-NORM_SPREAD, DIRECTION_SPREAD = 0.15, 0.05  # the least that is taken for usual
-LATEST = 0.1  # weight of a step in the mean directions, which spread so much less:
+NORM_SPREAD, DIRECTION_SPREAD = 0.15, 0.05  # lower bounds of the robust standard deviations
+LATEST = 0.1  # EMA weight of the latest cosine; the EMA shrinks their spread by STEADINESS
 STEADINESS = (LATEST / (2 - LATEST)) ** 0.5
 
 
 def robust_scores(values: Values, least: float) -> Values:
-    """Distances from the median in robust standard deviations (Iglewicz and Hoaglin, 1993).
+    """Return robust z-scores from the median and MAD (Iglewicz and Hoaglin, 1993).
 
     Args:
-        values: (k,).
-        least: The smallest standard deviation.
+        least: Lower bound of the estimated standard deviation.
     """
     center = np.median(values)
     spread = 1.4826 * np.median(np.abs(values - center))
@@ -42,19 +41,18 @@ def robust_scores(values: Values, least: float) -> Values:
 
 
 class Screening:
-    """Remembers which ranks have been outliers; the same on all ranks.
+    """Detects and tracks outlier ranks. Its state is identical on all ranks.
 
     Args:
-        ranks: How many there are.
-        limit: Robust standard deviations that are usual; 0: nothing but NaN and infinity counts.
-        patience: Steps in a row after which a rank is put in quarantine; 0: never.
+        limit: Outlier threshold in robust standard deviations; 0 rejects only non-finite gradients.
+        patience: Consecutive outlier steps after which a rank is quarantined; 0 disables this.
 
     Attributes:
-        in_a_row: (ranks,), steps in which each has been an outlier without a break.
-        excluded: (ranks,), steps in which each has been left out.
-        quarantined: (ranks,), whether it is left out for good.
-        directions: (ranks,), mean cosine of the angle to the aggregate in the latest steps: small
-            batches have noisy gradients, of which one alone does not tell who is wrong.
+        in_a_row: Number of consecutive outlier steps of each rank.
+        excluded: Total number of steps from which each rank was excluded.
+        quarantined: Whether each rank is excluded permanently.
+        directions: Moving average of each rank's cosine similarity to the aggregate. A single step
+            is too noisy with small batches.
     """
 
     def __init__(self, ranks: int, limit: float, patience: int) -> None:
@@ -66,11 +64,11 @@ class Screening:
         self.directions = np.zeros(ranks)
 
     def usual_norms(self, squares: Values, present: Flags) -> Flags:
-        """Ranks whose gradient is finite and has the norm of an honest one.
+        """Return a mask of the ranks whose gradient norm is finite and not an outlier.
 
         Args:
-            squares: (ranks,), squared norms.
-            present: (ranks,), those that have samples.
+            squares: Squared gradient norm of each rank.
+            present: Mask of the ranks that have samples.
         """
         finite = present & np.isfinite(squares)
         if not self.limit or finite.sum() < 3:
@@ -81,11 +79,11 @@ class Screening:
         return usual
 
     def usual_directions(self, cosines: Values, present: Flags) -> Flags:
-        """Ranks whose gradient does not point against the others, now or in the latest steps.
+        """Return a mask of the ranks whose gradient does not oppose the others, now or on average.
 
         Args:
-            cosines: (ranks,), of the angle to the aggregate.
-            present: (ranks,), those that it was made of.
+            cosines: Cosine similarity of each rank's gradient to the aggregate.
+            present: Mask of the ranks that contributed to the aggregate.
         """
         if not self.limit or present.sum() < 3:
             return present
@@ -99,14 +97,13 @@ class Screening:
         return usual
 
     def note(self, present: Flags, used: Flags) -> list[int]:
-        """Remember a step.
+        """Record a step, and return the newly quarantined ranks.
+
+        Fewer than half of all ranks are ever quarantined.
 
         Args:
-            present: (ranks,), those that have samples.
-            used: (ranks,), those whose gradients were used.
-
-        Returns:
-            Ranks that are in quarantine from now on. They stay fewer than half.
+            present: Mask of the ranks that have samples.
+            used: Mask of the ranks whose gradients were used.
         """
         out = present & ~used
         self.excluded += out
@@ -121,7 +118,6 @@ class Screening:
         return new
 
     def state(self) -> RunState:
-        """What a resumed run goes on from."""
         state = RunState()
         state.shared |= {
             "in_a_row": self.in_a_row.copy(),
@@ -132,13 +128,13 @@ class Screening:
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on from what `state` returned; with another number of ranks nothing is known."""
+        """Restore the result of `state`, unless the number of ranks has changed."""
         directions = state.shared.pop("directions", None)
         if directions is not None and len(directions) == len(self.directions):
             self.directions[:] = np.asarray(directions)
-        found = [state.shared.pop(n, None) for n in ("in_a_row", "excluded", "quarantined")]
-        if all(array is not None and len(array) == len(self.in_a_row) for array in found):
-            in_a_row, excluded, quarantined = (np.asarray(array) for array in found)
+        saved = [state.shared.pop(n, None) for n in ("in_a_row", "excluded", "quarantined")]
+        if all(array is not None and len(array) == len(self.in_a_row) for array in saved):
+            in_a_row, excluded, quarantined = (np.asarray(array) for array in saved)
             self.in_a_row[:], self.excluded[:] = in_a_row, excluded
             self.quarantined[:] = quarantined != 0
 
@@ -147,14 +143,14 @@ AUTO = -1
 
 
 class Robust(SynchronousStrategy):
-    """Gradients of ranks that are outliers do not steer the model.
+    """Aggregates gradients robustly, so that faulty ranks cannot corrupt the model.
 
-    Each rank gets some columns of the gradients of all ranks (an all-to-all), combines them, and
-    shares the result (an all-gather): as many bytes as a ring all-reduce. In each step ranks are
-    left out whose gradient is not finite, or has an unusual norm or direction.
+    Each rank receives one slice of every rank's gradient (all-to-all), aggregates it, and shares
+    the result (all-gather). This sends as many bytes as a ring all-reduce. A rank is excluded from
+    a step if its gradient is not finite or has an outlying norm or direction.
 
     Attributes:
-        screening: Who has been an outlier.
+        screening: The outlier history.
     """
 
     class Options(Section, frozen=True):
@@ -163,11 +159,12 @@ class Robust(SynchronousStrategy):
         Attributes:
             aggregate: How gradients are combined: "mean" (of the ranks that are not outliers),
                 "median", "trimmed_mean", "krum" or "geometric_median".
-            tolerate: Ranks whose gradients may be arbitrary; -1: as many as the aggregate allows.
-            screen: Robust standard deviations of norm and direction beyond which a rank is left
-                out of a step; 0: only where its gradient is not finite.
-            quarantine: Steps in a row as an outlier after which a rank is left out for good; 0:
-                never.
+            tolerate: Number of faulty ranks to tolerate. -1 selects the maximum that `aggregate`
+                supports.
+            screen: Exclude a rank from a step if its gradient norm or direction deviates by more
+                than this many robust standard deviations. 0 excludes only non-finite gradients.
+            quarantine: Exclude a rank permanently after this many consecutive outlier steps. 0
+                disables it.
         """
 
         aggregate: Annotated[str, OneOf(AGGREGATORS)] = "median"
@@ -180,12 +177,12 @@ class Robust(SynchronousStrategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse to tolerate more ranks than the aggregate can."""
+        """Also check that the aggregator can tolerate the requested number of faulty ranks."""
         super().check(options, run)
         most = AGGREGATORS[options.aggregate].most_bad(run.ranks)
         if run.ranks and options.tolerate > most:
             raise ConfigError(
-                f"{options.aggregate} of {run.ranks} rank(s) tolerates {most} bad one(s), not "
+                f"{options.aggregate} of {run.ranks} rank(s) tolerates {most} faulty rank(s), not "
                 f"{options.tolerate}",
                 setting="sync.tolerate",
                 remedy="use more ranks, tolerate fewer, or another aggregate",
@@ -204,7 +201,7 @@ class Robust(SynchronousStrategy):
         self._aggregator = AGGREGATORS[chosen.aggregate]
         self._columns = -(-parameters.length // size)
         make = parameters.ops.xp.zeros
-        self._own: Array = make(self._columns * size, parameters.dtype)
+        self._local: Array = make(self._columns * size, parameters.dtype)
         self._all: Array = make(self._columns * size, parameters.dtype)
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
@@ -221,9 +218,9 @@ class Robust(SynchronousStrategy):
             return sums
         counts = np.array([StepScalars(*row).count for row in rows])
         candidates = (counts > 0) & ~self.screening.quarantined
-        # a small last batch may lie on ranks in quarantine only
+        # a small last batch may have samples only on quarantined ranks
         used = self._combine(counts, candidates) if candidates.any() else candidates
-        # what is said of the step is said of those that count
+        # report metrics only from the ranks whose gradients were used
         known = StepScalars(*rows[used].sum(axis=0).tolist())
         sums.loss, sums.correct, sums.count = known.loss, known.correct, known.count
         sums.present = known.present
@@ -232,51 +229,49 @@ class Robust(SynchronousStrategy):
         return sums
 
     def _gather(self, scalars: StepScalars) -> NDArray[np.float64]:
-        """(ranks, scalars) of all ranks."""
-        own = scalars.row(np.float64)
-        found = np.zeros((self.group.size, own.size))
-        found[self.group.rank] = own
-        all_gather(found.reshape(-1), comm=self.group, name="scalars")
-        return found
+        """All-gather the step scalars into an array with one row per rank."""
+        local = scalars.row(np.float64)
+        rows = np.zeros((self.group.size, local.size))
+        rows[self.group.rank] = local
+        all_gather(rows.reshape(-1), comm=self.group, name="scalars")
+        return rows
 
     def _total(self, small: NDArray[np.float64]) -> NDArray[np.float64]:
-        found = np.ascontiguousarray(small, np.float64).reshape(-1).copy()
-        all_reduce(found, comm=self.group, name="screening")
-        return found.reshape(small.shape)
+        total = np.ascontiguousarray(small, np.float64).reshape(-1).copy()
+        all_reduce(total, comm=self.group, name="screening")
+        return total.reshape(small.shape)
 
     def _combine(self, counts: NDArray[np.float64], candidates: Flags) -> Flags:
-        """Replace the gradients by their aggregate.
+        """Replace the gradients with their aggregate, and return a mask of the ranks that were
+        used.
 
         Args:
-            counts: (ranks,), samples of each.
-            candidates: (ranks,), which have samples and are not in quarantine; not none.
-
-        Returns:
-            (ranks,), which were used.
+            counts: Number of samples of each rank.
+            candidates: Mask of the unquarantined ranks with samples; at least one must be set.
         """
         gradients, length = self.parameters.gradients, self.parameters.length
-        own = counts[self.group.rank]
+        local_count = counts[self.group.rank]
         # a sum over this rank's samples divided by those of all ranks becomes their mean
-        scale = counts.sum() / own if own else 0.0
-        self._own[:length] = gradients[:length] * self._own.dtype.type(scale)
-        self._own[length:] = 0
-        all_to_all(self._own, self._all, comm=self.group, name="gradients")
+        scale = counts.sum() / local_count if local_count else 0.0
+        self._local[:length] = gradients[:length] * self._local.dtype.type(scale)
+        self._local[length:] = 0
+        all_to_all(self._local, self._all, comm=self.group, name="gradients")
         rows = self._all.reshape(self.group.size, self._columns)
         squares = self._total(squared_norms(rows))
         used = self.screening.usual_norms(squares, candidates)
-        if not used.any():  # nobody's is finite: the loss, or its scale, is to blame
+        if not used.any():  # no gradient is finite: the cause is the loss or the loss scale
             used = candidates
-        found = self._aggregate(rows, counts, used)
-        agree = self.screening.usual_directions(self._cosines(rows, found, squares), used)
+        aggregate = self._aggregate(rows, counts, used)
+        agree = self.screening.usual_directions(self._cosines(rows, aggregate, squares), used)
         if not agree.all() and agree.any() and (agree != used).any():
             used = agree
-            found = self._aggregate(rows, counts, used)
-        self._share(found)
+            aggregate = self._aggregate(rows, counts, used)
+        self._share(aggregate)
         self._note(candidates, used)
         return used
 
     def _aggregate(self, rows: Array, counts: NDArray[np.float64], used: Flags) -> Array:
-        """This rank's columns of the aggregate of some ranks."""
+        """Return this rank's slice of the aggregate of the ranks in `used`."""
         indices = np.flatnonzero(used)
         most = self._aggregator.most_bad(len(indices))
         wanted = self.options.tolerate
@@ -284,21 +279,23 @@ class Robust(SynchronousStrategy):
         chosen = rows if len(indices) == len(rows) else rows[indices]
         return self._aggregator.combine(RankGradients(chosen, counts[indices], bad, self._total))
 
-    def _cosines(self, rows: Any, found: Any, squares: NDArray[np.float64]) -> NDArray[np.float64]:
-        """(ranks,), of the angle between each rank's gradient and the aggregate."""
-        sums = self._total(np.array([float(row @ found) for row in (*rows, found)]))
+    def _cosines(
+        self, rows: Any, aggregate: Any, squares: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        """Return the cosine similarity of each rank's gradient to the aggregate."""
+        sums = self._total(np.array([float(row @ aggregate) for row in (*rows, aggregate)]))
         with np.errstate(divide="ignore", invalid="ignore"):
             cosines: NDArray[np.float64] = sums[:-1] / np.sqrt(squares * sums[-1])
         return np.nan_to_num(cosines, nan=0.0, posinf=0.0, neginf=0.0)
 
-    def _share(self, found: Array) -> None:
-        """Give all ranks all columns of the aggregate."""
+    def _share(self, aggregate: Array) -> None:
+        """All-gather the slices of the aggregate into the gradient buffer."""
         low = self.group.rank * self._columns
-        self._own[low : low + self._columns] = found
-        all_gather(self._own, comm=self.group, name="gradients")
+        self._local[low : low + self._columns] = aggregate
+        all_gather(self._local, comm=self.group, name="gradients")
         length = self.parameters.length
-        self.parameters.gradients[:length] = self._own[:length]
-        self.sent += 2 * (self.group.size - 1) * self._columns * self._own.itemsize
+        self.parameters.gradients[:length] = self._local[:length]
+        self.sent += 2 * (self.group.size - 1) * self._columns * self._local.itemsize
 
     def _note(self, candidates: Flags, used: Flags) -> None:
         for rank in self.screening.note(candidates, used):
@@ -307,12 +304,12 @@ class Robust(SynchronousStrategy):
                 steps = self.options.quarantine
                 logger.warning(
                     f"rank {rank} is in quarantine: its gradients have been outliers in {steps} "
-                    "steps in a row, and do not count any more; look at its data and its node"
+                    "steps in a row, and are now ignored; check its data and its node"
                 )
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Also who has been an outlier."""
+        """Add the outlier history."""
         state = super().state()
         state.add("screening", self.screening.state())
         return state
@@ -322,14 +319,14 @@ class Robust(SynchronousStrategy):
         self.screening.load_state(state.take_section("screening"))
 
     def report(self) -> dict[str, Any]:
-        """Also the steps in which ranks were left out, and who is in quarantine."""
-        found = super().report()
+        """Add the number of excluded steps per rank and the quarantined ranks."""
+        report = super().report()
         excluded, quarantined = self.screening.excluded, self.screening.quarantined
         if excluded.any():
-            found["excluded_steps"] = {int(r): int(excluded[r]) for r in np.flatnonzero(excluded)}
+            report["excluded_steps"] = {int(r): int(excluded[r]) for r in np.flatnonzero(excluded)}
         if quarantined.any():
-            found["quarantined_ranks"] = [int(rank) for rank in np.flatnonzero(quarantined)]
-        return found
+            report["quarantined_ranks"] = [int(rank) for rank in np.flatnonzero(quarantined)]
+        return report
 
 
 __all__ = ["Robust"]

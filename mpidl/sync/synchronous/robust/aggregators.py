@@ -1,7 +1,7 @@
-"""How the gradients of all ranks become one, when some of them may be arbitrarily wrong.
+"""Byzantine-robust gradient aggregators.
 
-A rank sees some columns of the gradients of all ranks. What needs whole gradients (distances) is
-summed over the ranks from what each sees.
+Each rank holds one column slice of all ranks' gradients. Distances between full gradients are
+computed per slice and summed over the ranks.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ Sums = NDArray[np.float64]
 
 @dataclass(frozen=True)
 class RankGradients:
-    """Some columns of the gradients of all ranks that count.
+    """This rank's column slice of the gradients of the k contributing ranks.
 
     Attributes:
-        rows: (k, n), one rank each.
-        weights: (k,), their samples.
-        bad: How many of them may be wrong.
+        rows: (k, n), one row per rank.
+        weights: (k,), the number of samples of each rank.
+        bad: Number of rows that may be faulty.
         total: Sums a small array over all ranks. Collective.
     """
 
@@ -41,11 +41,10 @@ class RankGradients:
 
     @property
     def count(self) -> int:
-        """Ranks."""
         return len(self.rows)
 
     def mean(self, weights: Sums) -> Array:
-        """(n,), the weighted mean of the rows."""
+        """Return the weighted mean of the rows."""
         shares = (weights / weights.sum()).astype(self.rows.dtype)
         xp: Any = array_module(self.rows)
         mean: Array = xp.asarray(shares) @ self.rows
@@ -53,27 +52,27 @@ class RankGradients:
 
 
 def to_host(values: Any) -> Sums:
-    """A small array on the host, in float64."""
+    """Copy a small array to the host as float64."""
     host = values if isinstance(values, np.ndarray) else values.get()
     return np.asarray(host, np.float64)
 
 
 class Aggregator(ABC):
-    """Makes one gradient of many."""
+    """Combines the gradients of several ranks into one."""
 
     @classmethod
     @abstractmethod
     def most_bad(cls, ranks: int) -> int:
-        """How many of `ranks` gradients may be arbitrary."""
+        """Return how many of `ranks` gradients may be faulty."""
 
     @classmethod
     @abstractmethod
     def combine(cls, gradients: RankGradients) -> Array:
-        """(n,), one gradient. Collective."""
+        """Return this rank's slice (n,) of the aggregate. Collective."""
 
 
 class Mean(Aggregator):
-    """The mean over all samples: one wrong rank can move it anywhere."""
+    """The mean over all samples; tolerates no faulty rank."""
 
     @classmethod
     def most_bad(cls, ranks: int) -> int:
@@ -85,7 +84,7 @@ class Mean(Aggregator):
 
 
 class TrimmedMean(Aggregator):
-    """In each coordinate the mean without the largest and smallest (Yin et al., 2018)."""
+    """The coordinate-wise trimmed mean (Yin et al., 2018)."""
 
     @classmethod
     def most_bad(cls, ranks: int) -> int:
@@ -97,7 +96,7 @@ class TrimmedMean(Aggregator):
 
 
 class Median(Aggregator):
-    """In each coordinate the median (Yin et al., 2018)."""
+    """The coordinate-wise median (Yin et al., 2018)."""
 
     @classmethod
     def most_bad(cls, ranks: int) -> int:
@@ -137,17 +136,17 @@ class GeometricMedian(Aggregator):
     @classmethod
     def combine(cls, gradients: RankGradients) -> Array:
         weights = gradients.weights / gradients.weights.sum()
-        found = Median.combine(gradients)  # the mean may be far away
+        estimate = Median.combine(gradients)  # the mean may be far away
         for _ in range(ROUNDS):
-            squares = gradients.total(squared_norms(gradients.rows - found))
+            squares = gradients.total(squared_norms(gradients.rows - estimate))
             distances = np.sqrt(squares)
-            own = weights / np.maximum(distances, 1e-6 * np.median(distances) + 1e-30)
-            moved = gradients.mean(own)
-            step = gradients.total(squared_norms((moved - found)[None]))[0]
-            found = moved
+            inverse = weights / np.maximum(distances, 1e-6 * np.median(distances) + 1e-30)
+            moved = gradients.mean(inverse)
+            step = gradients.total(squared_norms((moved - estimate)[None]))[0]
+            estimate = moved
             if step <= CLOSE**2 * np.median(squares):
                 break
-        return found
+        return estimate
 
 
 AGGREGATORS: Registry[type[Aggregator]] = Registry(
@@ -167,12 +166,12 @@ AGGREGATORS: Registry[type[Aggregator]] = Registry(
 
 
 def squared_norms(rows: Any) -> Sums:
-    """(k,), of this rank's columns of each row."""
+    """Return the squared norm of each row."""
     return np.array([float(row @ row) for row in rows])
 
 
 def pairwise_distances(gradients: RankGradients) -> Sums:
-    """(k, k), squared distances between whole gradients. Collective."""
+    """Return the (k, k) squared distances between the full gradients. Collective."""
     centered = gradients.rows - gradients.rows.mean(axis=0)  # small numbers cancel less
     products = gradients.total(to_host(centered @ centered.T))
     squares = np.diag(products)
@@ -180,11 +179,7 @@ def pairwise_distances(gradients: RankGradients) -> Sums:
 
 
 def comparisons(count: int) -> Iterator[tuple[int, int]]:
-    """Pairs of a sorting network (Batcher's odd-even merge sort, Knuth 5.2.2M).
-
-    Args:
-        count: How many values are sorted.
-    """
+    """Yield the index pairs of a sorting network for `count` values (Batcher; Knuth 5.2.2M)."""
     power = 1 << max(0, (count - 1).bit_length() - 1)
     first = power
     while first:
@@ -211,12 +206,12 @@ def sort_columns(rows: Array) -> None:
 
 
 def _mean_of_sorted(gradients: RankGradients, cut: int) -> Array:
-    """In each coordinate the mean without `cut` at both ends."""
+    """Return the mean of each column without its `cut` smallest and largest values."""
     rows = gradients.rows
-    found = rows[0].copy()
+    means = rows[0].copy()
     step = COLUMNS if isinstance(rows, np.ndarray) else max(1, rows.shape[1])
     for low in range(0, rows.shape[1], step):
         part = rows[:, low : low + step].copy()
         sort_columns(part)
-        found[low : low + step] = part[cut : gradients.count - cut].mean(axis=0)
-    return found
+        means[low : low + step] = part[cut : gradients.count - cut].mean(axis=0)
+    return means

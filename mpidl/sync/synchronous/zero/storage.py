@@ -1,4 +1,4 @@
-"""Memory of a model whose gradients, and perhaps parameters, exist for one bucket at a time."""
+"""The ZeRO shard layout, and storage that materializes one bucket at a time."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from mpidl.sync.synchronous.buckets import Bucket
 
 
 class ShardLayout:
-    """Which elements of each bucket a rank owns, and where they lie in its shard.
+    """The elements of each bucket that a rank owns, and their positions in its shard.
 
     Args:
-        nbytes: The size of a bucket, at least.
-        size: Ranks that hold shards.
+        nbytes: Minimum bucket size.
+        size: Number of ranks.
 
     Attributes:
-        buckets: Ascending, and covering the flat buffer.
-        owned: For each bucket, the elements [start, stop) of the flat buffer that this rank owns.
-        placed: For each bucket, where those lie in the shard.
-        length: The number of elements of the shard.
+        buckets: The buckets in ascending order; they cover the flat buffer.
+        owned: For each bucket, this rank's range [start, stop) in the flat buffer.
+        placed: For each bucket, the corresponding range in the shard.
+        length: Number of elements in the shard.
     """
 
     def __init__(self, parameters: FlatParameters, nbytes: int, rank: int, size: int) -> None:
@@ -44,7 +44,7 @@ class ShardLayout:
         }
 
     def bucket_index(self, name: str) -> int | None:
-        """The bucket of a layer or parameter; None for a layer without parameters."""
+        """Return the bucket of a layer or parameter; None if it has no parameters."""
         return self._of_layer.get(self._unit(name))
 
 
@@ -54,13 +54,9 @@ def _piece(bucket: Bucket, rank: int, size: int) -> tuple[int, int]:
 
 
 def layer_buckets(parameters: FlatParameters, nbytes: int) -> list[Bucket]:
-    """Cut the flat buffer between layers of the model, or submodules of a sharded module.
+    """Split the flat buffer into ascending buckets of whole layers or submodules.
 
-    Args:
-        nbytes: A bucket has as many layers as it takes to reach this size.
-
-    Returns:
-        Buckets in ascending order that cover the flat buffer.
+    Each bucket but the last has at least `nbytes` bytes.
     """
     buckets: list[Bucket] = []
     names: list[str] = []
@@ -87,28 +83,27 @@ def _submodule(name: str) -> str:
 
 
 def _layer(name: str) -> str:
-    """The layer of the model itself that a parameter (or a layer inside it) belongs to."""
+    """Return the top-level layer that a parameter or nested layer belongs to."""
     return name.split(".", 1)[0]
 
 
-KEPT = 2  # windows that are not in use, for the next buckets
+KEPT = 2  # number of free windows kept for reuse
 
 Windows = dict[int, Array]  # bucket -> memory of at least its length
 
 
 class PartitionedStorage(Storage):
-    """Whole values and gradients of a bucket lie in a window while a pass is at its layers.
+    """Holds a bucket's full values and gradients in temporary buffers (windows) while it is in use.
 
     Args:
-        parameters: The model's parameters, whose buffers this replaces.
-        values: This rank's shard of the values if they are partitioned too (stage 3), else None.
-        gather: Fills a window (bucket length,) with the values of a bucket from the shards of all
-            ranks; called in the middle of a pass. Collective.
-        stays: Windows are never freed, since a graph of the device may hold their addresses: each
-            has room for any bucket.
+        parameters: The model's parameters, whose buffers this storage replaces.
+        values: This rank's parameter shard in stage 3, else None.
+        gather: All-gathers a bucket's values into a window, during a pass. Collective.
+        stays: Never free windows, because a CUDA graph may hold their addresses. Each window then
+            fits the largest bucket.
 
     Attributes:
-        largest: Elements of all windows at once, so far.
+        largest: Peak total size of all windows, in elements.
     """
 
     def __init__(
@@ -130,13 +125,13 @@ class PartitionedStorage(Storage):
         self.gradients = self.message[:0]
         self.values = self.xp.zeros(0, self.dtype) if values is not None else parameters.values
         self.largest = 0
-        self._least = max(one.stop - one.start for one in layout.buckets) if stays else 0
+        self._least = max(bucket.stop - bucket.start for bucket in layout.buckets) if stays else 0
         self._values: Windows = {}
         self._gradients: Windows = {}
         self._free: list[Array] = []
 
     def value(self, slot: Slot) -> Array:
-        """In stage 3 from the window of its bucket, which `enter` has gathered."""
+        """Return a parameter; in stage 3, a view of the window that `enter` gathered."""
         if not self.gathers_in_passes:
             return slot.view(self.values)
         return self._view(self._values, slot)
@@ -156,24 +151,24 @@ class PartitionedStorage(Storage):
             self._shard[start + offset : stop + offset] = piece
 
     def gradient(self, slot: Slot) -> Array:
-        """In the window of its bucket."""
+        """Return a parameter's gradient as a view of its bucket's window."""
         return self._view(self._gradients, slot)
 
     def gradient_range(self, start: int, stop: int) -> list[Array]:
-        """In the windows of the buckets that backward has come to."""
-        found = []
+        """Return views of the gradients [start, stop) that are in windows."""
+        views = []
         for index, window in self._gradients.items():
             bucket = self.layout.buckets[index]
             low = max(start, bucket.start) - bucket.start
             high = min(stop, bucket.stop) - bucket.start
             if low < high:
-                found.append(window[low:high])
-        return found
+                views.append(window[low:high])
+        return views
 
     def enter(self, layer: str, *tied: str) -> None:
-        """In stage 3: gather the buckets of the layer, unless they are there; drop those before."""
-        found = {self.layout.bucket_index(name) for name in (layer, *tied)}
-        needed = {index for index in found if index is not None}
+        """In stage 3, gather the buckets of a layer and release all others."""
+        indices = {self.layout.bucket_index(name) for name in (layer, *tied)}
+        needed = {index for index in indices if index is not None}
         if not self.gathers_in_passes or needed <= self._values.keys():
             return
         for index in self._values.keys() - needed:
@@ -182,20 +177,18 @@ class PartitionedStorage(Storage):
             self.gather(index, self.value_window(index))
 
     def value_window(self, index: int) -> Array:
-        """The window (bucket length,) for the values of a bucket."""
         return self._window(self._values, index)
 
     def gradient_window(self, index: int) -> Array:
-        """The window (bucket length,) for the gradients of a bucket."""
         return self._window(self._gradients, index)
 
     def drop_values(self) -> None:
-        """Values in windows are out of date or no longer needed."""
+        """Release all gathered parameters."""
         for index in list(self._values):
             self._drop(self._values, index)
 
     def drop_gradients(self, index: int) -> None:
-        """The gradients of a bucket have left."""
+        """Release the gradient window of a bucket after its reduction."""
         self._drop(self._gradients, index)
 
     def _view(self, windows: Windows, slot: Slot) -> Array:
@@ -206,7 +199,7 @@ class PartitionedStorage(Storage):
         return window[slot.start - start : slot.stop - start].reshape(slot.spec.shape)
 
     def _window(self, windows: Windows, index: int) -> Array:
-        """The window of a bucket; zeroed if it is a new one."""
+        """Return the window of a bucket, zero-filled if it is new."""
         bucket = self.layout.buckets[index]
         count = bucket.stop - bucket.start
         if index not in windows:
@@ -214,8 +207,8 @@ class PartitionedStorage(Storage):
             memory = self._free.pop(fits[0]) if fits else self._allocate(count)
             memory[:count] = 0
             windows[index] = memory
-            held = [*self._values.values(), *self._gradients.values(), *self._free]
-            self.largest = max(self.largest, sum(memory.size for memory in held))
+            allocated = [*self._values.values(), *self._gradients.values(), *self._free]
+            self.largest = max(self.largest, sum(memory.size for memory in allocated))
         return windows[index][:count]
 
     def _allocate(self, count: int) -> Array:

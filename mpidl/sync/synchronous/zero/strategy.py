@@ -1,4 +1,4 @@
-"""The strategy: reduce-scatter of gradients, all-gather of parameters."""
+"""The ZeRO strategy: reduce-scatter gradients, update a shard, and all-gather parameters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mpidl.sync.synchronous.zero.storage import PartitionedStorage, ShardLayout,
 
 
 class OnDemandStorage(PartitionedStorage):
-    """Gathers and reduces a bucket when any rank requests it.
+    """Stage 3 storage for PyTorch modules: gathers or reduces a bucket on any rank's request.
 
     Args:
         gather: Fills an array with the values of a bucket. Collective.
@@ -95,21 +95,22 @@ class OnDemandStorage(PartitionedStorage):
 
 
 class Zero(SynchronousStrategy):
-    """State partitioned over the ranks: of the optimizer (1), gradients (2), parameters too (3).
+    """Sharded data parallelism (ZeRO: Rajbhandari et al., 2020).
 
-    These are the stages of ZeRO (Rajbhandari et al., 2020). The flat buffer is cut into buckets of
-    whole layers, and each bucket into one piece a rank. A rank keeps its pieces of all buckets one
-    behind the other: its shard, on which its optimizer works. From stage 2 on gradients of a bucket
-    exist only while backward is at its layers; then they are reduce-scattered into the shards. In
-    stage 3 so do parameters: a bucket is gathered when a pass comes to its first layer. The
-    buckets of a PyTorch module then consist of submodules (see `mpidl.nn.torch.sharded`).
+    Stage 1 shards the optimizer state, stage 2 also the gradients, and stage 3 also the parameters,
+    like FSDP. The flat buffer is split into buckets of whole layers, and each bucket into one slice
+    per rank. A rank's optimizer works on its shard, the concatenation of its slices.
 
-    Micro-batches of a rank are added up in its shard, so each is exchanged: use one for each rank
-    where the network is slow.
+    From stage 2 on, a bucket's full gradients exist only until the backward pass leaves its layers
+    and reduce-scatters them. In stage 3, a bucket's parameters are gathered when a pass reaches its
+    first layer; for PyTorch modules, buckets consist of submodules (see `mpidl.nn.torch.sharded`).
+
+    Gradients are reduce-scattered after every micro-batch, so use one micro-batch per rank on slow
+    networks.
 
     Attributes:
-        layout: The buckets, and this rank's pieces of them.
-        storage: The windows, from stage 2 on.
+        layout: The buckets and this rank's slices of them.
+        storage: The temporary buffers for full buckets; None in stage 1.
     """
 
     admits_unequal_shares = True
@@ -119,8 +120,9 @@ class Zero(SynchronousStrategy):
         """Options of zero.
 
         Attributes:
-            stage: 1 partitions optimizer state, 2 gradients too, 3 parameters too.
-            bucket_mib: Size of a bucket in MiB; 0: 4 MiB.
+            stage: ZeRO stage: 1 shards the optimizer state, 2 also the gradients, and 3 also the
+                parameters (fully sharded data parallel, FSDP).
+            bucket_mib: Bucket size in MiB. 0 selects 4 MiB.
         """
 
         stage: Literal[1, 2, 3] = 2
@@ -134,25 +136,25 @@ class Zero(SynchronousStrategy):
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
-        """Also refuse 16-bit copies of parameters that each layer gathers: CPUs have none."""
+        """Also reject stage 3 with precisions that need 16-bit parameter copies."""
         # Whole replicas gather parameters and batch statistics in the same order on every rank.
         super().check(options, run if run.parts > 1 else replace(run, needs_collective=False))
         has_copies = run.precision == "float16" or not run.host_memory
         if options.stage == 3 and run.precision != "float32" and has_copies:
             raise ConfigError(
-                "stage 3 of zero works in float32 only, on CPUs also in bfloat16",
+                "ZeRO stage 3 supports only float32, or bfloat16 on CPUs",
                 setting="sync.stage",
                 remedy='set sync.stage = 2, or train.precision = "float32"',
             )
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
-        """Only in stage 1 a rank has the whole gradient of a sample, to clip it."""
+        """Return True for stage 1, the only stage with full gradients for clipping."""
         return bool(options.stage == 1)
 
     @classmethod
     def runs_in_lockstep(cls, options: Any) -> bool:
-        """In stage 3 ranks gather parameters in the middle of a pass."""
+        """Return False for stage 3, which gathers parameters during a pass."""
         return bool(options.stage < 3)
 
     def __init__(
@@ -188,7 +190,7 @@ class Zero(SynchronousStrategy):
         self._next = len(self.layout.buckets) - 1
         self._done = 0  # micro-batches of the step
         self._side = SideStream() if queues and context.size > 1 else None
-        self._leaving: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
+        self._in_flight: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
 
     def _sum_over_shards(self, values: NDArray[np.float64]) -> None:
         all_reduce(values, comm=self.group, name="norms")
@@ -200,7 +202,7 @@ class Zero(SynchronousStrategy):
 
     # --- a step ---
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        """Buckets whose first layer backward has passed leave for their owners."""
+        """Reduce-scatter the buckets that the backward pass has completed."""
         if isinstance(self.storage, OnDemandStorage):
             self.storage.send(start, stop)
             return
@@ -213,24 +215,24 @@ class Zero(SynchronousStrategy):
             self._done += 1
 
     def _send(self, index: int) -> None:
-        """Let a bucket leave: now, or beside the backward pass of the layers before it."""
+        """Reduce-scatter a bucket, on a side stream if there is one."""
         if self._side is None:
             self._scatter(index)
             self._release(index)
             return
-        before = self._leaving
+        before = self._in_flight
         self._side.run(partial(self._scatter, index))
-        self._leaving = index, self._side.mark()
+        self._in_flight = index, self._side.mark()
         if before is not None:  # its memory serves the next bucket
             follow(before[1])
             self._release(before[0])
 
     def _join(self) -> None:
-        """Later work sees what has left."""
-        if self._side is not None and self._leaving is not None:
+        """Make the main stream wait for the pending reduce-scatter."""
+        if self._side is not None and self._in_flight is not None:
             self._side.join()
-            self._release(self._leaving[0])
-            self._leaving = None
+            self._release(self._in_flight[0])
+            self._in_flight = None
 
     def _scatter(self, index: int) -> None:
         """Reduce-scatter the gradients of a bucket, and add this rank's piece to its shard."""
@@ -243,12 +245,12 @@ class Zero(SynchronousStrategy):
 
     def _reduce(self, index: int, whole: Array, is_first: bool) -> None:
         bucket, (low, high) = self.layout.buckets[index], self.layout.placed[index]
-        own = reduce_scatter(whole, comm=self.group, name=bucket.name)
+        reduced = reduce_scatter(whole, comm=self.group, name=bucket.name)
         self.sent += (self.group.size - 1) * whole.nbytes // self.group.size
         if is_first:
-            self.shard.gradients[low:high] = own
+            self.shard.gradients[low:high] = reduced
         else:
-            self.shard.gradients[low:high] += own
+            self.shard.gradients[low:high] += reduced
 
     def _release(self, index: int) -> None:
         if self.storage is not None:
@@ -272,7 +274,7 @@ class Zero(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Not where ranks meet in the middle of a pass."""
+        """Whether communication is stream-ordered; never in stage 3."""
         return self.group.stream_ordered and self.options.stage < 3
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
@@ -280,13 +282,13 @@ class Zero(SynchronousStrategy):
         return True
 
     def begin_step(self) -> None:
-        """All buckets are to be sent."""
+        """Mark all buckets as unsent."""
         self._join()
         self._next = len(self.layout.buckets) - 1
         self._done = 0
 
     def queue_exchange(self) -> None:
-        """Sum what is left of the gradients, and the scalars behind them."""
+        """Reduce the remaining gradients and the step scalars."""
         if isinstance(self.storage, OnDemandStorage):
             self.storage.finish_step()
             self._done = self.micro_batches
@@ -299,12 +301,12 @@ class Zero(SynchronousStrategy):
         all_reduce(figure, comm=self.group, name="norms")
 
     def queue_values(self) -> None:
-        """Bucket by bucket."""
+        """All-gather the updated parameters, one bucket at a time."""
         for index, bucket in enumerate(self.layout.buckets):
             self._gather(index, self.parameters.values[bucket.start : bucket.stop])
 
     def _gather(self, index: int, target: Array) -> None:
-        """Fill a bucket with this rank's piece of the values, and with those of the others."""
+        """All-gather the parameters of a bucket into `target`."""
         bucket, (start, stop) = self.layout.buckets[index], self.layout.owned[index]
         low, high = self.layout.placed[index]
         target[start - bucket.start : stop - bucket.start] = self.shard.values[low:high]
@@ -322,7 +324,7 @@ class Zero(SynchronousStrategy):
         return full
 
     def load_shard(self, whole: Any, array: Array) -> None:
-        """`whole` may also lie on the device."""
+        """Copy this rank's slices from `whole`, which may be on the host or the device."""
         for (start, stop), (low, high) in zip(self.layout.owned, self.layout.placed, strict=True):
             piece = whole[start:stop]
             if not is_device(whole):
@@ -339,7 +341,7 @@ class Zero(SynchronousStrategy):
         self.load_shard(whole, self.shard.values)
 
     def initialize(self, seed: int) -> None:
-        """In stage 3 one parameter at a time, since no rank has memory for all."""
+        """Initialize the parameters; in stage 3, one tensor at a time to save memory."""
         if self.parameters.gathers_in_passes:
             self.parameters.initialize(seed)
         else:
@@ -347,11 +349,11 @@ class Zero(SynchronousStrategy):
 
     def report(self) -> dict[str, Any]:
         item = self.parameters.dtype.itemsize
-        own, parameters = self.layout.length, self.parameters
+        shard_length, parameters = self.layout.length, self.parameters
         return super().report() | {
-            "shard_bytes": own * item,
+            "shard_bytes": shard_length * item,
             "whole_bytes": parameters.length * item,
             "window_bytes": self.storage.largest * item if self.storage is not None else 0,
-            "parameter_bytes": (parameters.values.size + own) * item,
-            "gradient_bytes": (parameters.gradients.size + own) * item,
+            "parameter_bytes": (parameters.values.size + shard_length) * item,
+            "gradient_bytes": (parameters.gradients.size + shard_length) * item,
         }
