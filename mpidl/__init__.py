@@ -34,6 +34,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.parallel.ranks import ModelParallel as ModelParallel
     from mpidl.parallel.section import ParallelConfig as ParallelConfig
     from mpidl.train.step.divided import DividedStep as DividedStep
+    from mpidl.train.step.divided import ModelParallelStep as ModelParallelStep
     from mpidl.train.step.engine import StepBatch as StepBatch
     from mpidl.train.step.engine import StepOptions as StepOptions
     from mpidl.train.step.engine import TrainingStep as TrainingStep
@@ -49,6 +50,7 @@ _PUBLIC = {
     "DividedStep": "mpidl.train.step.divided",
     "Division": "mpidl.parallel.ranks",
     "ModelParallel": "mpidl.parallel.ranks",
+    "ModelParallelStep": "mpidl.train.step.divided",
     "MpidlError": "mpidl.errors",
     "ONNX_CONVERTERS": "mpidl.inference.export.layers",
     "PIPELINE_SCHEDULES": "mpidl.parallel.pipeline.schedule",

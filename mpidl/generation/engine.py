@@ -405,7 +405,7 @@ class Engine:
     def _make_room(
         self, sequence: _Sequence, tokens: int, planned: Sequence[tuple[_Sequence, int]]
     ) -> bool:
-        """Allocate blocks for `tokens` tokens, preempting newer sequences; False if it must wait."""
+        """Allocate blocks for `tokens` tokens by preemption; return False if it must wait."""
         busy = {id(other) for other, _ in planned}
         while len(sequence.blocks) * BLOCK < tokens:
             number = self.pool.take()

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.generation.decoder import ROWS, Cache, CacheKind, Decoder, TokenRows, empty_rows
+from mpidl.generation.decoder import ROWS, Cache, CacheKind, Decoder, empty_rows, rows_on
 from mpidl.generation.engine import BLOCK, Request, generate
 from mpidl.generation.sampling import Sampling
 from mpidl.nn import Model
@@ -40,8 +40,7 @@ def perplexity(model: Model, windows: NDArray[Any], cache: CacheKind = "float") 
             host["tokens"][: len(at)] = window[at]
             host["positions"][: len(at)] = host["slots"][: len(at)] = at
             host["visible"][: len(at)] = at + 1
-            rows = TokenRows(**{name: decoder.ops.to_device(array) for name, array in host.items()})
-            logits = decoder.logits(rows)[: len(at)].astype(np.float64)
+            logits = decoder.logits(rows_on(decoder.ops, host))[: len(at)].astype(np.float64)
             top = logits.max(axis=1, keepdims=True)
             norms = top[:, 0] + np.log(np.exp(logits - top).sum(axis=1))
             total += float((norms - logits[np.arange(len(at)), window[at + 1]]).sum())

@@ -323,15 +323,11 @@ def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field)
     return leads(series, labels.reshape(*labels.shape[:2], -1))
 
 
-def _count(labels: NDArray[np.int64], classes: int) -> tuple[int, ...]:
-    return tuple(np.bincount(labels, minlength=classes).tolist())
-
-
 def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> Facts:
     """Count pixels per class in a sample of masks, and detect 255 as the ignore index."""
     values = _sample(readers, name, field)
     inside = values[(values >= 0) & (values < facts.classes)].astype(np.int64)
-    counts = _count(inside, facts.classes)
+    counts = tuple(np.bincount(inside, minlength=facts.classes).tolist())
     known = [k for k, count in enumerate(counts) if count]
     outside = facts.classes == BYTE_MASK and len(known) > 2 and known[-1] == BYTE_MASK - 1
     if outside and known[-2] < BYTE_MASK // 2:

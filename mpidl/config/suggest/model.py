@@ -169,11 +169,13 @@ def _gpt(facts: Facts) -> tuple[Setting, ...]:
     sizes = {1_000_000: (64, 2, 4), 20_000_000: (128, 4, 4), 200_000_000: (256, 6, 8)}
     width, depth, heads = next((size for most, size in sizes.items() if tokens < most), (512, 8, 8))
     settings: tuple[Setting, ...] = (
-        Setting("name", "gpt", f"texts of {facts.classes:,} different tokens: a transformer"),
+        Setting(
+            "name", "gpt", f"text with a vocabulary of {facts.classes:,} tokens: a transformer"
+        ),
         Setting("width", width, f"{tokens:,} tokens to learn from"),
         Setting("depth", depth, "grows with the width"),
-        Setting("heads", heads, f"{width // heads} channels in each"),
+        Setting("heads", heads, f"{width // heads} channels per head"),
     )
     if tokens < 1_000_000:
-        settings += (Setting("dropout", 0.1, "a short text: dropout against learning by heart"),)
+        settings += (Setting("dropout", 0.1, "a small corpus: dropout reduces overfitting"),)
     return settings

@@ -11,8 +11,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.collectives import Group
+from mpidl.nn.specs import Shape
 
-Shape = tuple[int, ...]
 Bytes = NDArray[np.uint8]
 
 

@@ -314,3 +314,6 @@ class DividedStep(TrainingStep):
         row = own.row(self.model.parameters.dtype)
         all_reduce(row, comm=self.division.replica, name="scalars of the replica")
         return StepScalars(*row.tolist())
+
+
+ModelParallelStep = DividedStep

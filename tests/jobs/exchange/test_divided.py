@@ -93,7 +93,7 @@ def test_ranks_go_on_with_the_state_of_their_own_part(run_folder: Path) -> None:
                 "sync.strategy=zero",
                 "sync.stage=3",
             ),
-            "their layer",
+            "ZeRO stage 3",
         ),
     ],
 )

@@ -81,3 +81,7 @@ def test_fit(arguments, meant, tmp_path, monkeypatch):
     with pytest.raises(ConfigError) as caught:
         mpidl.fit(np.eye(40, dtype=np.float32), np.arange(40) % 2, **arguments)
     assert meant in caught.value.remedy.partition("choose one of")[0]
+
+
+def test_standard_aliases():
+    assert (mpidl.ModelParallel, mpidl.ModelParallelStep) == (mpidl.Division, mpidl.DividedStep)

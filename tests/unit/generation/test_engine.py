@@ -147,7 +147,7 @@ def test_requests_that_cannot_be_served(request_: Request, words: str) -> None:
 def test_models_that_cannot_generate() -> None:
     for layers, words in (
         ([LSTM(8, sequences=True), Dense(VOCABULARY)], "lstm"),
-        ([SelfAttention(2), Dense(VOCABULARY)], "later tokens"),
+        ([SelfAttention(2), Dense(VOCABULARY)], "causal"),
     ):
         with raises(ConfigError, match=words, setting="model"):
             Engine(Model([Embedding(VOCABULARY, 8), *layers], (LENGTH,), NumpyOps(1)))
