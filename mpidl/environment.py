@@ -57,7 +57,7 @@ class Variable:
 
     @property
     def value(self) -> str:
-        """The current value. Raises ConfigError if it is not one of the choices."""
+        """Return the current value. Raises ConfigError if it is not one of the choices."""
         value = os.environ.get(self.name) or self.default
         if value and self.choices and value not in self.choices:
             remedy = f"choose one of {', '.join(self.choices)}"

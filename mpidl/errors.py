@@ -80,7 +80,7 @@ class MpidlError(Exception):
 
     @property
     def where(self) -> str:
-        """The prefix of the printed message. Assigning it also replaces the rank."""
+        """Return the prefix of the printed message. Assigning it also replaces the rank."""
         if self.rank is None:
             return self.location
         return f"rank {self.rank}, {self.location}" if self.location else f"rank {self.rank}"

@@ -334,10 +334,10 @@ def describe(kind: Any) -> str:
 
 
 def _limits(metas: list[msgspec.Meta]) -> str:
-    texts = []
+    limits = []
     for meta in metas:
-        texts += [f"above {meta.gt}"] if meta.gt is not None else []
-        texts += [f"of at least {meta.ge}"] if meta.ge is not None else []
-        texts += [f"below {meta.lt}"] if meta.lt is not None else []
-        texts += [f"at most {meta.le}"] if meta.le not in (None, LARGEST) else []
-    return " " + " and ".join(texts) if texts else ""
+        limits += [f"above {meta.gt}"] if meta.gt is not None else []
+        limits += [f"of at least {meta.ge}"] if meta.ge is not None else []
+        limits += [f"below {meta.lt}"] if meta.lt is not None else []
+        limits += [f"at most {meta.le}"] if meta.le not in (None, LARGEST) else []
+    return " " + " and ".join(limits) if limits else ""

@@ -138,7 +138,7 @@ class Choice(Section, frozen=True):
 
     @property
     def chosen(self) -> Any:
-        """The selected implementation."""
+        """Return the selected implementation."""
         return self.REGISTRY[getattr(self, self.KEY)]
 
     @classmethod

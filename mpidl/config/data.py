@@ -76,7 +76,7 @@ class DataConfig(Section, frozen=True):
         ragged: How a custom step gets a stored field NAME of variable size. "pad": with zeros, plus
             NAME_lengths and NAME_mask; "concatenate": plus NAME_lengths, NAME_offsets, NAME_batch.
         channels: Whether the images or volumes of a custom dataset without a custom step have their
-            channels "first" or "last"; "auto": first for tensors and for models of your own.
+            channels "first" or "last"; "auto": first for tensors and for custom models.
         source: The dataset object of which `mpidl.fit` has stored a copy in data.train. Set
             automatically.
         code: SHA-256 of the code that this section names, by setting. Set automatically.
@@ -166,7 +166,7 @@ class DataConfig(Section, frozen=True):
 
     @property
     def folders(self) -> tuple[str, ...]:
-        """The training datasets, always as a tuple."""
+        """Return the training datasets, always as a tuple."""
         return (self.train,) if isinstance(self.train, str) else self.train
 
     @property

@@ -235,12 +235,12 @@ class OptimConfig(Choice, frozen=True):
 
     @property
     def buffer_count(self) -> int:
-        """The number of optimizer buffers with the size of the trained parameters."""
+        """Return the number of optimizer buffers with the size of the trained parameters."""
         return len(self.chosen.buffers) + bool(self.ema)
 
     @property
     def changes_momentum(self) -> bool:
-        """Whether the schedule sets the momentum of each step."""
+        """Return whether the schedule sets the momentum of each step."""
         return self.schedule == "one_cycle" and self.one_cycle.cycle_momentum
 
     def to_tree(self) -> dict[str, Any]:
@@ -382,7 +382,7 @@ class CheckpointConfig(Section, frozen=True):
 
     @property
     def is_within_epochs(self) -> bool:
-        """Whether the state is saved within epochs, in files or in memory."""
+        """Return whether the state is saved within epochs, in files or in memory."""
         return bool(self.every_steps or self.every_minutes or self.memory_steps)
 
 

@@ -56,7 +56,7 @@ class BlockPool:
 
     @property
     def free(self) -> int:
-        """The number of blocks that can be allocated."""
+        """Return the number of blocks that can be allocated."""
         return len(self._empty) + len(self._unused)
 
     def take(self) -> int | None:
@@ -257,7 +257,7 @@ class Engine:
 
     @property
     def busy(self) -> bool:
-        """Whether any request is waiting or running."""
+        """Return whether any request is waiting or running."""
         return bool(self._waiting or self._running)
 
     def submit(self, request: Request) -> int:

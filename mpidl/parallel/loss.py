@@ -147,7 +147,7 @@ class DividedRelativeL2(RelativeL2Loss):
     def _compare(self, rows: Array, targets: Array, scale: float) -> tuple[Array, Array]:
         """Return the per-sample losses and the gradient of the local rows. Collective.
 
-        `scale` is that of a mean over as many parts as there are ranks, whose gradients are summed.
+        `scale` already includes 1 / ranks, which is undone here because the gradients are summed.
         """
         xp: Any = self.ops.xp
         exact = accumulator(rows.dtype)

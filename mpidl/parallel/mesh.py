@@ -58,7 +58,7 @@ class Mesh:
 
     @property
     def model(self) -> int:
-        """The number of ranks per model replica."""
+        """Return the number of ranks per model replica."""
         return self.expert * self.pipeline * self.sequence * self.tensor
 
     def coordinates(self, rank: int) -> MeshCoordinates:

@@ -235,7 +235,7 @@ class Division:
 
     @property
     def schedule(self) -> Schedule:
-        """The pipeline schedule."""
+        """Return the pipeline schedule."""
         return SCHEDULES[self.config.schedule]
 
     def neighbors(self, ops: Ops) -> Neighbors:
@@ -244,7 +244,7 @@ class Division:
 
     @property
     def is_last(self) -> bool:
-        """Whether this rank computes the loss."""
+        """Return whether this rank computes the loss."""
         return self.stages.rank == self.stages.size - 1
 
 

@@ -63,7 +63,7 @@ class ParallelConfig(Section, frozen=True):
 
     @property
     def sizes(self) -> dict[str, int]:
-        """The size of each axis except `data`."""
+        """Return the size of each axis except `data`."""
         return {
             "expert": self.expert,
             "pipeline": self.pipeline,
@@ -73,7 +73,7 @@ class ParallelConfig(Section, frozen=True):
 
     @property
     def divides_model(self) -> bool:
-        """Whether any kind of model parallelism is enabled."""
+        """Return whether any kind of model parallelism is enabled."""
         return any(size != 1 for size in self.sizes.values())
 
     def over(self, ranks: int) -> ParallelConfig:

@@ -67,7 +67,7 @@ class RunInfo:
 
     @property
     def exact(self) -> bool:
-        """Whether results are bitwise identical to a single-rank run.
+        """Return whether results are bitwise identical to a single-rank run.
 
         This requires a rank count that is a power of two and divides the number of micro-batches.
         """
@@ -102,7 +102,7 @@ class StepScalars:
 
     @property
     def mean_loss(self) -> float:
-        """The mean loss over non-ignored targets."""
+        """Return the mean loss over non-ignored targets."""
         return self.loss / (self.present or max(self.count, 1))
 
     @property
@@ -277,12 +277,12 @@ class Strategy(ABC):
 
     @property
     def transport(self) -> str:
-        """The transport between GPUs and the reason for choosing it; "" without GPUs."""
+        """Return the transport between GPUs and the reason for choosing it; "" without GPUs."""
         return self.way
 
     @property
     def way(self) -> str:
-        """The original name of `transport`; subclasses override this property."""
+        """Return the original name of `transport`; subclasses override this property."""
         return self.group.route.words if self.group.route is not None else ""
 
     @property

@@ -1,4 +1,4 @@
-"""Suggests a configuration for a data set, with the reason for each setting.
+"""Suggests a configuration for a dataset, with the reason for each setting.
 
 The rules are pure functions of `Facts`; `mpidl init` collects those and writes the result.
 """

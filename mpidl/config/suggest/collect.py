@@ -117,12 +117,6 @@ def find_splits(folder: Path) -> tuple[Path, HeldOut]:
     return folder / TRAIN, HeldOut(splits["validation"], splits["test"])
 
 
-def find_parts(folder: Path) -> tuple[Path, Path | None]:
-    """Return the training set in a folder and the split that selects the model."""
-    train, splits = find_splits(folder)
-    return train, splits.validation or splits.test
-
-
 def choose_held_out(splits: HeldOut, validation: Path | None, test: Path | None) -> HeldOut:
     """Choose `data.validation` and `data.test`.
 

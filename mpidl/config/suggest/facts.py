@@ -85,7 +85,7 @@ class Facts:
 
     @cached_property
     def layout(self) -> Layout | None:
-        """How to interpret 2-D input fields; None if there are none."""
+        """Return how to interpret 2-D input fields; None if there are none."""
         if self.is_rollout:
             return None
         flat = [field for field in self.features.values() if len(field.shape) == 2]
@@ -93,7 +93,7 @@ class Facts:
 
     @property
     def is_rollout(self) -> bool:
-        """Whether samples are trajectories (t, ...)."""
+        """Return whether samples are trajectories (t, ...)."""
         return self.task == "rollout"
 
     @cached_property
@@ -132,17 +132,17 @@ class Facts:
 
     @property
     def is_bytes(self) -> bool:
-        """Whether all inputs are uint8."""
+        """Return whether all inputs are uint8."""
         return all(np.dtype(field.dtype) == np.uint8 for field in self.features.values())
 
     @property
     def has_real_inputs(self) -> bool:
-        """Whether inputs are floating-point numbers."""
+        """Return whether inputs are floating-point numbers."""
         return all(np.dtype(field.dtype).kind == "f" for field in self.features.values())
 
     @property
     def has_field_targets(self) -> bool:
-        """Whether there is a target for every spatial position of the input."""
+        """Return whether there is a target for every spatial position of the input."""
         if self.is_rollout:
             return self.frame_axes > 0
         space = self.shape[:-1]

@@ -29,7 +29,7 @@ class Timeline:
 
     @property
     def bubble(self) -> float:
-        """The mean fraction of the time in which a rank is idle."""
+        """Return the mean fraction of the time in which a rank is idle."""
         return 1 - sum(self.busy) / (len(self.busy) * self.seconds)
 
 

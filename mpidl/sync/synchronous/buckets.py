@@ -135,7 +135,7 @@ class BucketTuner:
 
     @property
     def current(self) -> int:
-        """The bucket size in bytes for the next step."""
+        """Return the bucket size in bytes for the next step."""
         if self.best is not None:
             return self.best
         return next(size for size in self.candidates if len(self.times[size]) < self.steps)

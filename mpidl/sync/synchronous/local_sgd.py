@@ -86,7 +86,7 @@ class LocalSGD(ParameterAveraging):
 
     @property
     def reduces_gradients(self) -> bool:
-        """Whether the current step precedes the local steps."""
+        """Return whether the current step precedes the local steps."""
         return self.count <= self.start_step
 
     def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:

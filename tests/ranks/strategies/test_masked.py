@@ -114,5 +114,5 @@ def test_a_run_of_all_reduce(context: Any) -> None:
 
 
 def test_what_would_show_more_is_refused() -> None:
-    with pytest.raises(ConfigError, match="masks"):
+    with pytest.raises(ConfigError, match="masked"):
         AllReduce.check(AllReduce.Options(masked=True, noise_scale=True), RunInfo())

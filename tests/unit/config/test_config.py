@@ -189,7 +189,7 @@ WORDS: dict[str, tuple[str, list[str], list[str]]] = {
     "an option that nothing has": (MINIMAL, ["model.hiden=[3]"], ["'model.hiden'"]),
     "a misspelt section": (MINIMAL, ["optimizer.lr=1"], ["'optim'?"]),
     "a misspelt key": (MINIMAL, ["optim.momentun=1"], ["'optim.momentum'?"]),
-    "a key like no other": (MINIMAL, ["optim.learning_rate=1"], ["optim.base_batch, "]),
+    "a key like no other": (MINIMAL, ["optim.xyzzy=1"], ["optim.base_batch, "]),
     "no data": (
         "[train]\nepochs = 1\n",
         [],

@@ -20,7 +20,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cli.init import check
 from mpidl.config import build_config, load_config
 from mpidl.config.suggest import Facts, suggest, write_toml
-from mpidl.config.suggest.collect import DataWish, collect, find_parts, read_manifest
+from mpidl.config.suggest.collect import DataWish, HeldOut, collect, find_splits, read_manifest
 from mpidl.config.suggest.data import class_weights, suggest_augmentation, suggest_loss
 from mpidl.config.suggest.facts import choose_layout, power_below
 from mpidl.config.suggest.model import suggest_model, unet_levels
@@ -335,10 +335,10 @@ def test_no_label_says_how_to_get_one() -> None:
 
 
 def test_a_folder_with_parts_is_both(tmp_path: Path) -> None:
-    assert find_parts(tmp_path) == (tmp_path, None)
+    assert find_splits(tmp_path) == (tmp_path, HeldOut())
     for name in ("train", "test"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "manifest.json").touch()
-    assert find_parts(tmp_path) == (tmp_path / "train", tmp_path / "test")
+    assert find_splits(tmp_path) == (tmp_path / "train", HeldOut(test=tmp_path / "test"))
     (tmp_path / "manifest.json").touch()
-    assert find_parts(tmp_path) == (tmp_path, None)
+    assert find_splits(tmp_path) == (tmp_path, HeldOut())

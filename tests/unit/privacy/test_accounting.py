@@ -90,7 +90,7 @@ def test_impossible_settings_are_refused(tree: dict[str, Any], message: str) -> 
         ("sync.strategy=robust", "exact sum"),
         ("sync.compression=int8", "exact sum"),
         ("sync.noise_scale=true", "exact sum"),
-        ("data.balance=classes", "more often"),
+        ("data.balance=classes", "repeat"),
         ("augment.mixup={}", "mixup"),
         ("train.precision=float16", "float16"),
     ],

@@ -34,7 +34,7 @@ class ServerOptions(Section, frozen=True):
 
     @property
     def bound(self) -> int | None:
-        """The staleness bound; None if unbounded."""
+        """Return the staleness bound; None if unbounded."""
         return None if isinstance(self.staleness, str) else self.staleness
 
 

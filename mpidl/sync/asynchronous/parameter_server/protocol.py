@@ -55,7 +55,7 @@ class ServerMessage:
 
     @property
     def number(self) -> int:
-        """The sequence number of the gradient."""
+        """Return the sequence number of the gradient."""
         return int(self.head[1])
 
     @property
@@ -65,7 +65,7 @@ class ServerMessage:
     # --- from a server ---
     @property
     def step(self) -> int | None:
-        """The number of the step that the worker may take; None: the epoch is over."""
+        """Return the number of the step that the worker may take; None: the epoch is over."""
         return None if self.head[0] < 0 else int(self.head[0])
 
     @step.setter

@@ -68,7 +68,7 @@ class BucketExchange:
 
     @property
     def sent(self) -> int:
-        """The number of bytes that this rank has sent."""
+        """Return the number of bytes that this rank has sent."""
         return self._sent + (self.compressor.sent if self.compressor is not None else 0)
 
     def begin(self, bucket: Bucket) -> None:

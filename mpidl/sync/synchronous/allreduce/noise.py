@@ -52,7 +52,7 @@ class NoiseScale:
 
     @property
     def value(self) -> float | None:
-        """The noise scale in samples; None if there is no valid estimate."""
+        """Return the noise scale in samples; None if there is no valid estimate."""
         if self._weight == 0 or self._signal <= 0:
             return None
         return max(self._noise, 0.0) / self._signal

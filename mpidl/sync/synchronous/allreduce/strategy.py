@@ -212,7 +212,7 @@ class AllReduce(SynchronousStrategy):
 
     @property
     def way(self) -> str:
-        """The transport between GPUs; compressed gradients go through the host."""
+        """Return the transport between GPUs; compressed gradients go through the host."""
         packed = super().way and self.compressor is not None
         return "packed, through host memory" if packed else super().way
 

@@ -251,7 +251,7 @@ class Robust(SynchronousStrategy):
         """
         gradients, length = self.parameters.gradients, self.parameters.length
         local_count = counts[self.group.rank]
-        # a sum over this rank's samples divided by those of all ranks becomes their mean
+        # rescale from the global batch size to the local one, giving the local mean
         scale = counts.sum() / local_count if local_count else 0.0
         self._local[:length] = gradients[:length] * self._local.dtype.type(scale)
         self._local[length:] = 0

@@ -274,7 +274,7 @@ class Zero(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Whether communication is stream-ordered; never in stage 3."""
+        """Return whether communication is stream-ordered; never in stage 3."""
         return self.group.stream_ordered and self.options.stage < 3
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
