@@ -15,9 +15,8 @@ from mpidl.cluster.schedulers import SCHEDULERS, find_scheduler
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.environment import CLUSTER
 from mpidl.errors import ConfigError, PlatformError, nearest
-from mpidl.files import read_toml, write_file
+from mpidl.files import read_toml, write_comment, write_file, write_value
 from mpidl.options import NotNegative, OneOf, Place, Section, documented
-from mpidl.toml import write_comment, write_value
 
 # These values are inserted into job scripts, so they must not contain line breaks
 Line = Annotated[str, Meta(pattern=r"\A[^\n\r\0]*\Z", max_length=1000)]

@@ -18,10 +18,9 @@ from mpidl.cluster.schedulers.base import HOUR, Partition
 from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.extras import pip_install
-from mpidl.files import read_toml
+from mpidl.files import read_toml, write_value
 from mpidl.log import logger
 from mpidl.options import full_names
-from mpidl.toml import write_value
 
 MOST = 10_000  # tasks: more than batch systems take
 Settings = dict[str, Any]  # by full name: "optim.lr"

@@ -350,6 +350,7 @@ mpidl.sync.synchronous.robust.strategy mpidl.sync.synchronous.robust
 mpidl.sync.synchronous.zero.layout mpidl.sync.synchronous.zero.storage
 mpidl.task.multilabel mpidl.task.classification
 mpidl.task.segmentation mpidl.task.classification
+mpidl.toml mpidl.files
 mpidl.torch.exchange mpidl.torch.gradients.exchange
 mpidl.torch.grouped mpidl.torch.collectives
 mpidl.torch.operations mpidl.torch.collectives

@@ -13,7 +13,7 @@ from mpidl.config.suggest.data import suggest_augmentation, suggest_data, sugges
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.config.suggest.model import suggest_model
 from mpidl.config.suggest.training import suggest_optimizer, suggest_training
-from mpidl.toml import write_comment, write_value
+from mpidl.files import write_comment, write_value
 
 
 def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:

@@ -21,8 +21,7 @@ from mpidl.data.schema.plan import (
     SeriesPlan,
 )
 from mpidl.errors import ConfigError, at_place, nearest
-from mpidl.files import read_toml
-from mpidl.toml import write_comment, write_value
+from mpidl.files import read_toml, write_comment, write_value
 
 # How each kind of column is used unless its role overrides it
 OUTCOME = {

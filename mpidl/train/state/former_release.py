@@ -15,11 +15,11 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError
+from mpidl.files import write_value
 from mpidl.log import logger
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.own.code import is_code
-from mpidl.toml import write_value
 from mpidl.train.feed.batches import Feed
 
 FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
