@@ -25,7 +25,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.inference.predict import Predictor
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.task import Task
-from mpidl.task.base import CustomTask
+from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 
 BATCHES = 2  # global batches of held-out samples that are evaluated

@@ -33,7 +33,7 @@ from mpidl.errors import MpidlError
 from mpidl.nn import Dropout
 from mpidl.own.code import is_code
 from mpidl.task import AUTO
-from mpidl.task.base import CustomTask
+from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 from mpidl.train.optimization.module_optimizers import PhasedStep
 

@@ -28,7 +28,7 @@ from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
-from mpidl.task.spec import CUSTOM, FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
+from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
 
 
 @dataclass(frozen=True)
@@ -342,47 +342,6 @@ class Task(ABC):
         Args:
             outputs: (n, ...) model outputs on the host.
         """
-
-
-SPEC = InputSpec(CUSTOM, (), TargetSpec())
-
-
-class CustomTask(Task):
-    """The module's `training_step` and `validation_step` compute the loss and the metrics."""
-
-    losses = ()
-    needs_label = False
-    divisible = False
-    declares_metrics = False
-
-    @classmethod
-    def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
-        return TargetSpec()
-
-    def check_targets(self, manifest: Manifest, where: str) -> None:
-        """Accept any dataset: the fields that the step reads are not declared."""
-
-    @property
-    def input_shape(self) -> Shape:
-        return ()
-
-    @property
-    def output_sizes(self) -> Sequence[int]:
-        return (0,)
-
-    def fits(self, output_shape: Shape) -> bool:
-        return True
-
-    def targets(self, arrays: Arrays) -> NDArray[Any]:
-        raise NotImplementedError("a custom step takes whole batches")
-
-    def score(self, loss: float, metrics: Mapping[str, float]) -> float:
-        """Return the score of the selected term, or NaN (never the best) if it is absent."""
-        value = {**metrics, "loss": loss}.get(self.best, math.nan)
-        return value if self.maximize else -value
-
-    def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        return {"outputs": outputs}
 
 
 def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:

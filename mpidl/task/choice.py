@@ -29,7 +29,7 @@ TASKS: Registry[type[Task]] = Registry(
         "segmentation": "mpidl.task.classification:Segmentation",
         "rollout": "mpidl.task.rollout:Rollout",
         "language_model": "mpidl.task.language_model:LanguageModel",
-        "custom": "mpidl.task.base:CustomTask",
+        "custom": "mpidl.task.custom:CustomTask",
     },
 )
 

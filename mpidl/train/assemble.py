@@ -356,7 +356,7 @@ def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> t
     from mpidl.assembly.custom.batches import select_fields
     from mpidl.assembly.custom.build import build_step_model
     from mpidl.assembly.custom.settings import check_settings
-    from mpidl.task.base import SPEC
+    from mpidl.task.custom import SPEC
 
     check_settings(config)
     model = build_step_model(config.model, ops, config.train.precision)

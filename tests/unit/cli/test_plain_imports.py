@@ -19,7 +19,7 @@ OPTIONAL = (
     "mpidl.parallel",
     "mpidl.privacy",
     "mpidl.security",
-    "mpidl.task.base",
+    "mpidl.task.custom",
     "mpidl.torch",
     "mpidl.train.callbacks",
     "mpidl.train.step.custom",
