@@ -50,7 +50,6 @@ EVENTS = b"text/event-stream; charset=utf-8"
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
 LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
-ACTIONS = ("infer", "generate", "generate_stream")
 CODINGS = {b"gzip": 31, b"deflate": 15}  # window bits for zlib
 
 
@@ -120,9 +119,16 @@ class Application:
             raise NotFound(f"there is no {method[:20]} {scope['path'][:200]}")
         check_origin(access, allowed, scope)
         match parts:
-            case ["v2", "models", name, "versions", version, what] if what in ACTIONS:
+            case [
+                "v2",
+                "models",
+                name,
+                "versions",
+                version,
+                ("infer" | "generate" | "generate_stream") as what,
+            ]:
                 return await self._run(name, version, what, scope, receive, reservation)
-            case ["v2", "models", name, what] if what in ACTIONS:
+            case ["v2", "models", name, ("infer" | "generate" | "generate_stream") as what]:
                 return await self._run(name, "", what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
                 body = await reservation.read(scope, receive)
@@ -191,7 +197,7 @@ class Application:
         receive: Receive,
         reservation: _Reservation,
     ) -> Answer:
-        """Handle an inference or generation request; `what` is one of `ACTIONS`."""
+        """Handle an inference or generation request; `what` is the last part of its path."""
         served = self.server.repository.find(name, version)  # before anything is read
         body = await reservation.read(scope, receive)
         if what == "infer":
