@@ -7,12 +7,14 @@ import os
 import random
 import sys
 import zlib
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
 import hypothesis
 import numpy as np
 import pytest
+from hypothesis.internal.conjecture import providers
 
 os.environ.setdefault(
     "MPIDL_BACKEND", "numpy"
@@ -31,12 +33,21 @@ hypothesis.settings.register_profile(
     derandomize=not SEED,
 )
 hypothesis.settings.load_profile("mpidl")
+# Hypothesis would parse every imported module of the project for constants to draw. That is slow,
+# and makes a test's inputs depend on which tests ran before it. There is no setting for it.
+providers._get_local_constants = providers.Constants
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Keep the imported libraries and the collected tests out of garbage collection."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

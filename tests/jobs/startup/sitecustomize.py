@@ -3,6 +3,7 @@
 Each module in `PATCHES` is patched when the process imports it. Nothing is imported early.
 """
 
+import gc
 import os
 import sys
 from importlib.machinery import PathFinder
@@ -19,6 +20,21 @@ def weaken_passphrases(module):
     module.SCRYPT_COST, module.SCRYPT_PARALLEL = 1 << 4, 1
 
 
+def import_without_collections(execute, module):
+    """Import a large library without the garbage collector, which takes a sixth of the time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        execute(module)
+    finally:
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()  # all objects are now in the oldest generation, which is rarely scanned
+        if was_enabled:
+            gc.enable()
+
+
+LARGE_LIBRARIES = {"torch", "torch._dynamo"}
 PATCHES = {
     "mpidl.train.observers.metrics": skip_curves,
     "mpidl.security.identity.keystore": weaken_passphrases,
@@ -30,13 +46,17 @@ class PatchingFinder:
 
     @staticmethod
     def find_spec(name, path, target=None):
-        spec = PathFinder.find_spec(name, path) if name in PATCHES else None
+        is_hooked = name in PATCHES or name in LARGE_LIBRARIES
+        spec = PathFinder.find_spec(name, path) if is_hooked else None
         if spec is not None:
             execute = spec.loader.exec_module
 
             def execute_and_patch(module):
-                execute(module)
-                PATCHES[name](module)
+                if name in LARGE_LIBRARIES:
+                    import_without_collections(execute, module)
+                else:
+                    execute(module)
+                    PATCHES[name](module)
 
             spec.loader.exec_module = execute_and_patch
         return spec
