@@ -1,4 +1,4 @@
-"""Checks that a job continues exactly from its checkpoint, and that the saved model is the same."""
+"""Checks that a job can evaluate, resumes exactly, and saves a model that reloads unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs all checks of a job."""
+"""Runs all checks of a job, with its trial checkpoints in a temporary directory."""
 
 from __future__ import annotations
 

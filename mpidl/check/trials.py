@@ -1,4 +1,4 @@
-"""Runs the first steps of a job with the real trainer, and records them."""
+"""Runs and records the first steps of a job: on all ranks, or on one rank as a reference."""
 
 from __future__ import annotations
 

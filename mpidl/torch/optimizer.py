@@ -174,7 +174,7 @@ def DistributedOptimizer(
     """
     if op not in (Average, Sum, Adasum) or backward_passes_per_step < 1:
         raise ConfigError(
-            f"invalid op ({op!r}) or backward_passes_per_step ({backward_passes_per_step})",
+            f"invalid op or backward_passes_per_step: got {op!r} and {backward_passes_per_step}",
             where="DistributedOptimizer",
             remedy="use Average, Sum or Adasum, and at least one pass",
         )

@@ -28,7 +28,7 @@ def find_randomness(reference: PlainPyTorch, *, with_loss: bool) -> Randomness:
 
 
 def find_split_dependence(reference: PlainPyTorch, tolerance: float) -> Cause | None:
-    """Find out why parts of a batch give another result than the whole; batch norm is left out."""
+    """Find out why splitting a batch changes the result, ignoring batch norm."""
     inputs, targets = reference.batches[0]
     modules = [without_batch_statistics(reference.new_module()) for _ in range(3)]
     criterion, half = reference.new_criterion(), len(inputs) // 2

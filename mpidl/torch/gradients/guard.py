@@ -1,4 +1,4 @@
-"""Checks that the replicas of a loop are identical."""
+"""Checks that replicas are identical, and detects losses that depend on the number of ranks."""
 
 from __future__ import annotations
 
