@@ -1,4 +1,4 @@
-"""Trains a new copy of the user's module on whole batches with PyTorch's autograd and optimizers."""
+"""Trains a copy of the user's module on whole batches with PyTorch's autograd and optimizers."""
 
 from __future__ import annotations
 

@@ -304,7 +304,7 @@ def learns_by_heart(facts: RunFacts) -> Advice | None:
     accuracy = max(test.get("accuracy", 1.0) for test in tests)
     explained = max(test.get("r2", 1.0) for test in tests)
     if classes > 1 and accuracy < 1.5 / classes and tests[-1]["loss"] > 0.97 * math.log(classes):
-        seen = f"{facts.split} accuracy is {100 * accuracy:.0f} %, no better than guessing"
+        seen = f"{facts.split} accuracy is {100 * accuracy:.0f} % (chance for {classes} classes)"
     elif explained < 0.02:
         seen = f"the {facts.split} R2 is only {explained:.2f}"
     else:
