@@ -149,6 +149,7 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
         CheckpointError: There is none, or one cannot be read now.
     """
     newest_damaged: Path | None = None
+    remedy: str = MessageText("train without ", Option("--resume"))
     for path in paths:
         try:
             found = load(path)
@@ -158,6 +159,8 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
         except (DamagedCheckpoint, NotAdmitted) as error:
             logger.status(f"WARNING: passing over {error.where}: {error.what}")
             newest_damaged = newest_damaged or path
+            if isinstance(error, NotAdmitted):  # it may only lack a new signature after a rewrap
+                remedy = error.remedy
             continue
         if newest_damaged:
             lost = step_in_name(newest_damaged) - found.meta.step
@@ -166,12 +169,7 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
                 f"{found.meta.step}"
             )
         return path, found
-    raise CheckpointError(
-        "no usable checkpoint found",
-        file=folder,
-        remedy=MessageText("train without ", Option("--resume")),
-        agreed=True,
-    )
+    raise CheckpointError("no usable checkpoint found", file=folder, remedy=remedy, agreed=True)
 
 
 def set_aside_later(folder: Path, loaded: Path, step: int) -> list[Path]:

@@ -12,7 +12,8 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.retention import set_aside_later
+from mpidl.checkpoint.file.format import NotAdmitted
+from mpidl.checkpoint.retention import newest_intact, set_aside_later
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
@@ -82,6 +83,15 @@ def test_an_unfinished_file_is_not_a_checkpoint(tmp_path: Path, context: Any) ->
     with pytest.raises(CheckpointError, match="no usable"):
         ckpt.load_latest(tmp_path, said.append)
     assert said and "passing over" in said[0]
+
+
+def test_a_rejected_signature_is_no_reason_to_start_again(tmp_path: Path) -> None:
+    def load(path: Path) -> Any:
+        raise NotAdmitted("has changed", file=path, remedy="mpidl sign")
+
+    with pytest.raises(CheckpointError) as caught:
+        newest_intact(tmp_path, [tmp_path / "step-00000003.h5"], load)
+    assert caught.value.remedy == "mpidl sign"
 
 
 def test_metadata_grows_beyond_what_an_attribute_can_hold(tmp_path: Path, context: Any) -> None:
