@@ -1,1 +1,1 @@
-"""What training and prediction share of a model: it is built, fed and evaluated here."""
+"""Model construction, input conversion and evaluation, shared by training and inference."""

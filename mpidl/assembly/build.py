@@ -1,4 +1,4 @@
-"""Builds model, loss, optimizer and strategy from a configuration."""
+"""Builds the model, loss, optimizer and strategy from a configuration."""
 
 from __future__ import annotations
 
@@ -30,26 +30,25 @@ from mpidl.log import logger
 from mpidl.models import Split
 from mpidl.nn import LOSSES, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS
+from mpidl.nn.layer import Shape
 from mpidl.optim import Optimizer, Parameters, RunState
 from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
 
-Shape = tuple[int, ...]
-
 
 class Divide(Protocol):
-    """Gives this rank its part of a model, see `mpidl.parallel.ranks.Division.divide`."""
+    """Partitions a model for model parallelism; see `mpidl.parallel.ranks.Division.divide`."""
 
     def __call__(
         self, layers: Sequence[Layer], shape: Shape, rules: Mapping[str, Split], ops: Ops, /
     ) -> tuple[list[Layer], list[range]]:
-        """All layers as this rank has them, and which of them are in its stages."""
+        """Return this rank's version of all layers, and the layer ranges of its stages."""
 
 
 def shard_modules(config: Config, context: Context) -> AbstractContextManager[None]:
-    """Return the block in which a run builds its model, sharded if it is a module. Collective."""
+    """Return a context in which PyTorch modules are built sharded, for ZeRO-3. Collective."""
     options: Any = config.sync.options
     is_sharded = config.sync.strategy == "zero" and options.stage == 3 and context.size > 1
     if not (is_sharded and is_code(config.model.name)) or config.parallel.divides_model:
@@ -71,15 +70,15 @@ def build_for_data(
     part: Divide | None = None,
     loss: LossConfig | None = None,
 ) -> Model:
-    """Return the model for a task, with zero parameters; `task.spec` gets the dtypes of its inputs.
+    """Build the model for a task, with all parameters zero. Updates the dtypes in `task.spec`.
 
     Args:
-        precision: The type that activations and matrix products have.
-        part: See `build_model`.
+        precision: The dtype of activations and matmuls.
+        part: Partitions the layers for model parallelism, if given.
         loss: A loss whose parameters are trained with the model.
 
     Raises:
-        ConfigError: Its outputs cannot be compared with the targets, or an option is impossible.
+        ConfigError: The output shape does not match the targets, or a model option is invalid.
     """
     for outputs in task.output_sizes:
         fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
@@ -105,18 +104,18 @@ def build_model(
     part: Divide | None = None,
     fields: Mapping[str, Shape] | None = None,
 ) -> Model:
-    """The model with zero parameters that computes in `precision`.
+    """Build a model with all parameters zero.
 
     Args:
-        shape: The shape of an input sample.
-        outputs: Classes, channels or elements of an output.
-        precision: The type that activations and matrix products have.
-        input_gradient: Backward also computes the gradient of the input.
-        part: Gives this rank its part of the layers; None: it has all.
-        fields: Shapes of the input fields, where the model takes them apart.
+        shape: Shape of one input sample.
+        outputs: Number of output classes, channels or elements.
+        precision: The dtype of activations and matmuls.
+        input_gradient: Also compute the gradient of the input in the backward pass.
+        part: Partitions the layers for model parallelism, if given.
+        fields: Shapes of the input fields, if the model takes them as separate arguments.
 
     Raises:
-        ConfigError: An option of the model is impossible.
+        ConfigError: A model option is invalid.
     """
     layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
     return model_of_layers(layers, config, shape, ops, precision, input_gradient, chunks)
@@ -156,7 +155,7 @@ def model_of_layers(
         )
     model.runtime.precision = precision
     if not model.parameters.whole.slots and config.frozen:
-        what, remedy = "nothing is left to train", "leave some layer out of it"
+        what, remedy = "nothing is left to train", "unfreeze at least one layer"
         raise ConfigError(what, setting="model.frozen", remedy=remedy)
     return model
 
@@ -178,16 +177,16 @@ def _parameter_dtype(layers: Sequence[Layer], shape: Shape) -> DTypeLike:
 
 
 def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) -> None:
-    """Let a model be trained on parts of its samples.
+    """Prepare a model for training on patches of its samples.
 
     Args:
-        model: Made for whole samples.
-        config: What it was made from.
-        shape: The shape of a part, channels last.
-        fields: How many axes a target has that are those of a sample.
+        model: The model, built for whole samples.
+        config: The settings that it was built from.
+        shape: Shape of a patch, channels last.
+        fields: Number of leading spatial axes that a target shares with its sample.
 
     Raises:
-        ConfigError: It cannot be applied to samples of another size.
+        ConfigError: The model does not support another sample size.
     """
     whole = model.output_shape
     wanted = (*shape[:fields], *whole[fields:])
@@ -195,20 +194,20 @@ def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) ->
         layers = config.chosen(shape, whole[-1], **asdict(config.options))
         from mpidl.nn import Coordinates
 
-        if any(isinstance(one, Coordinates) for layer in layers for one in layer.walk()):
-            raise ShapeError("it would take places in a part for places in the whole sample")
-        found = model.admit(layers, shape)
+        if any(isinstance(inner, Coordinates) for layer in layers for inner in layer.walk()):
+            raise ShapeError("its coordinates would be relative to the patch, not to the sample")
+        actual = model.admit(layers, shape)
     except (ValueError, ShapeError) as error:
         raise _parts_refused(config.name, shape, str(error)) from error
-    if found != wanted:
-        raise _parts_refused(config.name, shape, f"outputs have the shape {found}, not {wanted}")
+    if actual != wanted:
+        raise _parts_refused(config.name, shape, f"outputs have the shape {actual}, not {wanted}")
 
 
-def refuse_other_parameters(model: Model, other: Model) -> None:
-    """Refuse a model for samples of another size that cannot have the parameters of the first.
+def check_same_parameters(model: Model, other: Model) -> None:
+    """Check that a model built for another sample size has the same parameter shapes.
 
     Raises:
-        ShapeError: Some parameter has another shape.
+        ShapeError: A parameter has a different shape.
     """
     shapes = {name: slot.spec.shape for name, slot in other.parameters.whole.slots.items()}
     for name, slot in model.parameters.whole.slots.items():
@@ -216,8 +215,8 @@ def refuse_other_parameters(model: Model, other: Model) -> None:
             raise ShapeError(
                 f"{name} has the shape {slot.spec.shape}, but samples of shape "
                 f"{other.input_shape} would need {shapes.get(name)}",
-                remedy=f"use data of the shape {model.input_shape}, or choose a model that is "
-                "convolutional throughout",
+                remedy=f"use data of the shape {model.input_shape}, or choose a fully "
+                "convolutional model",
             )
 
 
@@ -225,13 +224,13 @@ def _parts_refused(name: str, shape: Shape, why: str) -> ConfigError:
     return ConfigError(
         f"{name!r} cannot be trained on parts of samples, of shape {shape}: {why}",
         setting="augment.patch",
-        remedy="choose a model that is convolutional throughout (unet, resnet18, fno with "
+        remedy="choose a fully convolutional model (unet, resnet18, fno with "
         "model.coordinates = false), or another size",
     )
 
 
 def build_loss(config: LossConfig, task: Task, ops: Ops, state: RunState | None = None) -> Loss:
-    """Return the loss; "auto" is the first that the task can be trained with.
+    """Build the loss, adapted to the task. "auto" selects the task's default loss.
 
     Args:
         state: The state of a checkpoint, with the attributes and parameters of a user's loss.
@@ -257,12 +256,12 @@ def try_loss(
     fields: Mapping[str, Field],
     samples: Arrays | None = None,
 ) -> None:
-    """Call a user's loss on a small batch, so that its mistakes show before a run.
+    """Call a custom loss on a small batch, so that its errors appear before training.
 
     Args:
         loss: The result of `build_chosen_loss`; built-in ones are not tried.
-        fields: The fields of the data set, by name.
-        samples: Samples of the dataset; None: two of zeros.
+        fields: The fields of the dataset, by name.
+        samples: Samples of the dataset. If None, two all-zero samples are used.
 
     Raises:
         ConfigError: It fails, returns no number, or has parameters that cannot be trained.
@@ -279,17 +278,17 @@ def try_loss(
 
 
 def check_same_model(model: Model, context: Context) -> None:
-    """Refuse models that differ between ranks, as code can make them. Collective.
+    """Check that custom code has built the same parameter shapes on all ranks. Collective.
 
     Raises:
-        ConfigError: They do; on all ranks.
+        ConfigError: The shapes differ; on all ranks.
     """
     whole = model.parameters.whole
     slots = whole.slots | whole.state_slots
-    own = {name: slot.spec.shape for name, slot in slots.items()}
-    if len(set(context.allgather_object(sha256(repr(own).encode()).hexdigest(), str))) == 1:
+    shapes = {name: slot.spec.shape for name, slot in slots.items()}
+    if len(set(context.allgather_object(sha256(repr(shapes).encode()).hexdigest(), str))) == 1:
         return
-    every = context.allgather_object(own, dict[str, Shape])
+    every = context.allgather_object(shapes, dict[str, Shape])
     for rank, other in enumerate(every):
         for name in (*every[0], *other):
             if every[0].get(name) != other.get(name):
@@ -304,10 +303,10 @@ def check_same_model(model: Model, context: Context) -> None:
 
 
 def check_same_activations(model: Model, context: Context) -> None:
-    """Refuse parts of a model that would send each other numbers of different types. Collective.
+    """Check that all model-parallel ranks use the same activation dtype. Collective.
 
     Raises:
-        ConfigError: They would: GPUs have activations of 16 bits, CPUs have not; on all ranks.
+        ConfigError: Mixed precision is used with both GPU and CPU ranks; on all ranks.
     """
     kinds = context.allgather_object(str(model.parameters.compute_dtype), str)
     for rank, kind in enumerate(kinds):
@@ -322,16 +321,17 @@ def check_same_activations(model: Model, context: Context) -> None:
             )
 
 
-def say_small_statistics(train: TrainConfig, model: Model, own: int, context: Context) -> None:
-    """Batch norms, of whatever stage, see one micro-batch of each rank at a time. Collective.
+def note_small_batch_norm(
+    train: TrainConfig, model: Model, micro_batches: int, context: Context
+) -> None:
+    """Log a note if batch norm statistics are computed per micro-batch. Collective.
 
     Args:
-        train: The global batch and its micro-batches.
-        model: What this rank has of the model.
-        own: How many micro-batches this rank has in a step.
+        model: This rank's part of the model.
+        micro_batches: Micro-batches per step on this rank.
     """
-    normalizes = any(one.has_batch_statistics for one in model.walk())
-    if any(context.allgather_object(normalizes, bool)) and own > 1:
+    normalizes = any(layer.has_batch_statistics for layer in model.walk())
+    if any(context.allgather_object(normalizes, bool)) and micro_batches > 1:
         size = train.global_batch // train.micro_batches
         logger.info(
             f"batch norm takes its statistics over micro-batches of {size} samples on each "
@@ -341,7 +341,7 @@ def say_small_statistics(train: TrainConfig, model: Model, own: int, context: Co
 
 
 def build_optimizer(config: OptimConfig, parameters: Parameters, ops: Ops) -> Optimizer:
-    """The optimizer with fresh state."""
+    """Build the optimizer with fresh state."""
     optimizer: Optimizer = config.chosen(parameters, ops, **asdict(config.options))
     return optimizer
 
@@ -367,23 +367,24 @@ def build_strategy(
 
 
 def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
-    """Parameters of a checkpoint, and the state of layers if they are those of the model."""
-    values, found = saved.buffers["parameters"], {}
+    """Return a checkpoint's parameters by name, plus its layer state if that fits the model."""
+    values, tensors = saved.buffers["parameters"], {}
     for name, (start, shape) in saved.meta.parameters.items():
-        found[name] = values[start : start + math.prod(shape)].reshape(shape)
+        tensors[name] = values[start : start + math.prod(shape)].reshape(shape)
     state, whole = saved.buffers.get("state"), model.parameters.whole
     if state is not None and state.size == whole.statistics:
         slots = [slot for name, slot in whole.state_slots.items() if name not in whole.frozen]
-        found |= {slot.spec.name: np.asarray(slot.view(state)) for slot in slots}
-    return found
+        tensors |= {slot.spec.name: np.asarray(slot.view(state)) for slot in slots}
+    return tensors
 
 
 def fill_model(model: Model, weights: str | None, gate: Admission, context: Context) -> None:
-    """Complete an initialized model, from safetensors or a checkpoint if one is named. Collective.
+    """Load pretrained weights, if any, into an initialized model. Collective.
 
     Args:
-        model: With other outputs than the file, if need be, which keep their values.
-        weights: The path, if there is one.
+        model: The model. If its number of outputs differs from the file's, the output layer keeps
+            its initial values.
+        weights: Path of a safetensors file or a checkpoint, or None.
     """
     # A file of weights does not name the seed of its module's constants.
     align_construction(model, 0 if weights else model.runtime.seed, context)

@@ -1,4 +1,4 @@
-"""Prepares a loss of the user's own for a run: its parameters, its trial, and its warning."""
+"""Prepares a custom loss for a run: its parameters, its trial run and its warning."""
 
 from __future__ import annotations
 

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
 from mpidl.config import Config
 from mpidl.config.load import guard_code
-from mpidl.data.custom.dataset import (
-    Collate,
-    CustomDataset,
-    construct,
-    load_seeded,
-)
+from mpidl.data.custom.dataset import Collate, CustomDataset, construct, load_seeded
 from mpidl.data.custom.names import find_object, is_length, is_object_name, require_object
 from mpidl.data.custom.reader import CustomReader, Stack
 from mpidl.data.prepare.custom import FEATURES, LABEL, STEP_REMEDY, PairStacker, first_fields
@@ -138,12 +132,9 @@ def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> Cu
         is_first = automatic if data.channels == "auto" else data.channels == "first"
         stack = PairStacker(dataset.name, is_first)
     key = dataset.setting.removeprefix("data.")
-    identity = dataset.code and dataset.code.sha256, _sorted(getattr(data, f"{key}_args", {}))
+    arguments = msgspec.json.encode(getattr(data, f"{key}_args", {}), order="sorted")
+    identity = dataset.code and dataset.code.sha256, arguments
     return CustomReader(dataset, repr(identity), stack, data.workers)
-
-
-def _sorted(arguments: Mapping[str, Any]) -> bytes:
-    return msgspec.json.encode(arguments, order="sorted")
 
 
 def describe_for(reader: CustomReader, spec: InputSpec) -> None:

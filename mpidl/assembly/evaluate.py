@@ -1,4 +1,4 @@
-"""Evaluation over all ranks: exact sums, every sample once."""
+"""Distributed evaluation, in which every sample counts exactly once."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each te
 
 
 class CheckedSamples(Protocol):
-    """Samples whose values were checked when they were read."""
+    """A source of samples whose values are validated when they are read."""
 
     def __len__(self) -> int: ...
 
     def read(self, low: int, high: int) -> Arrays:
-        """The samples [low, high) by field."""
+        """Return samples [low, high) by field."""
 
 
 class CheckedReader:
-    """The samples of a data set, checked."""
+    """Reads samples from a dataset and validates their values."""
 
     def __init__(self, reader: Reader, missing: Mapping[str, Sequence[float]]) -> None:
         self._reader, self._missing = reader, missing
@@ -50,18 +50,13 @@ class CheckedReader:
         return len(self._reader)
 
     def read(self, low: int, high: int) -> Arrays:
-        """See `CheckedSamples`."""
         arrays = self._reader.read([(low, high)])
         check_values(self._reader, arrays, [(low, high)], missing=self._missing)
         return arrays
 
 
 class EpochAverage:
-    """Loss and accuracy over the training batches of the epoch so far.
-
-    Args:
-        task: Says whether steps count correct samples, and what is good.
-    """
+    """Running averages of the loss and metrics over the training batches of an epoch."""
 
     def __init__(self, task: Task) -> None:
         self.task = task
@@ -78,7 +73,7 @@ class EpochAverage:
         """Add a batch.
 
         Args:
-            loss: Sum over its samples.
+            loss: The loss, summed over the samples of the batch.
             count: Number of samples.
             first: Whether it is the first batch of an epoch.
             terms: The further terms of a custom step.
@@ -100,7 +95,6 @@ class EpochAverage:
         return step_metrics(self.task, 0.0, terms) if terms else {}
 
     def state(self) -> RunState:
-        """The average so far."""
         state = RunState()
         state.set_numbers(
             own=True,
@@ -128,7 +122,7 @@ class EpochAverage:
 
 
 def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> dict[str, float]:
-    """The metrics of a training batch, besides the loss."""
+    """Return the metrics of a training batch, apart from the loss."""
     means = {
         name.removeprefix(EPOCH_MEAN): total / count
         for name, (total, count) in sorted((terms or {}).items())
@@ -137,7 +131,7 @@ def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> 
 
 
 def pass_size(model: Model, through: Forward) -> int:
-    """Samples of a pass without a way back; it depends on the model and the kind of device."""
+    """Return the batch size of an inference pass that fits the device's memory budget."""
     numbers = 4 * (math.prod(model.input_shape) + math.prod(through.output_shape))
     sample = numbers + sum(row.activation_bytes for row in summarize(model))
     most = size = model.ops.pass_samples
@@ -148,8 +142,8 @@ def pass_size(model: Model, through: Forward) -> int:
 
 
 @contextmanager
-def _own_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
-    """Let the evaluation key the random numbers of a user's code, whatever step came before."""
+def _preserving_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
+    """Restore the random key of training after an evaluation, which sets its own keys."""
     key, loss.runtime = runtime.key, runtime
     try:
         yield
@@ -168,16 +162,16 @@ def evaluate(
     """Evaluate `model` on all samples, each rank on a contiguous part. Collective.
 
     Args:
-        inputs: Turns samples into inputs of the model; its task has the metrics.
-        data: The data set, which must not be read collectively; or samples of other files.
-        context: The ranks that divide the data set.
-        through: What samples pass through, where the model is only a part of it.
+        inputs: Converts samples to model inputs. Its task defines the metrics.
+        data: A dataset that each rank reads independently, or another source of samples.
+        context: The ranks over which the dataset is partitioned.
+        through: The model-parallel forward pass, if `model` is only this rank's part.
     """
     task, rows = inputs.task, inputs.rows
     through = through or task.through_samples(model)
     loss = task.loss_of_evaluation(loss)
     loss = loss if rows is None else rows.samples.divide_loss(loss)
-    # ranks with other layers or another device might choose another one
+    # Ranks with different layers or devices must agree on the batch size.
     division = getattr(through, "division", None)  # of a DividedForward
     among = context if division is None else division.context
     batch = smallest(among.comm, pass_size(model, through))
@@ -189,7 +183,7 @@ def evaluate(
         else data
     )
     serving = model.parameters.storage.serving("evaluating")
-    with context.fail_together("evaluating"), serving, _own_key(model.runtime, loss):
+    with context.fail_together("evaluating"), serving, _preserving_key(model.runtime, loss):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         for piece in pieces:
             model.runtime.key = 0, EVALUATION, piece[0]
@@ -198,7 +192,7 @@ def evaluate(
             result = loss(outputs, inputs.targets(arrays), 1)
             task.add(sums, task.scored(model.ops.to_host(outputs), result, arrays))
         if model.parameters.gathers_in_passes or model.always_collective:
-            # the ranks need each other in each pass: those with fewer batches join in
+            # The passes contain collectives, so ranks with fewer batches run dummy passes.
             every = sum(1 for _ in contiguous_batches(len(samples), 0, 1, batch))
             most = math.ceil(every / context.size)
             for _ in range(most - len(pieces)):

@@ -1,4 +1,4 @@
-"""From what a shard holds to what a model takes: normalized floats in the model's shape."""
+"""Chooses the task of a run, and converts stored samples to normalized model inputs."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_
 from mpidl.task.spec import channel_shape, normalization
 
 if TYPE_CHECKING:
-    from mpidl.assembly.model_parallel import OwnRows
+    from mpidl.assembly.model_parallel import LocalRows
 
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
 def choose_task(manifest: Manifest, config: Config) -> Task:
-    """The task of a run: features and labels, their layout, and the normalization.
+    """Determine the task of a run: its features, labels, layout and normalization.
 
     Args:
-        manifest: The manifest of the training data.
-        config: What it leaves open comes from the manifest. The model says whether a
-            field (a, b) is an image or a series.
+        manifest: The manifest of the training data. It supplies what `config` leaves unset.
+        config: The run configuration. Its model decides whether a 2-D field is an image or a time
+            series.
 
     Raises:
-        DataError: The data set does not have what the run needs.
+        DataError: The dataset lacks a field that the run needs.
         ConfigError: The model, the task or the loss does not fit the data.
     """
     data = config.data
@@ -53,15 +53,20 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
         wanted = arguments.choose(inputs, wanted)
     features = _choose(manifest, "feature", wanted, where)
     labels = _choose_labels(manifest, config, features, where)
-    _check_disjoint(features, labels, where)
+    if both := [name for name in labels if name in features]:
+        what = f"{both[0]!r} cannot be both the feature and the label: a model would only copy it"
+        remedy = "set data.feature and data.label to different fields"
+        raise DataError(what, where=where, setting="data.label", column=both[0], remedy=remedy)
     refuse_gaps(manifest, [*features, *labels], where)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
     takes = config.model.chosen.samples
     flat = [field for field in features.values() if len(field.shape) == 2]
     steps = takes == "any" and len(flat) == len(features) and all(map(is_cut, flat))
-    if is_code(config.model.name) and flat:  # which does not say what it takes
-        steps = steps or (takes == "any" and _is_series(flat[0], labels))
+    if is_code(config.model.name) and flat and takes == "any" and not steps:
+        from mpidl.config.suggest.facts import choose_layout
+
+        steps = choose_layout(flat[0], labels) == "series"  # custom models declare no layout
     series = ("series" in (data.layout, takes) or steps) and data.layout != "image"
     layout: Literal["image", "series"] = "series" if series else "image"
     specs = tuple(
@@ -125,23 +130,16 @@ def _is_mask(field: Field) -> bool:
     return is_binary or np.dtype(field.dtype).kind != "f"
 
 
-def _is_series(field: Field, labels: dict[str, Field]) -> bool:
-    """Whether a field of two dimensions looks like steps of a series."""
-    from mpidl.config.suggest.facts import choose_layout
-
-    return choose_layout(field, labels) == "series"
-
-
 def _as_learned(spec: InputSpec, config: Config) -> InputSpec:
-    """Inputs and targets normalized as those were that the weights of a checkpoint come from."""
+    """Return the spec with the normalization of the checkpoint in `model.weights`, if any."""
     path = Path(config.model.weights or "")
     if path.suffix != ".h5" or config.data.mean is not None or config.data.std is not None:
         return spec
     from mpidl.checkpoint import read_input_spec
     from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 
-    with open_checkpoint(path) as held:
-        meta = read_meta(held, path)
+    with open_checkpoint(path) as file:
+        meta = read_meta(file, path)
     return spec.normalized_as(read_input_spec(meta, str(path))) if meta.inputs else spec
 
 
@@ -151,16 +149,16 @@ def _choose(
     wanted: str | tuple[str, ...] | None,
     where: str,
 ) -> dict[str, Field]:
-    """The fields of a role."""
+    """Return the requested feature or label fields, by name."""
     names = [wanted] if wanted is None or isinstance(wanted, str) else list(wanted)
-    found = [manifest.field_with_role(role, name, where) for name in names]
-    return {name: manifest.fields[name] for name in found}
+    chosen = [manifest.field_with_role(role, name, where) for name in names]
+    return {name: manifest.fields[name] for name in chosen}
 
 
 def _choose_labels(
     manifest: Manifest, config: Config, features: dict[str, Field], where: str
 ) -> dict[str, Field]:
-    """The label fields; none for a task whose inputs are its targets."""
+    """Return the label fields; none for a self-supervised task."""
     wanted, task = config.data.label, config.task.name
     if task != AUTO and not TASKS[task].needs_label:
         return {}
@@ -171,21 +169,8 @@ def _choose_labels(
     return _choose(manifest, "label", wanted, where)
 
 
-def _check_disjoint(features: dict[str, Field], labels: dict[str, Field], where: str) -> None:
-    """Reject a field that is both a feature and a label."""
-    both = [name for name in labels if name in features]
-    if both:
-        raise DataError(
-            f"{both[0]!r} is both the feature and the label: a model would only copy it",
-            where=where,
-            setting="data.label",
-            column=both[0],
-            remedy="set data.feature and data.label to different fields",
-        )
-
-
 def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
-    """Refuse samples that have not as many axes as the model takes."""
+    """Reject samples whose number of axes the model does not support."""
     shape, spec = task.input_shape, task.spec
     if takes == "any" or len(shape) == len(SIZES[takes]):
         return
@@ -205,7 +190,7 @@ def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
 def _normalization(
     field: Field, name: str, data: DataConfig, layout: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Mean and standard deviation: from the configuration, else of the manifest, else 0 and 1."""
+    """Return the mean and std from the settings, else from the manifest, else 0 and 1."""
     if field.classes is not None and field.role == "feature":
         return (0.0,), (1.0,)  # tokens
     # bytes are pixels, which share their units; channels of real values may have any
@@ -225,15 +210,15 @@ def _normalization(
 
 
 class Inputs:
-    """Turns arrays from a reader into arrays for the model, in memory that every step reuses.
+    """Convert the arrays of a reader to model inputs and targets, in buffers that are reused.
 
     Args:
-        task: What the model is trained for; it knows the fields.
-        model: It says dtype and backend.
-        rows: What this rank reads of each sample; None: all.
+        task: Defines the input and target fields.
+        model: Determines the dtype and the backend.
+        rows: The rows of each sample that this rank reads. If None, whole samples.
     """
 
-    def __init__(self, task: Task, model: Model, rows: OwnRows | None = None) -> None:
+    def __init__(self, task: Task, model: Model, rows: LocalRows | None = None) -> None:
         self.task = task = task if rows is None else rows.task
         self.model = model
         self.rows = rows
@@ -247,12 +232,14 @@ class Inputs:
 
     @property
     def scalar(self) -> tuple[float, float] | None:
-        """Factor and summand of the one input field; None where fields or channels have more."""
-        one = self._scales[0]
-        return (one.scale, one.shift) if len(self._scales) == 1 and one.scales is None else None
+        """(scale, shift) of the normalization, or None if it differs by field or channel."""
+        first = self._scales[0]
+        return (
+            (first.scale, first.shift) if len(self._scales) == 1 and first.scales is None else None
+        )
 
     def features(self, arrays: Arrays) -> Array:
-        """(n, *shape) floats on the device, (raw - mean) / std; or ids.
+        """Return the inputs on the device: (raw - mean) / std of shape (n, *shape), or ids.
 
         A PyTorch module with several inputs gets a `FieldBatch`, which stands in for the array.
 
@@ -293,15 +280,15 @@ class Inputs:
         return FieldBatch(parts)
 
     def targets(self, arrays: Arrays) -> Array:
-        """What the loss compares with, on the device: int64 classes, or values in `task.dtype`.
+        """Return the targets on the device: int64 classes, or values in `task.dtype`.
 
         Args:
             arrays: The fields of a batch, (n, *field shape).
         """
         values = self.task.targets(arrays)
-        held = self._space.get("targets", values.shape, values.dtype)
-        held[...] = self.ops.stage(values, "targets")
-        return held
+        buffer = self._space.get("targets", values.shape, values.dtype)
+        buffer[...] = self.ops.stage(values, "targets")
+        return buffer
 
 
 def _as_integers(values: NDArray[Any], field: FieldSpec) -> NDArray[np.int64]:
@@ -318,12 +305,12 @@ def _as_integers(values: NDArray[Any], field: FieldSpec) -> NDArray[np.int64]:
 
 
 class Scale:
-    """A normalization, by one number or by one for each channel.
+    """Normalization by a scalar or per-channel mean and standard deviation.
 
     Args:
         mean: One number, or one for each channel (the last axis).
-        std: One number, or one for each channel. With one number only the first mean counts, which
-            models of 0.3.0 have been trained with.
+        std: A scalar, or one value per channel. With a scalar, only the first mean is used, as in
+            models trained by 0.3.0.
     """
 
     def __init__(self, mean: ArrayLike, std: ArrayLike, ops: Ops) -> None:
@@ -338,16 +325,16 @@ class Scale:
             self.means = {kind: ops.to_device(np.array(mean, kind)) for kind in kinds}
 
     def apply(self, raw: Array, out: Array) -> None:
-        """out = (raw - mean) / std, of the same shape."""
+        """Compute out = (raw - mean) / std. Both arrays have the same shape."""
         if out.dtype == np.float64:
             mean, std = map(self.ops.to_device, self._exact)
             self.ops.xp.subtract(raw, mean, out=out, casting="unsafe")
             out /= std
         elif self.scales is not None:
-            # the mean first: data far from 0 keep their digits
+            # Subtract the mean first, to keep the precision of values far from 0.
             mean = self.means[np.result_type(raw.dtype, np.float32)]
-            held = out if out.dtype.itemsize > 2 else None  # raw may be beyond float16
-            centered = self.ops.xp.subtract(raw, mean, out=held, casting="unsafe")
+            buffer = out if out.dtype.itemsize > 2 else None  # raw may be beyond float16
+            centered = self.ops.xp.subtract(raw, mean, out=buffer, casting="unsafe")
             self.ops.xp.multiply(centered, self.scales, out=out, casting="unsafe")
         elif raw.dtype == np.uint8:
             self.ops.scale_u8(raw, out, self.scale, self.shift)

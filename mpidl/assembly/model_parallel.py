@@ -1,4 +1,8 @@
-"""Passes samples through a model that ranks divide, without a way back."""
+"""Inference and data handling for model-parallel models.
+
+`RankSamples` and `LocalRows` select this rank's part of each sample under sequence (spatial)
+parallelism. `DividedForward` runs a forward-only pass through all pipeline stages.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,13 @@ from mpidl.task import FieldSpec, InputSpec, Task
 
 
 class RankSamples:
-    """This rank's part of samples, where several ranks divide them.
+    """This rank's part of each sample under sequence parallelism.
 
     Args:
-        model: The part of this rank.
+        model: This rank's part of the model.
 
     Attributes:
-        input_shapes: What each chunk of this rank gets of a sample.
+        input_shapes: Per-sample shape of this rank's inputs of each chunk.
         output_shapes: Per-sample shape of this rank's outputs of each chunk.
     """
 
@@ -40,7 +44,7 @@ class RankSamples:
         self.divided = division.samples
         self.input_shapes = [chunk.input_shape for chunk in model.chunks]
         self.output_shapes = [chunk.output_shape for chunk in model.chunks]
-        self._rows = self.own_outputs(model.ends.output_shape)[:1]
+        self._rows = self.local_output_shape(model.ends.output_shape)[:1]
         if self.divided is not None:
             places = {id(layer): place for place, layer in enumerate(self.divided.layers)}
             for index, chunk in enumerate(model.chunks):
@@ -52,36 +56,36 @@ class RankSamples:
 
     @property
     def outputs_apart(self) -> bool:
-        """Whether each rank has the outputs of its positions only."""
+        """Whether the outputs stay partitioned, so that each rank has only its positions."""
         return self.divided is not None and self.divided.together == len(self.divided.layers)
 
-    def own_outputs(self, shape: Shape) -> Shape:
-        """What this rank has of outputs, or of targets, of a shape."""
+    def local_output_shape(self, shape: Shape) -> Shape:
+        """Return the shape of this rank's part of an output or target."""
         if self.divided is None or not self.outputs_apart:
             return shape
         return (shape[0] // self.divided.parts.group.size, *shape[1:])
 
     def take_inputs(self, x: Array) -> Array:
-        """This rank's part of inputs (n, ...), which are whole unless the reader has cut them."""
+        """Return this rank's part of inputs (n, ...), unless the reader has selected it."""
         if self.divided is None or tuple(x.shape[1:]) == self.input_shapes[0]:
             return x
-        own: Array = self.divided.parts.take(x, self.ops)
-        return own
+        local: Array = self.divided.parts.take(x, self.ops)
+        return local
 
     def take_targets(self, targets: Array) -> Array:
-        """The targets for the outputs of this rank; see `take_inputs`."""
+        """Return this rank's part of targets (n, ...), unless the reader has selected it."""
         if self.divided is None or not self.outputs_apart or targets.shape[1:2] == self._rows:
             return targets
-        own: Array = self.divided.parts.take(targets, self.ops)
-        return own
+        local: Array = self.divided.parts.take(targets, self.ops)
+        return local
 
     def divide_loss(self, loss: Loss) -> Loss:
-        """The loss of this rank's outputs, where that of a sample is no mean over them."""
+        """Adapt a loss that is not a mean over positions to partitioned outputs."""
         if self.divided is None or not self.outputs_apart:
             return loss
         if getattr(loss, "whole_samples", False):
             raise ConfigError(
-                f"{type(loss).__name__} compares whole samples, which ranks divide here",
+                f"{type(loss).__name__} compares whole samples, but parallel.sequence splits them",
                 setting="parallel.sequence",
                 remedy="set parallel.sequence = 1, or choose the loss relative_l2",
                 agreed=True,
@@ -91,7 +95,7 @@ class RankSamples:
         return DividedRelativeL2(loss, self.divided.parts.group)
 
     def gather(self, outputs: Array, whole: Array) -> None:
-        """Fill whole outputs (n, ...) with those of all ranks. Collective."""
+        """All-gather the partitioned outputs into `whole`, of shape (n, ...). Collective."""
         if self.divided is None or not self.outputs_apart:
             whole[...] = outputs
         else:
@@ -99,12 +103,12 @@ class RankSamples:
 
 
 @dataclass(frozen=True)
-class OwnRows:
-    """The rows of samples that a rank has.
+class LocalRows:
+    """The rows of each sample that this rank reads, for fields too large for one device.
 
     Attributes:
-        task: The task of the run, for samples that have these rows only.
-        fields: Those that are divided: inputs, and targets where outputs stay apart.
+        task: The run's task, adapted to samples that have only these rows.
+        fields: The partitioned fields: the inputs, and the targets if outputs stay partitioned.
     """
 
     task: Task
@@ -113,20 +117,20 @@ class OwnRows:
 
     @property
     def group(self) -> Group:
-        """The ranks that divide the samples."""
+        """The ranks over which each sample is partitioned."""
         assert self.samples.divided is not None
         return self.samples.divided.parts.group
 
     def select(self, reader: Reader | Mixture) -> None:
-        """Let a reader read nothing else."""
+        """Restrict a reader to this rank's rows."""
         names = [name for name in self.fields if name in reader.fields]
         reader.divide(names, Part(self.group.rank, self.group.size))
 
     def join(self, sums: NDArray[np.float64]) -> None:
-        """Make the sums of an evaluation over own rows those over whole samples. Collective.
+        """Combine the evaluation sums of the local rows into sums over whole samples. Collective.
 
         Args:
-            sums: What `Task.add` has summed up; changed in place.
+            sums: The sums of `Task.add`. Modified in place.
         """
         if self.samples.outputs_apart:
             sums[0] /= self.group.size  # the loss of a sample is the mean of those of its parts
@@ -134,10 +138,10 @@ class OwnRows:
             all_reduce(sums, comm=self.group, name="sums over rows")
 
 
-def find_own_rows(task: Task, samples: RankSamples) -> OwnRows | None:
-    """What a rank reads of samples that several divide; None: whole samples.
+def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
+    """Return the rows that this rank reads, or None if it must read whole samples.
 
-    Tokens are read whole: they are small, and each is an input and a target.
+    Token sequences are always read whole: they are small, and each token is also a target.
     """
     divided, apart = samples.divided, samples.outputs_apart
     if divided is None or divided.parts.balanced or task.gives_tokens:
@@ -146,15 +150,15 @@ def find_own_rows(task: Task, samples: RankSamples) -> OwnRows | None:
     fields = [*spec.features, *(spec.target.fields if apart else ())]
     if (apart and not task.has_rows) or any(f.shape[:1] != (parts.length,) for f in fields):
         return None
-    own = type(task)(task.options, _cut(spec, parts.group.size, targets=apart))
+    local_task = type(task)(task.options, _cut(spec, parts.group.size, targets=apart))
     if apart:
-        for metric in own.metrics:
+        for metric in local_task.metrics:
             metric.join = partial(all_reduce, comm=parts.group, name="numbers of samples")
-    return OwnRows(own, samples, tuple(field.name for field in fields))
+    return LocalRows(local_task, samples, tuple(field.name for field in fields))
 
 
 def _cut(spec: InputSpec, parts: int, *, targets: bool) -> InputSpec:
-    """What is known of one of several equal parts of the samples."""
+    """Return the input specification of one of `parts` equal row ranges."""
 
     def cut(field: FieldSpec) -> FieldSpec:
         return replace(field, shape=Part(0, parts).shape(field.shape))
@@ -166,21 +170,20 @@ def _cut(spec: InputSpec, parts: int, *, targets: bool) -> InputSpec:
     return replace(spec, features=tuple(map(cut, spec.features)), target=target)
 
 
-PIECES = 4  # micro-batches for each stage: of m of them, p stages wait (p - 1) / (m + p - 1)
+PIECES = 4  # micro-batches per stage; the bubble of p stages and m of them is (p-1)/(m+p-1)
 
 
 class DividedForward(Forward):
-    """Passes samples through all parts of a model, in micro-batches, so that all stages compute.
+    """A forward-only pass through a model-parallel model, pipelined over micro-batches.
 
     Args:
-        model: The part of this rank.
-        apart: Where ranks divide the samples, each gets the outputs of its own positions; else all
-            get all outputs.
+        model: This rank's part of the model.
+        apart: With sequence parallelism, return only this rank's positions of the outputs.
 
     Attributes:
-        output_shape: The shape of the outputs for a whole sample.
-        own_shape: The shape of what a rank of the last stage computes of them.
-        pieces: Micro-batches of a pass, at most.
+        output_shape: Output shape of a whole sample.
+        own_shape: Shape of the part of an output that one rank of the last stage computes.
+        pieces: Maximum number of micro-batches per pass.
     """
 
     def __init__(self, model: Model, division: Division, *, apart: bool = False) -> None:
@@ -188,35 +191,37 @@ class DividedForward(Forward):
         self.division = division
         self.samples = RankSamples(model, division)
         self.output_shape = model.ends.output_shape
-        self.own_shape = self.samples.own_outputs(self.output_shape)
+        self.own_shape = self.samples.local_output_shape(self.output_shape)
         self.apart = apart
         # ranks with other samples, perhaps fewer, take part in each pass of such models
-        meet = model.always_collective or model.parameters.gathers_in_passes
-        self.pieces = 1 if division.stages.size == 1 or meet else PIECES * division.stages.size
+        is_collective = model.always_collective or model.parameters.gathers_in_passes
+        self.pieces = (
+            1 if division.stages.size == 1 or is_collective else PIECES * division.stages.size
+        )
         self.neighbors = division.neighbors(model.ops)
         self.lending = division.lend(model)
         self._space = model.ops.workspace()
         self._interrupted: tuple[Array | None, list[int], list[tuple[int, int]]] | None = None
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """See `Model.forward`; collective in the replica, whose ranks all have the samples `x`.
+        """Return the outputs on all ranks of the replica, which must all pass `x`. Collective.
 
         Args:
-            x: Whole inputs (n, ...), or what this rank has of them.
-            train: Not possible.
+            x: Whole inputs of shape (n, ...), or this rank's part of them.
+            train: Ignored; there is no backward pass.
         """
         stages, dtype = self.division.stages, self.model.parameters.compute_dtype
-        own = self._space.get("own", (len(x), *self.own_shape), dtype)
-        self.run(x, own)
-        broadcast(own.reshape(-1), comm=stages, root=stages.size - 1, name="outputs")
+        local = self._space.get("own", (len(x), *self.own_shape), dtype)
+        self.run(x, local)
+        broadcast(local.reshape(-1), comm=stages, root=stages.size - 1, name="outputs")
         if self.apart or self.own_shape == self.output_shape:
-            return own, _no_way_back
+            return local, _no_backward
         whole = self._space.get("whole", (len(x), *self.output_shape), dtype)
-        self.samples.gather(own, whole)
-        return whole, _no_way_back
+        self.samples.gather(local, whole)
+        return whole, _no_backward
 
     def run(self, x: Array | None, outputs: Array) -> None:
-        """Let this rank's stages do their part. Collective in the replica.
+        """Run this rank's pipeline stages. Collective within the model replica.
 
         Args:
             x: See `forward`; None on ranks that do not have the first stage.
@@ -256,7 +261,7 @@ class DividedForward(Forward):
         self.neighbors.finish()
 
     def _cut(self, count: int) -> list[int]:
-        """Where samples are cut into micro-batches."""
+        """Return the micro-batch boundaries for `count` samples."""
         pieces = max(1, min(count, self.pieces))
         return [count * index // pieces for index in range(pieces + 1)]
 
@@ -280,12 +285,12 @@ class DividedForward(Forward):
                 raise BackendError("the ranks of the first stage need the samples")
             return self.samples.take_inputs(x[low:high])
         shape, number = self.samples.input_shapes[chunk], stage * len(edges) + index
-        held = self._space.get("input", (high - low, *shape), self.model.parameters.compute_dtype)
-        return self.neighbors.take(held, (stage - 1) % stages.size, ACTIVATIONS, number)
+        buffer = self._space.get("input", (high - low, *shape), self.model.parameters.compute_dtype)
+        return self.neighbors.take(buffer, (stage - 1) % stages.size, ACTIVATIONS, number)
 
 
-def _no_way_back(dy: Array, ready: object = None) -> None:
+def _no_backward(dy: Array, ready: object = None) -> None:
     raise BackendError(
-        "the outputs of a divided model were computed for evaluation",
+        "an evaluation pass of a model-parallel model has no backward pass",
         remedy="train with DividedStep",
     )

@@ -1,4 +1,4 @@
-"""A model of the program's own: settings, and so checkpoints, know it by its file."""
+"""Creates a "file.py:Name" reference for a model that the running program defines."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from mpidl.storage import current_operation
 
 
 def name_model(model: Any, folder: Path) -> Any:
-    """A class, function or module of PyTorch as `[model]` takes it; others as they are.
+    """Convert a class, function or PyTorch module to a value for `[model]`.
 
-    One that the program or notebook itself defines is written to a file of its own. The weights of
-    a module are not written.
+    Other values are returned unchanged. Source code that the script or notebook itself defines is
+    written to a new file. The weights of a module are not written.
 
     Args:
-        model: The model, or a mapping of settings whose `name` it is.
-        folder: Where such files go.
+        model: The model, or a mapping of settings with the model as `name`.
+        folder: The directory for generated files.
 
     Raises:
-        ConfigError: No file can make it again.
+        ConfigError: The model cannot be reproduced from a source file.
     """
     if isinstance(model, Mapping):
         return dict(model) | {"name": name_model(model.get("name"), folder)}
@@ -46,13 +46,13 @@ def name_model(model: Any, folder: Path) -> Any:
 
 
 def is_module(model: Any) -> bool:
-    """Whether this is a module of PyTorch, and no class of them."""
+    """Return whether `model` is an instance of `torch.nn.Module`."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(model, torch.nn.Module)
 
 
 def _name_file(model: Any) -> str:
-    """The name of what an imported file defines; empty: the program itself defines it."""
+    """Return "file.py:Name" for an imported definition; "" if the main program defines it."""
     name = model.__qualname__
     if model.__module__ in ("__main__", "__mp_main__") or not name.isidentifier():
         return ""
@@ -61,7 +61,7 @@ def _name_file(model: Any) -> str:
 
 
 def _keep(text: str, name: str, folder: Path) -> str:
-    """Write a file that is called by its content: runs name it as long as they are there."""
+    """Write source code to a file named after its checksum, and return "file.py:Name"."""
     content = text.encode()
     path = folder / f"{name}-{hashlib.sha256(content).hexdigest()[:12]}.py"
     if not path.is_file() or path.read_bytes() != content:
@@ -72,10 +72,10 @@ def _keep(text: str, name: str, folder: Path) -> str:
 
 
 def name_instance(module: Any, folder: Path) -> str:
-    """The name of a new file in `folder` that makes such a module of PyTorch.
+    """Write a file to `folder` that reconstructs a PyTorch module, and return its reference.
 
     Raises:
-        ConfigError: None can.
+        ConfigError: The module cannot be reconstructed from source code.
     """
     from mpidl.nn.torch.instance import MAKER, write_module
 

@@ -24,10 +24,14 @@ from mpidl.sync.consistency import tensor_checksum
 
 
 class ConstantState:
-    """The frozen parameters of a model that have not changed since `start`.
+    """Track which frozen parameters have not changed since `start`, without always reading all.
+
+    A module may write to a parameter that has no gradient, such as an EMA teacher. Parameters that
+    its code has accessed for writing are checksummed at every check. The others are checksummed at
+    the 1st, 2nd, 4th, 8th, ... check, which finds untracked writes.
 
     Attributes:
-        checksums: The checksums of those that belong to PyTorch modules, by name.
+        checksums: Checksums of the unchanged frozen parameters of PyTorch modules, by name.
         changed: Names of the frozen parameters that have changed.
     """
 

@@ -1,8 +1,8 @@
-"""Checkpoints: one HDF5 file with the flat buffers, written by all ranks, with checksums.
+"""Checkpoints: one HDF5 file with the flat buffers and their checksums, written by all ranks.
 
-A file under its final name is complete: every dataset is there, forced to disk, and its SHA-256
-stands in the metadata. HDF5 alone cannot tell (a killed writer can leave a file that opens and
-reads as zeros).
+A file gets its final name only when every dataset is on disk and its SHA-256 is in the metadata.
+HDF5 alone cannot detect an incomplete file: a killed writer can leave one that opens and reads as
+zeros.
 """
 
 from mpidl.checkpoint.file.format import (

@@ -1,4 +1,4 @@
-"""What a job was made of when it wrote a checkpoint: code, data, environment."""
+"""Provenance of a checkpoint: the code, data and environment of the jobs that trained it."""
 
 from __future__ import annotations
 
@@ -26,39 +26,36 @@ _SUFFIXES = (".py", ".c", ".h", ".cu", ".cuh", ".toml", ".json", ".proto", ".bin
 
 @cache
 def code_digest() -> str:
-    """SHA-256 over names and contents of the package's sources, in hexadecimal.
+    """Return the hexadecimal SHA-256 of the names and contents of mpidl's source files.
 
-    What is compiled from them differs from machine to machine, and is left out.
+    Compiled files are excluded, because they differ between machines.
     """
     root = Path(mpidl.__file__).parent
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for path in sorted(root.rglob("*")):
         if path.suffix in _SUFFIXES and path.is_file() and "__pycache__" not in path.parts:
             content = hashlib.sha256(path.read_bytes()).hexdigest()
-            found.update(f"{path.relative_to(root).as_posix()} {content}\n".encode())
-    return found.hexdigest()
+            digest.update(f"{path.relative_to(root).as_posix()} {content}\n".encode())
+    return digest.hexdigest()
 
 
 def revision() -> str:
-    """The git commit that the package is checked out at; empty: it is installed without git."""
+    """Return the git commit of mpidl's source tree, or "" if it is not a git checkout."""
     top = Path(mpidl.__file__).parent.parent
     try:
         git = top / ".git"
         if git.is_file():  # a worktree: "gitdir: PATH"
             git = top / git.read_text().partition(":")[2].strip()
-        common = (
-            git / (git / "commondir").read_text().strip() if (git / "commondir").is_file() else git
-        )
+        link = git / "commondir"
+        common = git / link.read_text().strip() if link.is_file() else git
         head = (git / "HEAD").read_text().strip()
         name = head.removeprefix("ref: ")
         if name != head:
-            loose = common / name
-            packed = common / "packed-refs"
-            text = loose.read_text() if loose.is_file() else packed.read_text()
-            lines = (
-                [text] if loose.is_file() else [x for x in text.splitlines() if x.endswith(name)]
-            )
-            head = lines[0].split()[0] if lines else ""
+            if (common / name).is_file():
+                head = (common / name).read_text().strip()
+            else:
+                lines = (common / "packed-refs").read_text().splitlines()
+                head = next((line.split()[0] for line in lines if line.endswith(name)), "")
     except (OSError, UnicodeDecodeError):
         return ""
     return head if re.fullmatch("[0-9a-f]{40,64}", head) else ""
@@ -68,13 +65,13 @@ Text = Annotated[str, Meta(max_length=4096)]
 
 
 class JobOrigin(msgspec.Struct, frozen=True):
-    """A job that has trained.
+    """The code, data and environment of one training job.
 
     Attributes:
         code: SHA-256 over the sources of the package.
-        revision: The git commit; empty: not known.
-        data: Folder -> SHA-256 of its manifest, which has those of all files.
-        environment: Versions of what computes, by name.
+        revision: The git commit, or "" if unknown.
+        data: Dataset path -> SHA-256 of its manifest, which has the checksums of all shards.
+        environment: Software versions and hardware, by name.
         samples: The length of the training dataset, in a run with a custom dataset or step.
     """
 
@@ -87,7 +84,7 @@ class JobOrigin(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of(readers: Sequence[Reader], ops: Ops, context: Context) -> JobOrigin:
-        """What this job is made of."""
+        """Describe the current job."""
         environment = {
             "mpidl": mpidl.__version__,
             "python": platform.python_version(),
@@ -106,18 +103,18 @@ class JobOrigin(msgspec.Struct, frozen=True):
         )
 
     def differences(self, now: JobOrigin) -> list[str]:
-        """In what a job of now differs from this one, in words; data by their content alone."""
-        found = []
+        """Describe how `now` differs from this job. Datasets are compared by content only."""
+        changes = []
         if self.code != now.code:
-            found.append(f"the code: {self.code[:16]}, now {now.code[:16]}")
+            changes.append(f"the code: {self.code[:16]}, now {now.code[:16]}")
         if sorted(self.data.values()) != sorted(now.data.values()):
             known = set(now.data.values())
             gone = [folder for folder, digest in self.data.items() if digest not in known]
-            found.append(f"the data: {', '.join(gone) or 'not the same data sets'}")
+            changes.append(f"the data: {', '.join(gone) or 'not the same data sets'}")
         if self.ranks != now.ranks:
-            found.append(f"ranks: {self.ranks}, now {now.ranks}")
+            changes.append(f"ranks: {self.ranks}, now {now.ranks}")
         for name in sorted({*self.environment, *now.environment}):
             then, here = self.environment.get(name, "none"), now.environment.get(name, "none")
             if then != here:
-                found.append(f"{name}: {then}, now {here}")
-        return found
+                changes.append(f"{name}: {then}, now {here}")
+        return changes

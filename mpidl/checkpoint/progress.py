@@ -1,7 +1,7 @@
-"""Tells the batch script of a Python script how far it has come, see `MPIDL_SAVED`.
+"""Records the latest checkpoint of a Python script for its batch script (`MPIDL_SAVED`).
 
-Batch scripts start it again after a crash or the time limit (mpidl/cluster/program.sh), unless the
-ranks came no further than all starts before: it may not resume at all.
+The batch script (mpidl/cluster/program.sh) restarts the program after a crash or the time limit,
+but only if it has made progress: a program might not resume at all.
 """
 
 from __future__ import annotations
@@ -18,39 +18,31 @@ from mpidl.files import write_file
 
 @dataclass(frozen=True)
 class Saved:
-    """A checkpoint of a script.
-
-    Attributes:
-        step: After which it was saved.
-    """
+    """A checkpoint that a script has saved after `step` steps."""
 
     step: int
     path: Path
 
     @property
     def place(self) -> Path:
-        """What later checkpoints of the same training have too: their folder, or the file."""
+        """The path that identifies the run: the directory of numbered files, else the file."""
         return self.path.parent if step_in_name(self.path) >= 0 else self.path
 
 
 def note_saved(path: Path, step: int) -> None:
-    """A checkpoint is complete: note it, unless a later one of the same training is noted.
-
-    Args:
-        step: After which it was saved.
-    """
+    """Record a completed checkpoint, unless a later one of the same run is recorded."""
     if not SAVED.value:
         return
-    noted, own = read_saved(Path(SAVED.value)), Saved(step, path.absolute())
-    if noted is None or noted.place != own.place or noted.step < own.step:
+    noted, new = read_saved(Path(SAVED.value)), Saved(step, path.absolute())
+    if noted is None or noted.place != new.place or noted.step < new.step:
         with suppress(OSError):  # the checkpoint is there all the same
-            write_file(SAVED.value, f"{own.step} {own.path}\n".encode())
+            write_file(SAVED.value, f"{new.step} {new.path}\n".encode())
 
 
 def read_saved(file: Path) -> Saved | None:
-    """The checkpoint that is noted in a file; None if there is none."""
+    """Return the checkpoint recorded in a file, or None if there is none."""
     try:
-        found = re.fullmatch(r"(\d{1,18}) (\S.*)", file.read_text(errors="replace").strip())
+        match = re.fullmatch(r"(\d{1,18}) (\S.*)", file.read_text(errors="replace").strip())
     except OSError:
         return None
-    return Saved(int(found[1]), Path(found[2])) if found else None
+    return Saved(int(match[1]), Path(match[2])) if match else None

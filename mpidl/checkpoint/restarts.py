@@ -1,8 +1,7 @@
-"""Counts starts of a run that led nowhere, so that somebody looks, or another checkpoint is taken.
+"""Detects crash loops: counts restarts without progress, to skip a checkpoint or to stop.
 
-A checkpoint with right checksums may have wrong contents: saved just before a crash that it brings
-back. Batch scripts start a run again after a crash (mpidl/cluster/train.sh), and some crashes come
-again at the same place.
+Batch scripts restart a run after a crash (mpidl/cluster/train.sh), and some crashes recur at the
+same step. A checkpoint with valid checksums can also contain the state that causes the crash.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ NAME = "restarts.json"
 
 
 class Restarts(msgspec.Struct, frozen=True):
-    """Restarts that have not come far enough to prove the checkpoint.
+    """The number of restarts from one checkpoint that failed in their first steps.
 
     Attributes:
         file: Name of the checkpoint.
@@ -35,7 +34,7 @@ class Restarts(msgspec.Struct, frozen=True):
 
 
 def read_restarts(folder: Path) -> Restarts:
-    """What is noted in a folder of checkpoints; nothing where that cannot be read."""
+    """Return the restart count of a checkpoint directory; zero if it is unreadable."""
     try:
         return msgspec.json.decode((folder / NAME).read_bytes(), type=Restarts)
     except (OSError, *UNDECODABLE):
@@ -43,46 +42,38 @@ def read_restarts(folder: Path) -> Restarts:
 
 
 def note_restart(path: Path) -> None:
-    """A run is about to go on from a checkpoint."""
+    """Count a restart from a checkpoint."""
     before = read_restarts(path.parent)
     count = before.count + 1 if before.file == path.name else 1
     write_file(path.parent / NAME, msgspec.json.encode(Restarts(path.name, count)))
 
 
 def forget_restarts(folder: Path) -> None:
-    """The run has gone on."""
+    """Reset the count of failed restarts after the run has made progress."""
     (folder / NAME).unlink(missing_ok=True)
 
 
 def give_up_bad(folder: Path) -> None:
-    """Rename the newest checkpoint if too many restarts from it have failed, and there is another.
-
-    Args:
-        folder: The folder of the checkpoints.
-    """
-    noted, found = read_restarts(folder), list_checkpoints(folder)
-    if len(found) < 2 or noted.file != found[0].name or noted.count < MOST:
+    """Rename the newest checkpoint to *.bad after too many failed restarts, if another exists."""
+    noted, paths = read_restarts(folder), list_checkpoints(folder)
+    if len(paths) < 2 or noted.file != paths[0].name or noted.count < MOST:
         return
-    bad = found[0].with_name(found[0].name + ".bad")
-    rename_checkpoint(found[0], bad)
+    bad = paths[0].with_name(paths[0].name + ".bad")
+    rename_checkpoint(paths[0], bad)
     forget_restarts(folder)
     logger.status(
-        f"WARNING: {noted.count} restarts from {found[0].name} have failed in their first steps: "
+        f"WARNING: {noted.count} restarts from {paths[0].name} have failed in their first steps: "
         f"passing over it; to try it once more, use --resume-from {bad}"
     )
 
 
 def name_in_memory(step: int) -> str:
-    """What a state in memory is called here."""
+    """Return the name under which restarts from an in-memory snapshot are counted."""
     return f"step {step} in memory"
 
 
 def bad_in_memory(folder: Path) -> int:
-    """The step of a state in memory from which too many restarts have failed; -1: there is none.
-
-    Args:
-        folder: The folder of the checkpoints.
-    """
+    """Return the step of an in-memory snapshot with too many failed restarts, or -1."""
     noted = read_restarts(folder)
     step = noted.file.removeprefix("step ").removesuffix(" in memory")
     if noted.count < MOST or not step.isdecimal() or noted.file != name_in_memory(int(step)):
@@ -94,11 +85,11 @@ def bad_in_memory(folder: Path) -> int:
 
 
 class Attempts(msgspec.Struct, frozen=True):
-    """What is known of the last jobs.
+    """The number of consecutive jobs that crashed without making progress.
 
     Attributes:
-        step: From which the one that had come furthest began; -1: from scratch.
-        count: Jobs since then that did not end in order, with that one.
+        step: The highest step that a job has resumed from; -1 for a start from scratch.
+        count: Jobs that did not end cleanly, counting from the first that resumed at `step`.
     """
 
     step: int = -2
@@ -106,7 +97,7 @@ class Attempts(msgspec.Struct, frozen=True):
 
 
 def read_attempts(folder: Path) -> Attempts:
-    """What is noted in a folder of checkpoints; nothing where that cannot be read."""
+    """Return the attempt count of a checkpoint directory; zero if it is unreadable."""
     try:
         return msgspec.json.decode((folder / ATTEMPTS).read_bytes(), type=Attempts)
     except (OSError, *UNDECODABLE):
@@ -114,10 +105,10 @@ def read_attempts(folder: Path) -> Attempts:
 
 
 def note_attempt(folder: Path, step: int) -> None:
-    """A job is about to go on from `step`, or from scratch (-1).
+    """Count a job that resumes from `step`, or starts from scratch (-1).
 
     Raises:
-        CheckpointError: The last ones have all ended without coming further.
+        CheckpointError: Too many consecutive jobs have made no progress.
     """
     before = read_attempts(folder)
     count = before.count + 1 if step <= before.step else 1
@@ -133,5 +124,5 @@ def note_attempt(folder: Path, step: int) -> None:
 
 
 def forget_attempts(folder: Path) -> None:
-    """The job has ended in order."""
+    """Reset the attempt count after a job has ended cleanly."""
     (folder / ATTEMPTS).unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""How often to save, and which checkpoints a folder holds: finding, keeping, setting aside."""
+"""Checkpoint directories: naming, finding, retention, and the optimal checkpoint interval."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ _NAME = re.compile(r"step-(\d{8,})\.h5")
 
 
 def checkpoint_path(folder: Path, step: int) -> Path:
-    """The file of the checkpoint after `step` steps."""
+    """Return the path of the checkpoint after `step` steps."""
     return folder / f"step-{step:08d}.h5"
 
 
 def step_in_name(path: Path | str) -> int:
-    """The step of a checkpoint by its file name; -1 if that is not one."""
+    """Return the step in a checkpoint's file name, or -1 if the name has another form."""
     match = _NAME.fullmatch(Path(path).name)
     return int(match.group(1)) if match else -1
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
-    """The checkpoints in `folder`, newest first; best.h5 is not among them.
+    """Return the checkpoints in `folder`, newest first, excluding best.h5.
 
     Raises:
         OSError: The folder cannot be read.
@@ -42,15 +42,16 @@ def list_checkpoints(folder: Path) -> list[Path]:
         names = [entry.name for entry in os.scandir(folder)]
     except FileNotFoundError:
         return []
-    found = [name for name in names if _NAME.fullmatch(name)]
-    return [folder / name for name in sorted(found, key=step_in_name, reverse=True)]
+    matching = [name for name in names if _NAME.fullmatch(name)]
+    return [folder / name for name in sorted(matching, key=step_in_name, reverse=True)]
 
 
 def find(path: Path) -> Path:
-    """The checkpoint file that `path` means.
+    """Resolve a path to a checkpoint file.
 
     Args:
-        path: A checkpoint, or the output folder of a run: its best, else its latest checkpoint.
+        path: A checkpoint, or a run directory, which resolves to best.h5 or else the newest
+            checkpoint.
     """
     if path.is_file():
         return path
@@ -67,13 +68,13 @@ def find(path: Path) -> Path:
 
 
 def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None:
-    """Delete what a new checkpoint makes needless.
+    """Delete old checkpoints after a new one has been written. best.h5 is always kept.
 
     Args:
-        path: The new one.
-        keep: How many of the newest ones stay.
-        every: Those after a multiple of so many steps stay too; 0: they do not.
-        best: Whether best.h5, which always stays, becomes the new one.
+        path: The new checkpoint.
+        keep: Number of newest checkpoints to keep.
+        every: Also keep the checkpoints whose step is a multiple of this. 0 disables it.
+        best: Link the new checkpoint as best.h5.
     """
     if best:
         link_best(path)
@@ -85,14 +86,14 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
 
 
 def link_best(path: Path) -> None:
-    """Give a checkpoint the second name best.h5."""
+    """Link a checkpoint as best.h5."""
     _link(path, path.with_name(BEST))
 
 
 def keep_former(path: Path) -> None:
-    """Give a checkpoint of an earlier release a second name, which `retain` leaves alone.
+    """Link a checkpoint of an earlier release as *.former, which `retain` never deletes.
 
-    That release can go on from there.
+    The user can then return to that release.
     """
     name = path.with_name(f"{path.name}.former")
     if not name.exists():
@@ -100,7 +101,7 @@ def keep_former(path: Path) -> None:
 
 
 def _link(path: Path, name: Path) -> None:
-    """Give a checkpoint a second name; a copy where the file system has no hard links."""
+    """Hard-link a checkpoint atomically, or copy it if the file system has no hard links."""
     if (signature := signature_path(path)).is_file():
         shutil.copyfile(signature, signature_path(name))  # each may be signed anew
     partial = partial_path(name)
@@ -113,7 +114,7 @@ def _link(path: Path, name: Path) -> None:
 
 
 class HasMeta(Protocol):
-    """Something loaded from a checkpoint."""
+    """An object loaded from a checkpoint."""
 
     @property
     def meta(self) -> Meta:
@@ -124,37 +125,36 @@ T = TypeVar("T", bound=HasMeta)
 
 
 def load_latest(folder: Path, warn: Callable[[str], None]) -> Checkpoint:
-    """The newest checkpoint that is intact, as `newest_intact` chooses."""
+    """Load the newest intact checkpoint; see `newest_intact`."""
     with route_messages(warn):
         return newest_intact(folder, list_checkpoints(folder), read_checkpoint)[1]
 
 
 def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]) -> tuple[Path, T]:
-    """The newest checkpoint that is intact, and that is let in.
+    """Load the newest checkpoint that is intact and passes the signature check.
 
-    A damaged one is passed over, with a warning that says how many steps are lost; so is one that
-    is not signed where it has to be, as a job leaves it that was killed before it could. One that
-    cannot be read now (locked, no permission, an I/O error, a newer format) is not: an earlier one
-    would silently throw work away.
+    A corrupt or unsigned checkpoint (a job can be killed before it signs) is skipped with a warning
+    about the lost steps. A checkpoint that is only unreadable now (locked, no permission, an I/O
+    error, a newer format) raises instead, because skipping it would silently discard work.
 
     Args:
-        folder: The folder of the checkpoints.
-        paths: They, newest first.
-        load: Loads and verifies one.
+        folder: The checkpoint directory.
+        paths: The candidates, newest first.
+        load: Loads and verifies one checkpoint.
 
     Returns:
-        The file, and what was loaded.
+        The path, and the result of `load`.
 
     Raises:
-        CheckpointError: There is none, or one cannot be read now.
+        CheckpointError: No checkpoint is usable, or one is currently unreadable.
     """
     newest_damaged: Path | None = None
     remedy: str = MessageText("train without ", Option("--resume"))
     for path in paths:
         try:
-            found = load(path)
-            if found.meta.step != step_in_name(path):  # a former state under a newer name
-                what = f"is of step {found.meta.step}: it was renamed"
+            loaded = load(path)
+            if loaded.meta.step != step_in_name(path):  # a former state under a newer name
+                what = f"is of step {loaded.meta.step}: it was renamed"
                 raise DamagedCheckpoint(what, file=path, remedy="name it as it was")
         except (DamagedCheckpoint, NotAdmitted) as error:
             logger.status(f"WARNING: passing over {error.where}: {error.what}")
@@ -163,24 +163,24 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
                 remedy = error.remedy
             continue
         if newest_damaged:
-            lost = step_in_name(newest_damaged) - found.meta.step
+            lost = step_in_name(newest_damaged) - loaded.meta.step
             logger.status(
                 f"WARNING: {lost} step(s) are lost: the newest intact checkpoint is that of step "
-                f"{found.meta.step}"
+                f"{loaded.meta.step}"
             )
-        return path, found
+        return path, loaded
     raise CheckpointError("no usable checkpoint found", file=folder, remedy=remedy, agreed=True)
 
 
 def set_aside_later(folder: Path, loaded: Path, step: int) -> list[Path]:
-    """Rename the checkpoints of later steps than the one that a run resumes from.
+    """Rename the checkpoints after the step that a run resumes from to *.superseded.
 
-    They are damaged, or belong to another course of the run. Left in place they would count as the
-    newest ones, and what this run writes would be deleted in their favor. So would a best.h5 of
-    the other course: the next one, though worse, would replace it.
+    They are corrupt or belong to an abandoned branch of the run. Left in place, they would count as
+    the newest, and `retain` would delete the new checkpoints instead. A later best.h5 is renamed
+    too, because a worse one could overwrite it.
 
     Args:
-        folder: The folder of the checkpoints.
+        folder: The checkpoint directory.
         loaded: The file that the run resumes from.
     """
     later = [
@@ -203,7 +203,7 @@ def rename_checkpoint(path: Path, name: Path) -> None:
 def _set_aside(path: Path, step: int) -> None:
     aside = path.with_name(path.name + ".superseded")
     number = 1
-    while aside.exists():  # of a course before that one
+    while aside.exists():  # from an earlier abandoned branch
         number += 1
         aside = path.with_name(f"{path.name}.superseded-{number}")
     rename_checkpoint(path, aside)
@@ -211,33 +211,30 @@ def _set_aside(path: Path, step: int) -> None:
 
 
 def adopt(folder: Path, loaded: Path, step: int) -> Path:
-    """Make the file that a run resumes from a checkpoint of its own.
+    """Link the file that a run resumes from into its checkpoint directory; return the new path.
 
-    best.h5, a *.bad one or one of another folder is none that the next job would find, should this
-    one crash before it has saved again.
+    If this job crashes before its first save, the next job would not find best.h5, a *.bad file or
+    a file in another directory.
 
     Args:
-        folder: The folder of the checkpoints.
+        folder: The checkpoint directory.
         loaded: The file that the run resumes from.
-
-    Returns:
-        Its name in the folder.
     """
-    own = checkpoint_path(folder, step)
-    if own.exists() and own.samefile(loaded):
-        return own
+    target = checkpoint_path(folder, step)
+    if target.exists() and target.samefile(loaded):
+        return target
     folder.mkdir(parents=True, exist_ok=True)
-    if own.exists():
-        _set_aside(own, step)
+    if target.exists():
+        _set_aside(target, step)
     for file in frozen_files(loaded):
         if not (folder / file.name).exists() or not file.samefile(folder / file.name):
             _link(file, folder / file.name)
-    _link(loaded, own)
-    return own
+    _link(loaded, target)
+    return target
 
 
 def best_interval(cost: float, between_failures: float) -> float:
-    """The time to work between two checkpoints that loses the least time in the long run.
+    """Return the checkpoint interval in seconds that minimizes the expected lost time.
 
     Daly (2006), "A higher order estimate of the optimum checkpoint interval for restart dumps",
     equation 37, which refines the square root of Young (1974).

@@ -1,4 +1,4 @@
-"""Reads the settings stored in a checkpoint, which are not the user's own and are not trusted."""
+"""Reads the settings stored in a checkpoint, which are untrusted input."""
 
 from __future__ import annotations
 

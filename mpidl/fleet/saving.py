@@ -19,7 +19,7 @@ from mpidl.assembly.python_state import modules_of
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, say_dropped
+from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, log_dropped
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig, SyncConfig
 from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
@@ -242,7 +242,7 @@ class LoopCheckpoints:
             self.strategy.start()
             self.load_state(state)
             unused = [name for name in state.names() if name.startswith("strategy.")]
-            say_dropped(unused, "the loop has other settings now")
+            log_dropped(unused, "the loop has other settings now")
         decoded = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
         return Resumed(snapshot.meta.step, decoded, path), taken
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.assembly.build import build_for_data
 from mpidl.assembly.inputs import Inputs
-from mpidl.assembly.model_parallel import DividedForward, find_own_rows
+from mpidl.assembly.model_parallel import DividedForward, find_local_rows
 from mpidl.backend import Array, create_ops
 from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.settings import read_stored_config
@@ -75,7 +75,7 @@ class DividedPredictor(Predictor):
                 self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
             self.inputs = Inputs(self.task, self.model)
             self.through = DividedForward(self.model, division)
-            rows = find_own_rows(self.task, self.through.samples)
+            rows = find_local_rows(self.task, self.through.samples)
             self.through.apart = rows is not None
             self.own_inputs = Inputs(self.task, self.model, rows)
         load_part(self.model, division, snapshot, context)

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data, build_loss, refuse_other_parameters
+from mpidl.assembly.build import build_for_data, build_loss, check_same_parameters
 from mpidl.assembly.custom.build import build_step_model
 from mpidl.assembly.inputs import Inputs
 from mpidl.assembly.python_state import load_python_state, python_state_of
@@ -149,7 +149,7 @@ class Predictor:
                 build_for_data(self.config.model, task, self.ops),
                 self.model.parameters,
             )
-        refuse_other_parameters(self.model, model)
+        check_same_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
         model.parameters.untouched = False
         load_python_state(model, python_state_of(self.model))

@@ -27,7 +27,7 @@ from mpidl.nn.frozen import TORCH
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.own.code import Code, explain
-from mpidl.own.signature import OwnOptions, make_options, parameters_of
+from mpidl.own.signature import CustomOptions, make_options, parameters_of
 
 GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of classes or channels"}
 TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every model")
@@ -51,7 +51,7 @@ def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
         _stored_kernels.reset(token)
 
 
-class ModuleOptions(OwnOptions, frozen=True):
+class ModuleOptions(CustomOptions, frozen=True):
     """Options that apply to every PyTorch module.
 
     Attributes:

@@ -1,1 +1,1 @@
-"""Code of a user's own that settings name: found, read, compared with its checksum, executed."""
+"""Loads user code that settings refer to: lookup, consent, checksums and execution."""

@@ -37,7 +37,7 @@ _copy_folders: dict[Path, None] = {}
 
 @contextmanager
 def agreed() -> Iterator[None]:
-    """A block that reads settings which rank 0 has from the user, and has sent to this rank."""
+    """Trust the settings read within the block, which rank 0 has from the user and broadcast."""
     token = _agreed.set(True)
     try:
         yield
@@ -52,7 +52,7 @@ def is_agreed() -> bool:
 
 @contextmanager
 def guarded(guard: Guard) -> Iterator[None]:
-    """A block in which files with code are read within `guard`, which refuses unsigned ones."""
+    """Read code files under `guard` within the block; it may reject unsigned files."""
     token = _guard.set(guard)
     try:
         yield
@@ -76,7 +76,7 @@ def _with_data_checksums(section: Mapping[str, Any]) -> dict[str, Any]:
     for key in DATA_CODE_KEYS:
         value = section.get(key)
         names = value if isinstance(value, list | tuple) else [value]
-        if any(is_code(name) and "://" not in name for name in names):
+        if any(is_code(name) and "://" not in str(name) for name in names):
             checksums[key] = checksums.get(key) or NO_CHECKSUM
     return {**section, "code": checksums} if checksums else dict(section)
 

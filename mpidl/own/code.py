@@ -1,6 +1,6 @@
-"""Code of a user's own that settings name: "net.py:Net", or "package.module:Net".
+"""Reads and executes user code that settings name as "net.py:Net" or "package.module:Net".
 
-A file is read once: what is compared with a checksum is what runs.
+A file is read only once, so the content that is checksummed is the content that runs.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _files: dict[Path, set[str]] = {}  # for each executed file, its path and those 
 
 
 def is_code(name: object) -> bool:
-    """Whether a setting names code, and not something that is registered."""
+    """Return whether a setting refers to user code instead of a registered name."""
     return isinstance(name, str) and (":" in name or name.endswith(SUFFIX))
 
 
 @dataclass(frozen=True)
 class Code:
-    """A file with code.
+    """The content of a user's source file, and the name that refers to it.
 
     Attributes:
         name: The code as settings name it, "FILE.py:NAME" or "MODULE:NAME".
@@ -87,7 +87,7 @@ class Code:
 
     @property
     def attribute(self) -> str:
-        """What of the file is meant."""
+        """The name of the class or function within the file."""
         return self.name.rpartition(":")[2]
 
     def load(self, *, any_object: bool = False) -> Any:
@@ -103,10 +103,10 @@ class Code:
         complete = self if self.imports else self.with_current_imports()
         original = self.original or self.path
         module = _execute(replace(complete, name=f"{source}:", original=original))
-        found = getattr(module, attribute, None)
-        if callable(found) or (any_object and found is not None):
-            return found
-        own = [
+        target = getattr(module, attribute, None)
+        if callable(target) or (any_object and target is not None):
+            return target
+        defined = [
             key
             for key, value in vars(module).items()
             if callable(value) and getattr(value, "__module__", "") == module.__name__
@@ -114,7 +114,7 @@ class Code:
         raise ConfigError(
             f"there is no class or function {attribute!r}",
             file=self.path,
-            remedy=nearest(attribute, own, f"{source}:"),
+            remedy=nearest(attribute, defined, f"{source}:"),
         )
 
 
@@ -128,7 +128,7 @@ def split_name(name: str, setting: str) -> tuple[str, str]:
     if not source or not attribute.isidentifier():
         example = f"{source or name.strip(':')}:Net"
         raise ConfigError(
-            f"{setting} is {name!r}: it does not say what to take from that file",
+            f"{setting} is {name!r}, but must also name a class or function in that file",
             setting=setting,
             remedy=f'write the name of the class or function after a colon: "{example}"',
         )
@@ -157,13 +157,13 @@ def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = 
             setting=setting,
             file=source,
             remedy="paths are relative to the working directory; a module must be installed, or "
-            "lie in a folder of PYTHONPATH",
+            "be on PYTHONPATH",
         )
     return read_file(name, path, guard)
 
 
 def read_file(name: str, path: Path, guard: Guard) -> Code:
-    """Read the file `path` as the one that a setting means by `name`."""
+    """Read `path` as the source file of the code reference `name`."""
     with guard(path), reading(path):
         return Code(name, path, path.read_bytes())
 
@@ -171,7 +171,9 @@ def read_file(name: str, path: Path, guard: Guard) -> Code:
 @cache
 def _execute(code: Code) -> types.ModuleType:
     """Execute the checked content of a file, whichever of its classes or functions is meant."""
-    _files[code.path] = {str(file) for file in (code.path, *(one.path for one in code.imports))}
+    _files[code.path] = {
+        str(file) for file in (code.path, *(imported.path for imported in code.imports))
+    }
     original = code.original or code.path
     if not code.module:
         extend_search_path(original)
@@ -236,7 +238,7 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
 
 
 def _remedy(error: Exception) -> str:
-    """What to do about a file that cannot be executed."""
+    """Return the advice for an error that executing a file has raised."""
     package = (getattr(error, "name", None) or "").partition(".")[0]
     if isinstance(error, ImportError) and package in EXTRAS:
         return pip_install(EXTRAS[package])
@@ -244,10 +246,10 @@ def _remedy(error: Exception) -> str:
 
 
 def explain(error: BaseException, path: Path | None = None) -> str:
-    """An error of somebody's code: its kind, first line, and where it was raised.
+    """Summarize an exception from user code: its type, first line and source location.
 
     Args:
-        path: The file; None: any that settings have named.
+        path: The file whose line to report. If None, any user file that has been executed.
     """
     text = next(iter(str(error).strip().splitlines()), "")
     files = set().union(*_files.values()) if path is None else _files.get(path, {str(path)})

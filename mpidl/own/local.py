@@ -1,4 +1,4 @@
-"""Tells the user's own files from the standard library, installed packages and mpidl."""
+"""Distinguishes the user's files from the standard library, installed packages and mpidl."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Registries that also take code of a user's own, and sections that choose from them."""
+"""Registries and settings sections that accept user code in addition to built-in names."""
 
 from __future__ import annotations
 
@@ -18,13 +18,10 @@ T = TypeVar("T")
 
 
 class OpenRegistry(Registry[T]):
-    """A registry that also takes names of code, see `mpidl.own.code`.
+    """A `Registry` that also accepts references to user code, such as "net.py:Net".
 
     Args:
-        kind: See `Registry`.
-        setting: See `Registry`.
-        entries: See `Registry`.
-        adapter: "package.module:name" of what makes an implementation of a `Code`.
+        adapter: "package.module:name" of the function that turns a `Code` into a registry entry.
 
     Attributes:
         codes: The most recently read version of each name.
@@ -38,14 +35,13 @@ class OpenRegistry(Registry[T]):
         self._adapted: dict[Code, T] = {}
 
     def find(self, name: str, sha256: str = "") -> Code:
-        """Read the code that a name stands for, as it is now.
+        """Read the current version of the code that a name refers to.
 
         Args:
-            name: See `mpidl.own.code`.
-            sha256: Checksum that it must have; empty: any.
+            sha256: The required checksum; "" accepts any.
 
         Raises:
-            ConfigError: It may not run, see `find_code`.
+            ConfigError: The code is not allowed to run, see `find_code`.
         """
         code = self.codes[name] = find_code(name, sha256, self.setting)
         self._versions[name, code.sha256] = code
@@ -56,7 +52,7 @@ class OpenRegistry(Registry[T]):
         return self._versions.get((name, sha256)) or self.find(name, sha256)
 
     def __getitem__(self, name: str) -> T:
-        """As `Registry`; code is executed here, once."""
+        """Return an entry. User code is executed on first access."""
         if not is_code(name):
             return super().__getitem__(name)
         return self.adapt(self.codes.get(name) or self.find(name))
@@ -73,7 +69,7 @@ class OpenRegistry(Registry[T]):
         return is_code(name) or super().__contains__(name)
 
     def check(self, name: Any, where: str = "") -> None:
-        """As `Registry`; code is looked for when it is used."""
+        """Reject an unknown built-in name. User code is checked when it is loaded."""
         if not is_code(name):
             super().check(name, where)
 
@@ -82,8 +78,8 @@ class OpenChoice(Choice, frozen=True):
     """A section that chooses from an `OpenRegistry`.
 
     Attributes:
-        code: SHA-256 of the file that `name` names, where that is code of your own. Set by itself:
-            checkpoints have it, and use no other code.
+        code: SHA-256 of the file that `name` refers to, if that is custom code. Set automatically.
+            Checkpoints store it and run no other code.
     """
 
     SECTION: ClassVar[str]
@@ -113,13 +109,13 @@ class OpenChoice(Choice, frozen=True):
         return registry[getattr(self, self.KEY)]
 
     def check_same(self, before: Mapping[str, Any], where: str) -> None:
-        """Refuse to go on with a run whose code was another one.
+        """Reject resuming a run whose custom code has changed.
 
         Args:
-            before: The section of the run.
+            before: This section as stored in the checkpoint.
 
         Raises:
-            ConfigError: The file has changed; on every rank.
+            ConfigError: The file has changed; on all ranks.
         """
         known = before.get("code", "")
         if known and self.code and known != self.code:
@@ -139,7 +135,7 @@ class OpenChoice(Choice, frozen=True):
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """As `Choice.read`; code must be there, and be what it was."""
+        """Parse the section. Custom code must exist and match its checksum, if one is given."""
         name, registry = tree.get(cls.KEY, ""), cls.REGISTRY
         if is_code(name) and isinstance(registry, OpenRegistry):
             tree = {**tree, "code": registry.find(name, str(tree.get("code", ""))).sha256}
@@ -149,7 +145,7 @@ class OpenChoice(Choice, frozen=True):
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
-        """As `Choice`; what others would not take either is a mistake about this code."""
+        """Handle an unknown key; for custom code, report it as an unknown argument."""
         try:
             super()._unused(key, value, name, place, known)
         except ConfigError as error:
@@ -161,15 +157,15 @@ class OpenChoice(Choice, frozen=True):
             ) from error
 
     def found(self) -> Code | None:
-        """The code as it was read; None: something registered is chosen."""
+        """Return the custom code, or None if a built-in name is selected."""
         name, registry = getattr(self, self.KEY), self.REGISTRY
         if not (self.code and is_code(name) and isinstance(registry, OpenRegistry)):
             return None
         return registry.version(name, self.code)
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Choice.to_tree`."""
-        found = super().to_tree()
+        """Return the section as a dict, omitting an empty `code`."""
+        tree = super().to_tree()
         if not self.code:
-            del found["code"]
-        return found
+            del tree["code"]
+        return tree

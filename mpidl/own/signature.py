@@ -1,4 +1,4 @@
-"""Options from the signature of somebody's class or function: names, types and defaults."""
+"""Derives settings (names, types and defaults) from the signature of a user's class or function."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from mpidl.options import Section, fields_of
 PLAIN = (bool, int, float, str)
 
 
-class OwnOptions(Section, frozen=True):
-    """Options of code that is not ours; those that are not given have the defaults of that code."""
+class CustomOptions(Section, frozen=True):
+    """Arguments for user code. Unset options take the defaults of that code."""
 
     @property
     def given(self) -> dict[str, Any]:
-        """Those that are."""
+        """The options that are set, by name."""
         values = ((field.name, getattr(self, field.name)) for field in fields_of(type(self)))
         return {name: value for name, value in values if value is not msgspec.UNSET}
 
     def to_tree(self) -> dict[str, Any]:
-        """As `Section.to_tree`, of what is given."""
+        """Return the options that are set, as plain values."""
         return {name: msgspec.to_builtins(value) for name, value in self.given.items()}
 
 
 def parameters_of(function: Callable[..., Any]) -> dict[str, inspect.Parameter]:
-    """What can be passed to a function or class by name."""
+    """Return the parameters of a function or class that can be passed by keyword."""
     kinds = inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY
-    found = inspect.signature(function).parameters
-    return {name: one for name, one in found.items() if one.kind in kinds}
+    parameters = inspect.signature(function).parameters
+    return {name: parameter for name, parameter in parameters.items() if parameter.kind in kinds}
 
 
 def make_options(
@@ -41,36 +41,37 @@ def make_options(
     known: Mapping[str, Any],
     taken: Mapping[str, Any],
     where: str,
-    more: type[OwnOptions] = OwnOptions,
-) -> type[OwnOptions]:
-    """The section of settings that passes arguments to a function or class.
+    more: type[CustomOptions] = CustomOptions,
+) -> type[CustomOptions]:
+    """Create the settings section that passes arguments to a function or class.
 
     Args:
-        known: Arguments that it gets anyway, and that no setting has to name.
-        taken: Names that settings beside these options have already.
-        more: Further options; where the function has an argument of that name, it gets it.
+        known: Arguments that mpidl supplies, so that they are optional in the settings.
+        taken: Names that other settings of the same section already use.
+        more: Base class with further options. The function receives those that it has a parameter
+            for.
 
     Raises:
-        ConfigError: It needs an argument that no setting can give.
+        ConfigError: A required argument has the name of another setting.
     """
     hints = _hints(function)
     fields: list[Any] = []
-    for name, one in parameters_of(function).items():
-        optional = one.default is not one.empty or name in known
+    for name, parameter in parameters_of(function).items():
+        optional = parameter.default is not parameter.empty or name in known
         if name in taken or not name.isidentifier() or name.startswith("_"):
             if not optional and name in taken and taken[name]:
                 what = f"the argument {name!r} has the name of another setting of that section"
                 raise ConfigError(what, where=where, remedy="rename it, or give it a default")
             continue
-        kind = _settable(hints.get(name), one.default)
+        kind = _settable(hints.get(name), parameter.default)
         fields.append((name, kind, msgspec.UNSET) if optional else (name, kind))
-    made = msgspec.defstruct("own_options", fields, bases=(more,), frozen=True, kw_only=True)
-    made.__doc__ = inspect.getdoc(function)
-    return typing.cast("type[OwnOptions]", made)
+    section = msgspec.defstruct("own_options", fields, bases=(more,), frozen=True, kw_only=True)
+    section.__doc__ = inspect.getdoc(function)
+    return typing.cast("type[CustomOptions]", section)
 
 
 def _hints(function: Callable[..., Any]) -> dict[str, Any]:
-    """Types of the arguments, where they can be found out."""
+    """Return the type hints of the arguments, or none if they cannot be resolved."""
     inner = function.__init__ if inspect.isclass(function) else function  # type: ignore[misc]
     try:
         return typing.get_type_hints(inner, include_extras=True)
@@ -79,7 +80,7 @@ def _hints(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _settable(hint: Any, default: Any) -> Any:
-    """The type of a setting for an argument: any, where it says none that settings can have."""
+    """Return the type of an argument's setting; `Any` if settings cannot express its hint."""
     if hint is None:
         return type(default) if type(default) in PLAIN else Any
     try:

@@ -1,7 +1,7 @@
-"""What a program or notebook defines, as a file of its own: a class or function, and all it uses.
+"""Extracts a class or function of a script or notebook, with its dependencies, into a source file.
 
-A run finds such a file again without running the program. Source texts are what Python itself keeps
-for its error messages.
+A run can then rebuild its model without executing the program. The source code comes from
+`linecache`, which Python keeps for tracebacks.
 """
 
 from __future__ import annotations
@@ -28,24 +28,25 @@ _PARTS = (staticmethod, classmethod)
 
 
 class Unwritable(Exception):
-    """Why something cannot be written down."""
+    """An object cannot be reproduced as source code. The message gives the reason."""
 
 
 def write_source(thing: Callable[..., Any]) -> str:
-    """The text of a file that defines `thing` under its own name.
+    """Return the source of a file that defines `thing` under its own name.
 
     Args:
-        thing: A class or function of the program that runs.
+        thing: A class or function of the running program.
 
     Raises:
-        ConfigError: Its source is not known, or it uses something that no text can make again.
+        ConfigError: Its source is unavailable, or it uses a value that source code cannot
+            reproduce.
     """
-    found = Definitions()
+    definitions = Definitions()
     name = thing.__name__
     try:
         if not name.isidentifier():
             raise Unwritable("it has no name")
-        found.add(name, thing)
+        definitions.add(name, thing)
     except Unwritable as error:
         shown = name if name.isidentifier() else "Net"
         raise ConfigError(
@@ -53,16 +54,16 @@ def write_source(thing: Callable[..., Any]) -> str:
             f"{error}",
             where="mpidl.fit",
             remedy="write it into a file of its own, such as net.py (in a notebook: %%writefile "
-            f'net.py), and say model="net.py:{shown}"',
+            f'net.py), and pass model="net.py:{shown}"',
         ) from None
-    return found.text()
+    return definitions.text()
 
 
 class Definitions:
-    """Collects definitions, each behind those that it needs.
+    """Collect definitions in dependency order.
 
     Args:
-        whole: Also what other files of the program define, in place of importing them.
+        whole: Also inline definitions from the program's other files, instead of importing them.
     """
 
     def __init__(self, *, whole: bool = False) -> None:
@@ -73,15 +74,15 @@ class Definitions:
         self._future = False
 
     def text(self) -> str:
-        """The whole file."""
+        """Return the source of the whole file."""
         future = [FUTURE] if self._future else []
         return "\n\n".join(["\n".join([*future, *self._imports]), *self._lines]).strip() + "\n"
 
     def add(self, name: str, value: Any) -> None:
-        """Let `name` mean `value`.
+        """Add an import, definition or constant that binds `name` to `value`.
 
         Raises:
-            Unwritable: Nothing can be written that does.
+            Unwritable: The value cannot be reproduced as source code.
         """
         if name in self._known:
             if self._known[name] is not value:
@@ -105,7 +106,7 @@ class Definitions:
         if value.__name__ != name:
             text += f"\n\n{name} = {value.__name__}"
         flag = __future__.annotations.compiler_flag
-        self._future |= any(one.__code__.co_flags & flag for one in functions)
+        self._future |= any(function.__code__.co_flags & flag for function in functions)
         for used in sorted(_free_names(symtable.symtable(text, name, "exec"))):
             if used not in (name, value.__name__):
                 for scope in map(_scope, functions):
@@ -116,20 +117,20 @@ class Definitions:
 
 
 def _functions(value: Any) -> Iterator[types.FunctionType]:
-    """Itself, or the functions that the body of a class defines."""
+    """Yield a function itself, or the methods that the body of a class defines."""
     if isinstance(value, types.FunctionType):
         yield value
         return
     for part in vars(value).values():
         inner = part.__func__ if isinstance(part, _PARTS) else getattr(part, "fget", part)
         inner = getattr(inner, "__wrapped__", inner)
-        own = getattr(inner, "__qualname__", "").startswith(f"{value.__qualname__}.")
-        if isinstance(inner, types.FunctionType) and own:
+        is_member = getattr(inner, "__qualname__", "").startswith(f"{value.__qualname__}.")
+        if isinstance(inner, types.FunctionType) and is_member:
             yield inner
 
 
 def _scope(function: types.FunctionType) -> dict[str, Any]:
-    """What names within a function mean, but for its own."""
+    """Return the globals and closure variables of a function, by name."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     inner = {}
     for name, cell in cells:
@@ -141,19 +142,19 @@ def _scope(function: types.FunctionType) -> dict[str, Any]:
 
 
 def _free_names(table: symtable.SymbolTable) -> set[str]:
-    """Names that a text takes from outside."""
-    found = {
+    """Return the global names that source code uses but does not define, except builtins."""
+    names = {
         symbol.get_name()
         for symbol in table.get_symbols()
         if symbol.is_referenced() and symbol.is_global() and not symbol.is_assigned()
     }
     for inner in table.get_children():
-        found |= _free_names(inner)
-    return {name for name in found if not hasattr(builtins, name)}
+        names |= _free_names(inner)
+    return {name for name in names if not hasattr(builtins, name)}
 
 
 def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
-    """The line that imports it; None: it is defined by the program itself, or a constant."""
+    """Return the import statement for a value; None for constants and the program's own."""
     if isinstance(value, types.ModuleType):
         public = public_name(value.__name__)
         return f"import {public}" + _renamed(public, name)
@@ -162,16 +163,16 @@ def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
     theirs = getattr(value, "__name__", name)
     home = getattr(value, "__module__", None)
     for module in (home, *list(sys.modules)):
-        held = sys.modules.get(str(module)) if module not in MAIN else None
-        if held is None or vars(held).get(theirs) is not value:
+        candidate = sys.modules.get(str(module)) if module not in MAIN else None
+        if candidate is None or vars(candidate).get(theirs) is not value:
             continue
-        if not (whole and _is_beside(held)):  # last, because it queries the file system
+        if not (whole and _is_beside(candidate)):  # last, because it queries the file system
             return f"from {public_name(str(module))} import {theirs}" + _renamed(theirs, name)
     return None
 
 
 def _is_beside(module: types.ModuleType | None) -> bool:
-    """Whether a module is a file of the program, which other programs may not find."""
+    """Return whether a module is a local file of the program, which others may not find."""
     file = getattr(module, "__file__", None)
     if module is None or not file or module.__name__.split(".")[0] == __name__.split(".")[0]:
         return False
@@ -185,7 +186,7 @@ def _renamed(theirs: str, name: str) -> str:
 
 
 def is_plain(value: Any) -> bool:
-    """Whether a value is a constant that its text makes again."""
+    """Return whether `repr(value)` is a literal that evaluates to an equal value."""
     try:
         return bool(ast.literal_eval(repr(value)) == value)
     except Exception:  # whatever the values of others do
@@ -201,10 +202,10 @@ def _constant(name: str, value: Any) -> str:
 
 
 def _find_source(value: Any, functions: list[types.FunctionType]) -> str:
-    """The text that defines a class or function.
+    """Return the source code that defines a class or function.
 
     Raises:
-        Unwritable: It is not known, or is another one by now.
+        Unwritable: The source is unavailable, or has changed since the definition.
     """
     name = value.__name__
     if not functions:
@@ -216,7 +217,10 @@ def _find_source(value: Any, functions: list[types.FunctionType]) -> str:
     except SyntaxError:
         tree = ast.Module([], [])
     spans = [
-        (min([node.lineno, *(one.lineno for one in node.decorator_list)]), node.end_lineno or 0)
+        (
+            min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]),
+            node.end_lineno or 0,
+        )
         for node in ast.walk(tree)
         if isinstance(node, ast.FunctionDef | ast.ClassDef) and node.name == name
     ]
@@ -230,23 +234,23 @@ def _find_source(value: Any, functions: list[types.FunctionType]) -> str:
 
 
 def _is_current(text: str, functions: list[types.FunctionType]) -> bool:
-    """Whether a text still has these functions, in the same places."""
-    found: dict[tuple[int, str], Any] = {}
+    """Return whether source code still compiles to these functions, at the same lines."""
+    compiled: dict[tuple[int, str], Any] = {}
     waiting = [compile(text, "", "exec", dont_inherit=True)]
     while waiting:
         code = waiting.pop()
-        found[code.co_firstlineno, code.co_name] = code
-        waiting += [one for one in code.co_consts if isinstance(one, types.CodeType)]
+        compiled[code.co_firstlineno, code.co_name] = code
+        waiting += [item for item in code.co_consts if isinstance(item, types.CodeType)]
     return all(
-        _meaning(found.get((one.__code__.co_firstlineno, one.__code__.co_name)))
-        == _meaning(one.__code__)
-        for one in functions
+        _meaning(compiled.get((item.__code__.co_firstlineno, item.__code__.co_name)))
+        == _meaning(item.__code__)
+        for item in functions
     )
 
 
 def _meaning(code: types.CodeType | None) -> Any:
-    """What a function does, as far as it is easily compared."""
+    """Return the bytecode, names and constants of a code object, for comparison."""
     if code is None:
         return None
-    constants = [one for one in code.co_consts if not isinstance(one, types.CodeType)]
+    constants = [item for item in code.co_consts if not isinstance(item, types.CodeType)]
     return code.co_code, code.co_names, repr(constants)

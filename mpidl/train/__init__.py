@@ -1,1 +1,1 @@
-"""Training: the step, the loop, evaluation, checkpoints."""
+"""The training loop (`trainer`), the training step (`step`), and the components they use."""

@@ -1,9 +1,9 @@
-"""Assembles a run: each part is built from its own sections of the configuration."""
+"""Builds the components of a run (data, model, strategy, optimizer, step) from its settings."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -14,7 +14,7 @@ from mpidl.assembly.build import (
     build_strategy,
     check_same_activations,
     check_same_model,
-    say_small_statistics,
+    note_small_batch_norm,
     shard_modules,
     try_loss,
 )
@@ -29,11 +29,11 @@ from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
-from mpidl.config import Config, LossConfig, ModelConfig, TrainConfig
+from mpidl.config import Config, LossConfig
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
 from mpidl.data.loading.training import Draw, build_sampler
-from mpidl.data.schema.field import Field, is_cut
+from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.models.summary import say_remarks
@@ -41,8 +41,6 @@ from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import Optimizer
 from mpidl.own.code import is_code
 from mpidl.own.python_state import list_names
-from mpidl.privacy.section import PrivacyConfig
-from mpidl.storage import SecurityConfig
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
@@ -69,16 +67,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Parts:
-    """The parts of a run.
+    """The components of a run.
 
     Attributes:
-        task: What the model is trained for, and what it expects of a data set.
-        teacher: What the model learns from besides the data, if there is anything.
-        feed: Batches on the device, in the order of its sampler.
-        step: Takes the steps; it has model, strategy and optimizer.
+        task: The learning task, which defines inputs, targets and metrics.
+        teacher: The teacher model for distillation, if any.
+        feed: Yields the training batches on the device.
+        step: Runs the training steps; holds the model, strategy and optimizer.
+        rate: Provides the learning rate of each step.
         evaluator: Evaluates the model on the validation set; None if no data is held out.
-        shares: Compares the speed of the ranks, and may divide batches by it; None: nothing does.
-        private: What makes the steps differentially private; None: nothing does.
+        shares: Detects stragglers and may rebalance the batch; None if speeds are not measured.
+        private: The differential privacy mechanism, if any.
         ema: The moving average of the weights; None without `optim.ema`.
     """
 
@@ -95,28 +94,26 @@ class Parts:
 
     @property
     def model(self) -> Model:
-        """The model."""
         return self.step.model
 
     @property
     def strategy(self) -> AnyStrategy:
-        """How the ranks combine their work."""
         return self.step.strategy
 
     @property
     def steps(self) -> int:
-        """The steps of an epoch."""
+        """Number of steps per epoch."""
         return self.feed.loader.steps
 
 
 def assemble(config: Config, context: Context, observers: Observers) -> Parts:
-    """Open the data and build all parts. Collective.
+    """Open the datasets and build all components of a run. Collective.
 
     Args:
-        observers: Told of the passes of each step.
+        observers: Notified before and after the forward and backward passes of each step.
 
     Raises:
-        MpidlError: Something is missing or does not fit; on all ranks together.
+        MpidlError: An input is missing, or settings and data do not match; on all ranks.
     """
     data, has_step = _open_data(config, context)
     division = _divide_ranks(config, context)
@@ -129,17 +126,28 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
 
         teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context)
     if config.privacy.is_on:
-        _check_private(config.model, data.train, teacher, context)
-        private = _make_private(config.privacy, config.train, len(data.train), context)
+        private = _prepare_privacy(config, data.train, teacher, context)
     feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete(run, feed, context, division)
     replicas = division.replicas if division else context
     strategy = build_strategy(config.sync, model.parameters, replicas, run)
-    say_small_statistics(config.train, model, feed.own_micro_batches, context)
+    note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
-    options = _step_options(config, feed, task.through_steps(model), private)
+    options = StepOptions(
+        micro_batches=feed.local_micro_batches,
+        clip_norm=config.optim.clip_norm,
+        scale_loss=config.train.precision == "float16",
+        graphs=config.backend.graphs,
+        seed=config.train.seed,
+        through=task.through_steps(model),
+        private=private,
+        queued=config.fault.mode == "off"
+        and config.train.shares != "measured"
+        and not config.optim.changes_momentum,  # a CUDA graph would keep the first momentum
+        ahead=not config.checkpoint.memory_steps,
+        timed=None if shares is None else shares.speedometer.time,
+    )
     if shares is not None:
-        options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
     optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
@@ -153,7 +161,7 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
 
 
 def _divide_ranks(config: Config, context: Context) -> Division | None:
-    """Return this rank's place among those that share the model, if any do. Collective."""
+    """Return the model-parallel layout, or None for pure data parallelism. Collective."""
     if not config.parallel.divides_model and config.parallel.data in (-1, context.size):
         return None
     from mpidl.parallel.ranks import divide_ranks
@@ -188,10 +196,22 @@ def _build_standard(
     if teacher is not None:
         through, loss = teacher.teach(through, loss, task, config.task.distill)
         options = replace(options, through=through)
-    ranks = division or context
-    step = _build_step(
-        model, loss, pieces.strategy, pieces.optimizer, ranks, options, pieces.observers
-    )
+    loss.check_outputs((model.ends if division else through).output_shape)
+    strategy, optimizer = pieces.strategy, pieces.optimizer
+    kind: Callable[..., TrainingStep] = TrainingStep
+    if division is not None:
+        from mpidl.train.step.divided import DividedStep
+
+        kind = DividedStep
+    elif find_configuring_layer(model) is not None:
+        from mpidl.train.optimization.module_optimizers import PhasedStep
+
+        kind = PhasedStep
+    elif model.ops.captures:
+        from mpidl.train.step.device_step import DeviceStep
+
+        kind = DeviceStep if DeviceStep.serves(model.ops, strategy, optimizer, options) else kind
+    step = kind(model, loss, strategy, optimizer, division or context, options, pieces.observers)
     step.shared.python.add_loss(chosen)
     return step, evaluator
 
@@ -219,7 +239,7 @@ def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evalua
 def _build_loss(
     config: Config, inputs: Inputs, through: Forward, reader: Reader | Mixture, context: Context
 ) -> Loss:
-    """Build and try the loss that the settings name. Collective."""
+    """Build the configured loss and test it on a small batch. Collective."""
     task, model, shape = inputs.task, inputs.model, through.output_shape
     with context.fail_together("trying the loss"):
         loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
@@ -246,19 +266,13 @@ def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_priv
         evaluator.afterwards = replicas.synchronize
 
 
-def _open_gate(security: SecurityConfig, context: Context) -> Admission:
-    """What has to be signed, and whether this run may train. Collective."""
-    with context.fail_together("preparing the keys"):
-        security.apply()
-    with context.fail_together("reading security.trusted"):
-        gate = Admission.of(security)
-    context.on_root(lambda: gate.require("train"), "asking the policy")
-    return gate
-
-
 def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     """Return the datasets, and whether the run has a custom step. Collective."""
-    gate = _open_gate(config.security, context)
+    with context.fail_together("preparing the keys"):
+        config.security.apply()
+    with context.fail_together("reading security.trusted"):
+        gate = Admission.of(config.security)
+    context.on_root(lambda: gate.require("train"), "asking the policy")
     has_step, custom = False, None
     if is_code(config.model.name) or config.task.name == CUSTOM:
         with shard_modules(config, context), context.fail_together("setting up the model"):
@@ -275,7 +289,7 @@ def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 def _build_model(
     config: Config, data: DataSets, division: Division | None, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
-    """The task, this rank's layers with their inputs, and what is known of the run so far."""
+    """Return the task, the inputs with this rank's model, and a preliminary `RunInfo`."""
     reader, context = data.train, data.context
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
@@ -283,7 +297,15 @@ def _build_model(
     sharding = nullcontext() if loss else shard_modules(config, context)
     with sharding, context.fail_together("setting up the model"):
         if has_step:
-            task, model = _build_custom_model(config, reader, ops)
+            from mpidl.assembly.custom.batches import select_fields
+            from mpidl.assembly.custom.build import build_step_model
+            from mpidl.assembly.custom.settings import check_settings
+            from mpidl.task.custom import SPEC
+
+            check_settings(config)
+            model = build_step_model(config.model, ops, config.train.precision)
+            select_fields(config.data, reader, ", ".join(config.data.folders))
+            task = config.task.create(SPEC)
         else:
             task, model = _build_standard_model(config, reader, division, ops, loss)
         if division is not None:
@@ -296,23 +318,19 @@ def _build_model(
             host_memory=ops.name == "numpy",
         )
         config.sync.chosen.check(config.sync.options, run)
-    if (
-        division is None
-        or config.augment.entries
-        or config.data.custom_splits
-        or config.data.source
-    ):
+    is_custom_data = config.data.custom_splits or config.data.source
+    if division is None or config.augment.entries or is_custom_data:
         return task, Inputs(task, model), run
-    from mpidl.assembly.model_parallel import RankSamples, find_own_rows
+    from mpidl.assembly.model_parallel import RankSamples, find_local_rows
 
-    rows = find_own_rows(task, RankSamples(model, division))
-    if rows is not None:  # where ranks divide samples, each reads its own rows only, if it can
+    rows = find_local_rows(task, RankSamples(model, division))
+    if rows is not None:  # with sequence parallelism, each rank reads only its rows
         rows.select(reader)
     return task, Inputs(task, model, rows), run
 
 
 def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
-    """Return whether the loss has parameters, and name them. Collective."""
+    """Return whether the loss has trainable parameters, and log their names. Collective."""
     if not is_code(config.loss.name):
         return False
     with context.fail_together("constructing the loss"):
@@ -348,31 +366,14 @@ def _build_standard_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
-    _note_rounded_fields(model, task, reader.fields)
+    names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
+    if names and model.parameters.dtype == "float64":
+        logger.info(f"the model computes in float64, but {', '.join(names)} are stored in float32")
     return task, model
 
 
-def _build_custom_model(config: Config, reader: Reader | Mixture, ops: Ops) -> tuple[Task, Model]:
-    from mpidl.assembly.custom.batches import select_fields
-    from mpidl.assembly.custom.build import build_step_model
-    from mpidl.assembly.custom.settings import check_settings
-    from mpidl.task.custom import SPEC
-
-    check_settings(config)
-    model = build_step_model(config.model, ops, config.train.precision)
-    select_fields(config.data, reader, ", ".join(config.data.folders))
-    return config.task.create(SPEC), model
-
-
-def _note_rounded_fields(model: Model, task: Task, fields: Mapping[str, Field]) -> None:
-    """Name the fields that have fewer digits than a float64 model computes with."""
-    names = [name for name in task.spec.field_names if fields[name].dtype in ("float16", "float32")]
-    if names and model.parameters.dtype == "float64":
-        logger.info(f"the model computes in float64, but {', '.join(names)} are stored in float32")
-
-
 def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | None) -> RunInfo:
-    """Add what is known once there are batches. Collective."""
+    """Add the fields of `RunInfo` that depend on the feed, and compare the models. Collective."""
     backends = set(context.allgather_object(feed.inputs.model.ops.name, str))
     run = replace(run, epoch_steps=feed.loader.steps, mixed=len(backends) > 1)
     if division is None:
@@ -382,32 +383,26 @@ def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | N
     if division is None or division.expert.size == 1:
         return run
     # ranks with other experts have other micro-batches
-    return replace(run, micro_batches=feed.own_micro_batches * division.replicas.size)
+    return replace(run, micro_batches=feed.local_micro_batches * division.replicas.size)
 
 
-def _check_private(
-    model: ModelConfig, reader: Reader | Mixture, teacher: Teacher | None, context: Context
-) -> None:
-    """Say what differential privacy does not cover, and refuse a teacher that evades it."""
-    readers = readers_of(reader)
-    if teacher is not None:
-        context.on_root(lambda: teacher.check_private(readers), "checking the teacher")
-    learned = {"the model of model.weights": model.weights, "the teacher": teacher}
-    for who in [name for name, given in learned.items() if given]:
-        logger.info(f"epsilon does not cover what {who} has learned from its data")
-    if any(map(is_cut, reader.fields.values())):
-        logger.info("epsilon holds for a sample, and a step of the series may be in many samples")
-
-
-def _make_private(
-    privacy: PrivacyConfig, train: TrainConfig, samples: int, context: Context
+def _prepare_privacy(
+    config: Config, reader: Reader | Mixture, teacher: Teacher | None, context: Context
 ) -> PrivateSteps | None:
-    """What `[privacy]` asks for. Collective."""
-    steps = train.epochs * -(-samples // train.global_batch)
-    steps = min(steps, train.max_steps or steps)
+    """Set up differential privacy, and log what its guarantee does not cover. Collective."""
     from mpidl.privacy.steps import prepare
 
-    return prepare(privacy, samples, train.global_batch, steps, context)
+    if teacher is not None:
+        context.on_root(lambda: teacher.check_private(readers_of(reader)), "checking the teacher")
+    pretrained = {"the model of model.weights": config.model.weights, "the teacher": teacher}
+    for source in [name for name, is_used in pretrained.items() if is_used]:
+        logger.info(f"epsilon does not cover what {source} has learned from its data")
+    if any(map(is_cut, reader.fields.values())):
+        logger.info("epsilon applies per sample, but one time step may be part of many samples")
+    train, samples = config.train, len(reader)
+    steps = train.epochs * -(-samples // train.global_batch)
+    steps = min(steps, train.max_steps or steps)
+    return prepare(config.privacy, samples, train.global_batch, steps, context)
 
 
 def _build_feed(
@@ -418,7 +413,7 @@ def _build_feed(
     private: PrivateSteps | None,
     teacher: Teacher | None,
 ) -> Feed:
-    """Batches of the training data, in the order that `[data]` asks for. Collective."""
+    """Build the sampler, loader and augmentation for the training data. Collective."""
     data, sync, train = config.data, config.sync, config.train
     reader, context = datasets.train, datasets.context
     labels = [name for name, field in reader.fields.items() if field.role == "label"]
@@ -450,52 +445,8 @@ def _build_feed(
             from mpidl.train.feed.custom_step import CustomStepFeed
 
             feed = CustomStepFeed(loader, inputs, config)
-    if type(loader) is not Loader and data_ranks is context:  # of a custom dataset
+    # Without this, a failed read would leave the other ranks blocked in a synchronized layer.
+    is_custom_data = type(loader) is not Loader
+    if data_ranks is context and (is_custom_data or inputs.model.needs_collective):
         feed.ranks = context
     return feed
-
-
-def _step_options(
-    config: Config, feed: Feed, through: Forward, private: PrivateSteps | None
-) -> StepOptions:
-    return StepOptions(
-        micro_batches=feed.own_micro_batches,
-        clip_norm=config.optim.clip_norm,
-        scale_loss=config.train.precision == "float16",
-        graphs=config.backend.graphs,
-        seed=config.train.seed,
-        through=through,
-        private=private,
-        queued=config.fault.mode == "off"
-        and config.train.shares != "measured"
-        and not config.optim.changes_momentum,  # a graph has that of its first step
-        ahead=not config.checkpoint.memory_steps,
-    )
-
-
-def _build_step(
-    model: Model,
-    loss: Loss,
-    strategy: AnyStrategy,
-    optimizer: Optimizer,
-    ranks: Context | Division,
-    options: StepOptions,
-    observers: Observers,
-) -> TrainingStep:
-    """Takes the steps of whole replicas, or of a part of one."""
-    if not isinstance(ranks, Context):
-        loss.check_outputs(model.ends.output_shape)
-        from mpidl.train.step.divided import DividedStep
-
-        return DividedStep(model, loss, strategy, optimizer, ranks, options, observers)
-    loss.check_outputs((options.through or model).output_shape)
-    kind: type[TrainingStep] = TrainingStep
-    if find_configuring_layer(model) is not None:
-        from mpidl.train.optimization.module_optimizers import PhasedStep
-
-        kind = PhasedStep
-    elif model.ops.captures:
-        from mpidl.train.step.device_step import DeviceStep
-
-        kind = DeviceStep if DeviceStep.serves(model.ops, strategy, optimizer, options) else kind
-    return kind(model, loss, strategy, optimizer, ranks, options, observers)

@@ -27,8 +27,8 @@ class Spec:
     """A strategy with options, as written on the command line.
 
     Attributes:
-        text: "gossip" or "gossip:graph=ring".
-        overrides: The settings that choose it.
+        text: The original text, such as "gossip" or "gossip:graph=ring".
+        overrides: The equivalent setting overrides.
     """
 
     text: str
@@ -38,21 +38,21 @@ class Spec:
 
 @dataclass(frozen=True)
 class StrategyOutcome:
-    """One run.
+    """The result of training with one strategy.
 
     Attributes:
-        name: The text of its `Spec`.
-        quality: What the run has reached, see `RunResult`.
-        metric: What the task chooses the best by.
-        evaluated_on: On which data: "validation", "test" or "training".
-        seconds: Time of the loop.
-        samples: That the ranks have trained on.
-        speeds: Samples a second of each rank while it worked.
-        kept: Mean share of its speed that a rank which was not slowed down kept while another was;
-            None: not measured.
-        slowest_kept: The smallest of these shares.
-        report: The strategy's own figures.
-        records: The metrics.
+        name: The strategy as written on the command line.
+        quality: The final evaluation, see `RunResult`.
+        metric: The metric that selects the best checkpoint.
+        evaluated_on: The split of `quality`: "validation", "test" or "training".
+        seconds: Duration of the training loop.
+        samples: Samples processed by all ranks.
+        speeds: Throughput of each rank in samples/s, excluding evaluation.
+        kept: Mean fraction of their throughput that the other ranks kept with one straggler; None
+            if not measured.
+        slowest_kept: The smallest such fraction.
+        report: The strategy's statistics.
+        records: The records of metrics.jsonl.
     """
 
     name: str
@@ -68,18 +68,13 @@ class StrategyOutcome:
     records: list[dict[str, Any]]
 
     def record(self) -> dict[str, Any]:
-        """Plain values, for files and --json."""
-        own = {name: value for name, value in vars(self).items() if name != "quality"}
-        return {"name": self.name} | self.quality.record() | own
+        """Return the outcome as plain values, for files and --json."""
+        fields = {name: value for name, value in vars(self).items() if name != "quality"}
+        return {"name": self.name} | self.quality.record() | fields
 
 
 class SpeedMeter(Observer):
-    """Measures this rank while it works: from the start of each epoch to its last step in it.
-
-    Attributes:
-        samples: That it has trained on.
-        seconds: That it has taken.
-    """
+    """Measure this rank's throughput, from the start of each epoch to its last step."""
 
     def __init__(self) -> None:
         self.samples = 0
@@ -87,25 +82,22 @@ class SpeedMeter(Observer):
         self._begun = 0.0
 
     def epoch_started(self) -> None:
-        """Start the clock."""
         self._begun = time.monotonic()
 
     def pass_finished(self, own: StepScalars) -> None:
-        """Count samples."""
         self.samples += int(own.count)
 
     def epoch_finished(self) -> None:
-        """Stop the clock."""
         self.seconds += time.monotonic() - self._begun
 
     @property
     def speed(self) -> float:
-        """Samples a second."""
+        """Throughput in samples/s."""
         return self.samples / self.seconds if self.seconds else 0.0
 
 
 def read_spec(text: str) -> Spec:
-    """Read a strategy with options.
+    """Parse a strategy with options, such as "gossip:graph=ring".
 
     Raises:
         ConfigError: There is no such strategy.
@@ -116,15 +108,15 @@ def read_spec(text: str) -> Spec:
     keys = [pair.partition("=")[0] for pair in pairs]
     # options of 0.1.0, which choose another strategy now, are known by their former names
     places = [f"sync.{name}." if key in ("mode", "transport") else "sync." for key in keys]
-    own = [
+    overrides = [
         pair if "." in key else f"{place}{pair}"
         for pair, key, place in zip(pairs, keys, places, strict=True)
     ]
-    return Spec(text, name, (f"sync.strategy={name}", *own))
+    return Spec(text, name, (f"sync.strategy={name}", *overrides))
 
 
 def split_specs(text: str) -> list[Spec]:
-    """Read specs separated by spaces or semicolons; by commas where none has options.
+    """Parse specs separated by spaces or semicolons, or by commas if none has options.
 
     Raises:
         ConfigError: There are none, or there is no such strategy.
@@ -151,9 +143,9 @@ def compare_strategies(
 
     Args:
         path: The configuration file.
-        overrides: Settings of all runs.
+        overrides: Setting overrides that apply to all runs.
         out: Folder for the runs.
-        slow: (rank, factor): repeat each run with that rank so many times slower.
+        slow: (rank, factor). Repeat each run with that rank slowed down by that factor.
 
     Returns:
         One outcome for each strategy.
@@ -179,7 +171,7 @@ def compare_strategies(
 
 
 def _run(spec: Spec, config: Config, context: Context, factor: float) -> StrategyOutcome:
-    """Train once, this rank `factor` times slower. Collective."""
+    """Train once, with this rank slowed down by `factor`. Collective."""
     meter = SpeedMeter()
     observers = [*default_observers(config, context), meter]
     if factor > 1:
@@ -205,7 +197,7 @@ def _run(spec: Spec, config: Config, context: Context, factor: float) -> Strateg
 
 
 def _add_kept(outcome: StrategyOutcome, slowed: StrategyOutcome, rank: int) -> StrategyOutcome:
-    """Add the share of speed that the others kept when `rank` was slowed down."""
+    """Add the fraction of their throughput that the other ranks kept when `rank` was slow."""
     shares = [
         after / before
         for index, (before, after) in enumerate(zip(outcome.speeds, slowed.speeds, strict=True))
@@ -217,7 +209,7 @@ def _add_kept(outcome: StrategyOutcome, slowed: StrategyOutcome, rank: int) -> S
 
 
 def describe(outcome: StrategyOutcome) -> str:
-    """A line for people."""
+    """Return a one-line summary of an outcome."""
     kept = ""
     if outcome.kept is not None:
         kept = f", others keep {100 * outcome.kept:.0f} % of their speed beside a slow rank"
@@ -230,9 +222,9 @@ def describe(outcome: StrategyOutcome) -> str:
 
 
 def table(outcomes: Sequence[StrategyOutcome]) -> str:
-    """A Markdown table."""
+    """Return the outcomes as a Markdown table."""
     slowed = any(outcome.kept is not None for outcome in outcomes)
-    on = " and ".join(sorted({one.evaluated_on for one in outcomes}))
+    on = " and ".join(sorted({result.evaluated_on for result in outcomes}))
     metric = outcomes[0].metric if outcomes else "loss"
     head = [
         "strategy",
@@ -244,25 +236,27 @@ def table(outcomes: Sequence[StrategyOutcome]) -> str:
         "staleness mean (largest)",
         *(["others keep beside a slow rank"] if slowed else []),
     ]
-    return markdown_table([dict(zip(head, _row(one, slowed), strict=True)) for one in outcomes])
+    return markdown_table(
+        [dict(zip(head, _row(result, slowed), strict=True)) for result in outcomes]
+    )
 
 
-def _row(one: StrategyOutcome, slowed: bool) -> list[str]:
-    late = mean_and_largest(one.report)
+def _row(outcome: StrategyOutcome, slowed: bool) -> list[str]:
+    late = mean_and_largest(outcome.report)
     cells = [
-        one.name,
-        *([] if one.metric == "loss" else [_quality(one)]),
-        f"{one.quality.loss:.4f}",
-        f"{one.seconds:.1f}",
-        f"{one.samples / one.seconds:,.0f}",
-        f"{one.report.get('sent_bytes', 0) / 1e6:.1f}",
+        outcome.name,
+        *([] if outcome.metric == "loss" else [_quality(outcome)]),
+        f"{outcome.quality.loss:.4f}",
+        f"{outcome.seconds:.1f}",
+        f"{outcome.samples / outcome.seconds:,.0f}",
+        f"{outcome.report.get('sent_bytes', 0) / 1e6:.1f}",
         f"{late[0]:.2f} ({late[1]})" if late else "-",
     ]
     if slowed:
-        cells.append("-" if one.kept is None else f"{100 * one.kept:.0f} %")
+        cells.append("-" if outcome.kept is None else f"{100 * outcome.kept:.0f} %")
     return cells
 
 
-def _quality(one: StrategyOutcome) -> str:
-    value = one.quality.metrics.get(one.metric)
-    return "-" if value is None else format_metric(one.metric, value)
+def _quality(outcome: StrategyOutcome) -> str:
+    value = outcome.quality.metrics.get(outcome.metric)
+    return "-" if value is None else format_metric(outcome.metric, value)

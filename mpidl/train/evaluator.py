@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 
 
 class Evaluator:
-    """Evaluates a model on a validation or test set.
+    """Evaluate a model on a validation or test set.
 
     Args:
-        loss: What the model is trained with, without a teacher; None for a custom step.
-        inputs: Makes inputs of the model from the dataset.
+        loss: The training loss without distillation; None for a custom step.
+        inputs: Converts samples of the dataset to model inputs.
         reader: The dataset.
         ranks: The ranks over which the dataset is partitioned.
-        division: This rank's place among those that divide the model; None: each has all of it.
+        division: The model-parallel layout, or None if each rank has the whole model.
 
     Attributes:
-        final_test: The evaluator of the test set, if this one is that of a validation set.
-        needed: The terms that `try_out` must find, by the setting that names each.
+        final_test: The evaluator of the test set, if there is both a validation and a test set.
+        needed: Setting -> name of a metric that `try_out` must find.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
-        weights: Returns the block in which the model has the weights to evaluate.
+        weights: Returns a context manager that swaps in the weights to evaluate, such as the EMA.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Evaluator:
 
     @cached_property
     def _through(self) -> Forward | None:
-        """What samples pass through, where the model of this rank is only a part of it."""
+        """The model-parallel forward pass, or None if this rank has the whole model."""
         if self._division is None:
             return None
         apart = self.inputs.rows is not None
@@ -84,7 +84,7 @@ class Evaluator:
         return ["loss", *self.inputs.task.metric_names]
 
     def try_out(self, step: int) -> None:
-        """Check before training that evaluations will work; `open_evaluator` has done so."""
+        """Check before training that evaluation works. Only custom steps need this."""
 
 
 def open_evaluator(
@@ -101,11 +101,10 @@ def open_evaluator(
     The test set is checked now, so that a mismatch does not surface only after training.
 
     Args:
-        task: Describes whole samples, also where this rank reads some of their rows only.
-        loss: What the model is trained with, without a teacher.
-        inputs: Makes inputs of the model from the training data.
+        task: The task for whole samples, even if this rank reads only some of their rows.
+        loss: The training loss without distillation.
+        inputs: Converts training samples to model inputs.
         ranks: The ranks over which each dataset is partitioned.
-        division: See `Evaluator`.
 
     Returns:
         The evaluator that runs after each epoch, or None if no data is held out.
@@ -115,7 +114,7 @@ def open_evaluator(
         reader = data.open_held_out(split, task.spec)
         with data.context.fail_together(f"checking the {split} data"):
             sized, sized_task = inputs, task
-            if division is None:  # ranks divide samples of one size only
+            if division is None:  # model parallelism supports only one sample size
                 sized = _follow(inputs, config, reader.manifest, where)
                 sized_task = sized.task
             sized_task.check(reader.manifest, where)
@@ -129,7 +128,7 @@ def open_evaluator(
 
 
 def _follow(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str) -> Inputs:
-    """Inputs for fields of the size that a data set has."""
+    """Return `Inputs` for the grid size of a held-out dataset."""
     task = regrid(inputs.task, {name: field.shape for name, field in manifest.fields.items()})
     if task is inputs.task:
         return inputs
@@ -141,16 +140,16 @@ def _follow(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str)
 
 
 def _admit(model: Model, config: ModelConfig, task: Task) -> None:
-    """Let samples of the size that a task has pass through a model.
+    """Prepare a model for samples of the size that `task` describes.
 
     Raises:
-        ShapeError: It depends on their size.
+        ShapeError: The model only supports the size of the training samples.
     """
     layers = config.chosen(task.input_shape, model.output_shape[-1], **asdict(config.options))
-    found = model.admit(layers, task.input_shape)
-    if not task.fits(found):
+    shape = model.admit(layers, task.input_shape)
+    if not task.fits(shape):
         raise ShapeError(
-            f"outputs of {config.name!r} have the shape {found} for samples of {task.input_shape}",
-            remedy="choose a model that is convolutional throughout, or held-out samples of the "
+            f"outputs of {config.name!r} have the shape {shape} for samples of {task.input_shape}",
+            remedy="choose a fully convolutional model, or held-out samples of the "
             "size of the training samples",
         )

@@ -1,4 +1,13 @@
-"""Runs a training: epochs of steps, evaluation, checkpoints; all ranks stop together."""
+"""The training loop: epochs, evaluation, checkpoints, and a coordinated stop.
+
+`Trainer.__init__` builds the components (`assemble`), `prepare` initializes or restores them, and
+`run` repeats: one epoch of steps (`step/engine.py`), an evaluation, a checkpoint.
+
+Every rank runs the same loop and must make the same collective calls in the same order. Decisions
+that depend on one rank (a signal, a timer, a finished background write) are therefore never acted
+on locally. They are sent as flags with the gradient all-reduce, and all ranks act on the sums.
+Metrics, progress output and signal handling are in observers (`observers/`).
+"""
 
 from __future__ import annotations
 
@@ -47,21 +56,40 @@ from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
 if TYPE_CHECKING:
     from mpidl.train.callbacks.runner import CallbackRunner
 
-PROOF = 10  # steps after which a checkpoint is known to be good to go on from
+PROOF = 10  # successful steps after which the checkpoint that the job resumed from is trusted
 
 
 class Trainer:
-    """Trains one model as a configuration says. All ranks make one, and call `run`, together.
+    """Train a model as described by a configuration.
+
+    Every rank constructs a trainer and calls `prepare`, `run` and `close`, in this order.
 
     Args:
-        context: The ranks; None: all of the job.
-        say: Receives the notes and status lines of the run, on every rank.
-        observers: Told what happens; None: `default_observers`.
-        callbacks: Callback objects, in addition to those of `train.callbacks`.
+        config: The run configuration.
+        context: The ranks that train. If None, all ranks of the job.
+        say: Called on every rank with each note and status line of the run.
+        observers: Receive the events of the run. If None, `default_observers` are used.
+        callbacks: Callback objects, in addition to those listed in `train.callbacks`.
 
     Attributes:
-        parts: Data, model, strategy and what else the run is made of.
-        at: How far it has come.
+        parts: The datasets, model, strategy and other components of the run.
+        at: The current step and the evaluation results so far.
+
+    Example:
+        >>> import numpy as np, pathlib, mpidl
+        >>> from mpidl.config import build_config
+        >>> from mpidl.data.prepare.writer import WriteOptions, write_dataset
+        >>> from mpidl.data.sources.source import source_from_arrays
+        >>> arrays = {"x": np.arange(64.0).reshape(32, 2), "y": np.arange(32) % 2}
+        >>> source, folder = source_from_arrays(arrays, "demo"), pathlib.Path("data")
+        >>> _ = write_dataset(source, folder, WriteOptions(shards=1), mpidl.init(), lambda n: None)
+        >>> train = {"epochs": 2, "global_batch": 16, "output": "run"}
+        >>> settings = {"data": {"train": "data"}, "model": {"name": "mlp"}, "train": train}
+        >>> trainer = mpidl.Trainer(build_config(settings, "example"), observers=[])
+        >>> trainer.prepare()
+        >>> trainer.run().steps
+        4
+        >>> trainer.close()
     """
 
     def __init__(
@@ -89,8 +117,8 @@ class Trainer:
         self._lock.acquire(context)
         self.observers: list[Observer] = []
         with self._closing_if_failed():
-            usual = default_observers(config, context) if observers is None else observers
-            self.observers += usual
+            chosen = default_observers(config, context) if observers is None else observers
+            self.observers += chosen
             self.observers += security_observers(config, context)
             self.callbacks: CallbackRunner | NoCallbacks = NoCallbacks(context)
             if callbacks or config.train.callbacks:
@@ -101,11 +129,10 @@ class Trainer:
             self.parts = assemble(config, context, self.observers)
             is_open = self.callbacks.adds_metrics
             choose_best_metric(config.task.best, self.parts, context, is_open=is_open)
+            self._average = EpochAverage(self.parts.task)
+            self.saver = Saver(config, context, self.parts, self._average, self.observers)
         self.at = Position()
         self._guard = ReplicaGuard(self.parts.step)
-        self._average = EpochAverage(self.parts.task)
-        with route_messages(say):
-            self.saver = Saver(config, context, self.parts, self._average, self.observers)
         self.saver.add_callbacks = self.callbacks.add_state
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
@@ -116,19 +143,19 @@ class Trainer:
 
     @property
     def _steps(self) -> int:
-        """Steps of an epoch."""
+        """Number of steps per epoch."""
         return self.parts.steps
 
     @property
     def planned_steps(self) -> int:
-        """Steps of the run unless it stops early."""
+        """Total number of steps of the run, unless it stops early."""
         train = self.config.train
         total = train.epochs * self._steps
         return min(total, train.max_steps or total)
 
     @property
     def _total(self) -> int:
-        """Steps of the run: the finished ones, once it has stopped early."""
+        """The last step of the run; the current step after early stopping."""
         ended = self.at.has_stalled(self.config.train.patience) or self.callbacks.has_stopped
         return self.at.step if ended else self.planned_steps
 
@@ -141,12 +168,12 @@ class Trainer:
         resume_from: Path | None = None,
         overwrite: bool = False,
     ) -> None:
-        """Start from fresh parameters or from a checkpoint. Collective.
+        """Initialize the parameters, or restore the run from a checkpoint. Collective.
 
         Args:
-            resume: Resume from the newest intact checkpoint in the output folder.
-            auto_resume: Resume if the output folder has a checkpoint.
-            overwrite: Delete an earlier run in the output folder.
+            resume: Resume from the newest intact checkpoint in the output directory.
+            auto_resume: Resume if the output directory has a checkpoint, else start a new run.
+            overwrite: Delete an earlier run in the output directory.
         """
         strategy = self.parts.strategy
         state: RunState | None = None
@@ -169,7 +196,11 @@ class Trainer:
                 self.parts.step.probe(self.context)
 
     def start(self, state: RunState | None) -> None:
-        """Begin at step `at` with the arrays as they are now, and with this state. Collective."""
+        """Start the strategy at `self.at`, once the parameters have their values. Collective.
+
+        Args:
+            state: The run state from a checkpoint or snapshot; None for a new run.
+        """
         self.at.warming = self._is_warming(self.at.evaluated)
         if self._is_warming(self.at.step):  # train.max_steps may have ended the run here
             self.at.forget_best()
@@ -184,7 +215,7 @@ class Trainer:
 
     @contextmanager
     def _closing_if_failed(self) -> Iterator[None]:
-        """Tell observers of an error before the loop, which tells them of later ones."""
+        """Close the observers and release the lock if a block before the loop raises."""
         try:
             with self._operation, route_messages(self._say):
                 yield
@@ -199,16 +230,16 @@ class Trainer:
         self._lock.release()
 
     def close(self) -> None:
-        """Close the data sets. Collective: all ranks close files that are open through mpio."""
+        """Release the lock and close the datasets. Collective, because of parallel HDF5."""
         self._lock.release()
         self.parts.data.close()
 
     # --- the loop ---
     def run(self) -> RunResult:
-        """Train to the end, or until a signal asks to stop. Collective.
+        """Train until the last step, early stopping or a stop signal. Collective.
 
         Returns:
-            The same on every rank.
+            The result of the run, which is the same on every rank.
         """
         with self._operation, route_messages(self._say):
             return self._run()
@@ -230,9 +261,9 @@ class Trainer:
             self._lock.acquire(self.context)
             for observer in self.observers:
                 observer.run_started(start)
-            # not before: observers import packages and open files
+            # Start the clock only now: observers import packages and open files.
             self._started = time.monotonic()
-            with self.saver.to_the_end():
+            with self.saver.finishing_writes():
                 stopped = self._run_epochs()
                 self.callbacks.raise_failure()
             phases.enter("finish")
@@ -250,9 +281,9 @@ class Trainer:
         return result
 
     def _run_epochs(self) -> bool:
-        """Train, evaluate and save to the end; whether the ranks have agreed to stop before."""
-        # a signal came in the last step before it, or ranks were lost before the end of it
+        """Train, evaluate and save epoch by epoch. Return True if a signal stopped the run."""
         callbacks = self.callbacks
+        # The previous job may have ended between the last step of an epoch and its evaluation.
         if self.at.step and (self._is_due() or self._is_unsaved()):
             state = self._state_of_replicas()
             if self._is_due():
@@ -275,66 +306,79 @@ class Trainer:
         return stopped
 
     def _run_epoch(self) -> bool:
-        """The steps of one epoch from here on; whether all ranks have agreed to stop."""
+        """Run the remaining steps of the current epoch. Return True if the ranks agreed to stop."""
         parts, every = self.parts, self.config.checkpoint.every_steps
         epoch, first = divmod(self.at.step, self._steps)
-        self._notify_epoch_started()
+        for observer in self.observers:
+            observer.epoch_started()
         batches = (parts.shares or parts.feed).epoch(epoch, first)
         steps = PendingSteps(self._report, parts.step.lag)
         stopped = False
         for index in range(first, min(self._steps, first + self._total - self.at.step)):
             step = self.at.step
             lr = parts.rate.at(step)
-            taken = parts.step.take(batches, lr, step=step, flags=self._flags())
+            # On a GPU this only enqueues the step. `steps.add` reads the results `lag` steps later,
+            # so the flags below may belong to an earlier step.
+            result = parts.step.take(batches, lr, step=step, flags=self._flags())
             lr = parts.step.used_rate(lr)
             self.at.step += 1
             if parts.ema is not None:
                 parts.ema.update(self.at.step)
-            told = steps.add(self.at.step, taken, lr, parts.feed.sampler.count(index))
-            stopped = bool(told.stop)
+            flags = steps.add(self.at.step, result, lr, parts.feed.sampler.count(index))
+            stopped = bool(flags.stop)
             if stopped:
                 for observer in self.observers:
                     observer.stopping(self.at.step)
                 break
             if self.at.step == self._first + EARLY_STEP:
                 self._guard.check(self.at.step)
-            if told.written >= self.context.size:
+            # All ranks have finished their current task of the background checkpoint.
+            if flags.written >= self.context.size:
                 self.saver.files.advance()
-            due = told.due or (every and self.at.step % every == 0)
+            due = flags.due or (every and self.at.step % every == 0)
+            # A mid-epoch checkpoint. The one at the end of an epoch follows the evaluation.
             if due and self.at.step % self._steps:
                 steps.read()
-                self._save_within()
+                with self.replicas_kept() as state:
+                    self._save(state)
             if self.callbacks.is_ending:
                 break
         stopped |= bool(steps.read().stop)
-        self._notify_epoch_finished()
+        for observer in self.observers:
+            observer.epoch_finished()
         return stopped
 
     def _run_asynchronous_epoch(self, strategy: AsynchronousStrategy) -> bool:
-        """As many steps as `_run_epoch` has; whether all ranks have agreed to stop.
+        """Run one epoch with an asynchronous strategy. Return True if the ranks agreed to stop.
 
-        A run that survives lost ranks has a state to go back to only when these meet: they do so
-        in between.
+        The ranks have a consistent state only when they synchronize. With fault tolerance, the
+        epoch is therefore split into rounds of `fault.copy_steps` steps, each followed by a
+        snapshot.
         """
         fault, first = self.config.fault, self.at.step
         end = min(first + self._steps - first % self._steps, self._total)
         most = self._steps if fault.mode == "off" else fault.copy_steps
         stopped = False
         while self.at.step < end and not (stopped or self.callbacks.is_ending):
-            stopped = self._run_apart(strategy, min(most, end - self.at.step))
+            stopped = self._run_asynchronous_round(strategy, min(most, end - self.at.step))
             for observer in self.observers:
                 observer.ranks_met()
         return stopped
 
-    def _run_apart(self, strategy: AsynchronousStrategy, steps: int) -> bool:
-        """Steps of single ranks; an error on one ends the job: the others do not wait for it."""
+    def _run_asynchronous_round(self, strategy: AsynchronousStrategy, steps: int) -> bool:
+        """Run a round of asynchronous steps, then synchronize. Return True if the ranks stop.
+
+        An error on one rank aborts the job, because no collective could deliver it to the others.
+        """
         first, epochs = self.at.step, self.config.train.epochs
         strategy.begin_epoch(steps * strategy.workers)
-        self._notify_epoch_started()
+        for observer in self.observers:
+            observer.epoch_started()
         sums, done = take_steps(
             self.parts, strategy, first, epochs, self._report, lambda: self._stop_requested
         )
-        self._notify_epoch_finished()
+        for observer in self.observers:
+            observer.epoch_finished()
         strategy.end_epoch()
         sums.stop = float(self._stop_requested)
         stopped = bool(strategy.meet(sums).stop)
@@ -344,7 +388,7 @@ class Trainer:
         return stopped
 
     def _flags(self) -> StepScalars:
-        """What this rank tells the others in a step."""
+        """Return this rank's flags, which are summed over the ranks with the gradients."""
         files = self.saver.files
         due = float(self.context.is_root and files.is_due)
         return StepScalars(stop=float(self._stop_requested), written=files.written, due=due)
@@ -353,20 +397,12 @@ class Trainer:
     def _stop_requested(self) -> bool:
         return any(observer.stop_requested for observer in self.observers)
 
-    def _notify_epoch_started(self) -> None:
-        for observer in self.observers:
-            observer.epoch_started()
-
-    def _notify_epoch_finished(self) -> None:
-        for observer in self.observers:
-            observer.epoch_finished()
-
     def _report(self, step: int, sums: StepScalars, lr: float, samples: int) -> None:
-        """Tell observers of a step.
+        """Update the epoch averages and notify the observers of a finished step.
 
         Args:
-            sums: Sums over the ranks that have met in the step.
-            samples: About how many samples all ranks together had in the step.
+            sums: The step's scalars, summed over the ranks that took part in it.
+            samples: Size of the global batch; an estimate with asynchronous strategies.
         """
         self._lock.verify()
         count, loss = max(sums.count, 1), sums.mean_loss
@@ -401,14 +437,14 @@ class Trainer:
 
     # --- evaluation and checkpoints ---
     def _is_due(self) -> bool:
-        """Whether an evaluation, or else the hook of an epoch's end, is pending at this step."""
+        """Return whether an evaluation (or else `on_epoch_end`) is pending at this step."""
         if self.parts.evaluator is None:
             return self.callbacks.is_epoch_due(self.at.step)
         due = self.at.step % self._steps == 0 or self.at.step == self._total
         return due and self.at.evaluated != self.at.step
 
     def _is_unsaved(self) -> bool:
-        """Whether there should be a checkpoint at this step, but is none."""
+        """Return whether this step needs a checkpoint that has not been written."""
         due = self.at.step % self._steps == 0 or self.at.step == self._total
         return due and not self.saver.is_current(self.at)
 
@@ -420,47 +456,49 @@ class Trainer:
             self.callbacks.end_epoch(step, self._average.seen)
             return
         measured = parts.evaluator.run(step)
-        if (found := self.callbacks.extend(measured, step)) is None:
+        if (result := self.callbacks.extend(measured, step)) is None:
             return
-        self.at.add(found, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
-        parts.rate.observe(found, step)
+        self.at.add(result, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
+        parts.rate.observe(result, step)
         self._lock.verify()
         epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs
         split = self.config.data.selection_split
-        record = EvaluationRecord(step, epoch, epochs, found, self._totals(step), split)
+        record = EvaluationRecord(step, epoch, epochs, result, self._totals(step), split)
         for observer in self.observers:
             observer.evaluated(record)
         if self.at.has_stalled(self.config.train.patience):
-            logger.info(f"no better for {self.at.stalled} epochs: the run ends (train.patience)")
+            logger.info(
+                f"early stopping: {parts.task.best} has not improved for {self.at.stalled} "
+                "epochs (train.patience)"
+            )
 
     def _is_warming(self, step: int) -> bool:
-        """Whether the learning rate still rises at a step."""
+        """Return whether a step is part of the learning rate warm-up."""
         return 0 < step <= self.parts.rate.warmup and step < self._total
 
     def _synchronize(self) -> StepScalars:
-        """Before parameters are used or saved. Collective."""
+        """Make parameters and state identical on all ranks before they are used. Collective."""
         return self.parts.step.synchronize(self.at.step)
 
     def _state_of_replicas(self) -> RunState | None:
-        """Within an epoch a resumed run goes on from the replicas as they are, not their mean."""
+        """Return the per-rank state in mid-epoch, and None at the end of an epoch.
+
+        With local SGD or gossip the replicas differ in mid-epoch. A resumed run must continue from
+        the individual replicas, so they are captured before `_synchronize` averages them.
+        """
         return self.saver.state() if self.at.step % self._steps else None
 
     def _save(self, state: RunState | None = None) -> None:
-        """Write a checkpoint; `state`: from before the strategy synchronized, if it has."""
+        """Write a checkpoint. `state` is the run state from before the ranks synchronized."""
         phases.enter("checkpoint")
         state = state or self.saver.state()
-        self.parts.data.wait_checked()  # nothing is kept of data that are damaged
+        self.parts.data.wait_checked()  # never save weights that were trained on corrupt data
         self._synchronize()
         self._guard.check(self.at.step, synchronized=True)
         self.saver.save(self.at, self._steps, state)
 
-    def _save_within(self) -> None:
-        """Write a checkpoint within an epoch."""
-        with self.replicas_kept() as state:
-            self._save(state)
-
     def take_snapshot(self) -> Snapshot:
-        """A copy of what this rank saves of the run, which goes on all the same. Collective."""
+        """Return a host copy of this rank's part of the run, without affecting it. Collective."""
         with self.replicas_kept() as state:
             self._synchronize()
             selected = self.saver.select(self.at, self._steps, state)
@@ -468,7 +506,10 @@ class Trainer:
 
     @contextmanager
     def replicas_kept(self) -> Iterator[RunState]:
-        """Leave the replicas as they are: the time of checkpoints changes no result."""
+        """Yield the run state, and undo any averaging of the replicas that the block performs.
+
+        This makes the result of a run independent of when checkpoints are written.
+        """
         strategy = self.parts.strategy
         differ = isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
         differ = differ or self.parts.step.shared.replicas_differ

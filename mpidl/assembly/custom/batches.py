@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -44,7 +44,8 @@ def select_fields(
             raise ConfigError(what, setting=key, remedy="remove it")
         return
     names = []
-    for role, wanted in (("feature", config.feature), ("label", config.label)):
+    roles: tuple[Literal["feature", "label"], ...] = "feature", "label"
+    for role, wanted in zip(roles, (config.feature, config.label), strict=True):
         for name in [wanted] if isinstance(wanted, str) else wanted or ():
             if needs_label or role == "feature" or name in reader.fields:
                 names.append(reader.manifest.field_with_role(role, name, where))

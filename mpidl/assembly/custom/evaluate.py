@@ -182,8 +182,10 @@ def _combine(partials: list[_Partial], title: str) -> tuple[float, dict[str, flo
     """Return the loss and the other terms. A term without any count is omitted."""
     pairs: dict[str | int, list[tuple[float, float]]] = defaultdict(list)
     for partial in partials:
-        for key, pair in (*enumerate(partial.loss), *partial.named.items()):
-            pairs[key].append(pair)
+        for index, pair in enumerate(partial.loss):
+            pairs[index].append(pair)
+        for name, pair in partial.named.items():
+            pairs[name].append(pair)
     lengths = sorted({len(partial.loss) for partial in partials} - {0})
     if len(lengths) > 1:
         raise step_error(

@@ -1,8 +1,11 @@
-"""Runs the forward passes of the micro-batches of a global batch, which `step.gather` couples.
+"""Runs the forward passes of a custom step, whose micro-batches `step.gather` may couple.
 
-With one micro-batch on a rank, a gather is a collective inside the pass. With several, each pass is
-abandoned at the first gather whose result is unknown. Once all have arrived, the parts are
-exchanged, the state of the module is rolled back, and the passes start again with the same seeds.
+With one micro-batch per rank, a gather is a collective inside the pass. With several, each pass is
+abandoned at the first gather whose result is unknown. Once all passes have reached it, their parts
+are exchanged, the module's state is rolled back, and the passes restart with the same seeds.
+
+`BatchPeers` keeps the ranks in agreement about the next collective, so that a failure or a
+divergent branch in user code raises an error instead of hanging.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ _NEUTRAL = -(2**31)
 
 
 class PassEvent(IntEnum):
-    """Where the forward passes of a rank have arrived."""
+    """The next synchronization point that the forward passes of a rank have reached."""
 
     BATCH_NORM = 0
     GATHER = 1
@@ -127,6 +130,7 @@ class BatchPeers:
         self.is_expected = False
 
     def _maximum(self, values: list[int]) -> list[int]:
+        assert self._group is not None
         row = np.array(values, np.int64)
         self._before()
         all_reduce(row, comm=self._group, op="max", name="progress of the step")

@@ -26,10 +26,7 @@ def check_settings(config: Config) -> None:
     data, plain = config.data, DataConfig(config.data.train)
     conflicts = {
         "loss.name": (config.loss.name != AUTO, "compute the loss in training_step"),
-        "task.distill": (
-            config.task.distill != TaskConfig().distill,
-            "run the teacher in the step",
-        ),
+        "task.distill": (config.task.distill != TaskConfig().distill, _IN_STEP),
         "augment": (bool(config.augment.entries), _IN_STEP),
         "privacy": (config.privacy.is_on, "it needs the gradient of each sample"),
         "parallel": (config.parallel.divides_model, _USE_ZERO),
@@ -56,12 +53,8 @@ def check_standard(config: Config, model: Model) -> None:
     """
     for key, is_set in (("collate", config.data.collate), ("ragged", config.data.ragged != "pad")):
         if is_set:
-            what = (
-                f"data.{key} makes the batch of a custom step, but the model has no training_step"
-            )
-            raise ConfigError(
-                what, setting=f"data.{key}", remedy="remove it, or define that method"
-            )
+            what = f"data.{key} requires a custom step, but the model has no training_step"
+            raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or add that method")
     if config.task.name == AUTO and defines(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
             "a function that returns a module with training_step cannot take sizes from the data",

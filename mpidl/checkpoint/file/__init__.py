@@ -1,1 +1,1 @@
-"""The file of a checkpoint: its format, and how all ranks write and read it."""
+"""The checkpoint file format, and parallel writing and reading of it."""

@@ -1,9 +1,9 @@
-"""The format of a checkpoint: what is in the file, and what its metadata says.
+"""The checkpoint format: its HDF5 datasets and its metadata.
 
-Datasets: "parameters", "state" and "optimizer.NAME" over the whole model; "shared.NAME" and
-"own.NAME", the run state (mpidl.optim.RunState), of which "own" holds the arrays of all ranks one
-after another; "meta", the metadata as JSON. It is a dataset since it grows with the number of
-ranks: an attribute of HDF5 would have to stay below 64 KiB.
+"parameters", "state" and "optimizer.NAME" are flat arrays over the whole model. "shared.NAME" and
+"own.NAME" hold the run state (`mpidl.optim.RunState`); "own.NAME" concatenates the arrays of all
+ranks. "meta" is the metadata as JSON. It is not an HDF5 attribute, because those are limited to 64
+KiB and the metadata grows with the number of ranks.
 """
 
 from __future__ import annotations
@@ -47,38 +47,38 @@ class PartChecksum(msgspec.Struct, frozen=True):
 
 
 class OwnArrays(msgspec.Struct, frozen=True):
-    """One name of `RunState.own`.
+    """Describes the per-rank arrays of one entry of `RunState.own`.
 
     Attributes:
         dtype: The type of the elements, the same on all ranks.
-        shapes: The shape on each rank; None where a rank has no such array.
+        shapes: The shape on each rank; None for a rank that has no such array.
     """
 
     dtype: str
     shapes: tuple[tuple[int, ...] | None, ...]
 
     def span(self, rank: int) -> tuple[int, int]:
-        """The elements [start, stop) of the dataset that belong to `rank`."""
+        """Return the range [start, stop) of the HDF5 dataset that belongs to `rank`."""
         sizes = [0 if shape is None else math.prod(shape) for shape in self.shapes]
         start = sum(sizes[:rank])
         return start, start + sizes[rank]
 
     @property
     def size(self) -> int:
-        """Elements of all ranks."""
+        """Total number of elements of all ranks."""
         return self.span(len(self.shapes) - 1)[1]
 
 
 class QuantizedStorage(msgspec.Struct, frozen=True):
-    """How a model for inference is stored (mpidl.inference.quantization.quantized).
+    """The storage format of a quantized model (see `mpidl.inference.quantization`).
 
     Attributes:
-        mode: "none": as floating-point numbers; "weight_only": matrices as int8, computed with in
-            float32; "dynamic": products in int8 too.
+        mode: "none" stores floats. "weight_only" stores matrices as int8 and computes in float32.
+            "dynamic" also runs the matmuls in int8.
         storage: The type of everything that is not int8.
         names: Parameters that are int8, in the order of the datasets "int8" and "scales".
         folded: Batch norms were folded into the convolutions before them.
-        pruned: Share of the elements of matrices that were set to 0.
+        pruned: Fraction of the matrix elements that were set to 0.
     """
 
     mode: Literal["none", "weight_only", "dynamic"]
@@ -89,7 +89,7 @@ class QuantizedStorage(msgspec.Struct, frozen=True):
 
 
 class StateSpan(NamedTuple):
-    """`length` elements of the state from `start` on, which a dataset holds from `stored` on."""
+    """A range of `length` elements at `start` in the state, and at `stored` in a dataset."""
 
     start: int
     stored: int
@@ -111,29 +111,28 @@ class FrozenFile(msgspec.Struct, frozen=True):
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """What a checkpoint says of itself.
+    """The metadata of a checkpoint.
 
     Attributes:
-        epoch: The epoch in which the run goes on.
-        epoch_step: The step of that epoch at which it goes on.
+        epoch: The epoch in which the run resumes.
+        epoch_step: The step within that epoch at which the run resumes.
         inputs: The `InputSpec` of the run.
         parameters: Name -> (start in the flat buffer, shape).
-        metrics: What the newest evaluation has found, and its step.
+        metrics: The results and the step of the latest evaluation.
         best_score: The best score so far (see `Evaluation.score`); None before the first.
-        parts: Checksums that cover all datasets.
-        ranks: Number of ranks that wrote it.
+        parts: Checksums that cover all HDF5 datasets.
+        ranks: Number of ranks that wrote the checkpoint.
         shared: Shapes of the shared arrays in the run state.
-        own: The arrays of single ranks in the run state.
-        quantized: How its parameters are stored, where it is a model for inference only.
-        origins: What the jobs that have trained it were made of (mpidl.checkpoint.origin); an entry
-            for each change.
-        teacher: Digest of the model that the run learns from; None: it has none.
-        privacy: What its differentially private training promises; None: it was not private.
-        release: The mpidl that wrote it.
-        numbers: The run state as numbers in place of arrays, which files of 0.1.0 have.
-        frozen: Name -> where a frozen parameter lies in the state of the layers.
-        thawed: Where all parameters would lie if none was frozen; as `parameters`.
-        frozen_file: Holds the elements that the dataset "state" lacks; None: it lacks none.
+        own: The per-rank arrays in the run state.
+        quantized: The storage format, if this is a quantized model for inference.
+        origins: Provenance of the training jobs, with one entry for each change.
+        teacher: Checksum of the distillation teacher, if any.
+        privacy: The differential privacy guarantee, if any.
+        release: The mpidl version that wrote the checkpoint.
+        numbers: The run state as scalars, in files of 0.1.0.
+        frozen: Name -> start of a frozen parameter in the state buffer.
+        thawed: The value that `parameters` would have if no parameter were frozen.
+        frozen_file: The file with the elements that the dataset "state" omits, if it omits any.
     """
 
     version: int
@@ -173,7 +172,7 @@ class Checkpoint:
 
     Attributes:
         buffers: Host arrays over the whole model by name.
-        state: The run state, without what is the ranks' own.
+        state: The run state, without its per-rank entries.
     """
 
     path: Path
@@ -183,11 +182,11 @@ class Checkpoint:
 
 
 class DamagedCheckpoint(CheckpointError):
-    """The contents of a checkpoint are not what was written: trying again cannot help."""
+    """A checkpoint is corrupt, so retrying the read cannot help."""
 
 
 class NotAdmitted(SecurityError):
-    """Nobody who is trusted has signed a checkpoint, or it has changed since."""
+    """A checkpoint has no valid signature of a trusted signer."""
 
 
 def version_for(config: Mapping[str, Any]) -> int:
@@ -205,21 +204,21 @@ def version_for(config: Mapping[str, Any]) -> int:
 
 
 def compute_digest(array: NDArray[Any]) -> str:
-    """The SHA-256 of the bytes of an array, in hexadecimal digits."""
+    """Return the hexadecimal SHA-256 of the bytes of an array."""
     return hashlib.sha256(np.ascontiguousarray(array).view(np.uint8).data).hexdigest()
 
 
 def read_input_spec(meta: Meta, where: str) -> InputSpec:
-    """The inputs of a checkpoint.
+    """Return the input specification of a checkpoint.
 
     Raises:
-        CheckpointError: A training loop of somebody's own has saved it, and not said what it was.
+        CheckpointError: A custom training loop saved the checkpoint without describing its model.
     """
     if not meta.inputs:
         remedy = (
-            "make the model in Python and fill it by fleet.DistributedOptimizer.resume; "
-            "what a loop saves is known where its model has the layers of "
-            "mpidl.models.build_layers, and fleet.distributed_optimizer is told the loss"
+            "build the model in Python and load it with fleet.DistributedOptimizer.resume; for "
+            "self-describing checkpoints, build the layers with mpidl.models.build_layers and "
+            "pass the loss to fleet.distributed_optimizer"
         )
         if TORCH in meta.own:
             remedy = (

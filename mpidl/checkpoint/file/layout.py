@@ -1,4 +1,9 @@
-"""The HDF5 file around the data of a checkpoint: datasets before them, metadata after them."""
+"""Lays out the HDF5 file of a checkpoint, and writes its data with plain file I/O.
+
+HDF5 creates the datasets and reports their byte offsets; then every rank writes its pieces with
+`pwrite`. This works the same with serial and parallel builds of h5py and in any thread, and does
+not hold HDF5's global lock, which the data loader needs. The metadata is added last.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,11 @@ from mpidl.data.storage import hdf5
 from mpidl.files import reserve
 from mpidl.storage import PLAINTEXT, Protection
 
-BLOCK = 16 << 20  # bytes with a checksum of their own: what a rank must read to use some of them
+BLOCK = 16 << 20  # bytes per checksum, and thus the smallest unit that a rank can verify
 
 
 def cut_blocks(pieces: Iterable[ArrayPiece]) -> Iterator[ArrayPiece]:
-    """Pieces of at most `BLOCK` bytes."""
+    """Split pieces into blocks of at most `BLOCK` bytes."""
     for piece in pieces:
         most = BLOCK // piece.values.itemsize
         for start, stop in segments((piece.start, piece.stop), most):
@@ -38,18 +43,15 @@ def cut_blocks(pieces: Iterable[ArrayPiece]) -> Iterator[ArrayPiece]:
 def write_pieces(
     path: Path, offsets: dict[str, int], pieces: list[ArrayPiece], local: str = ""
 ) -> list[PartChecksum]:
-    """Write pieces into a file that has room for them, and force them to disk.
+    """Write pieces to a preallocated file, sync it to disk, and return their checksums.
 
     Args:
-        offsets: Where each dataset begins, in bytes.
-        pieces: Contiguous host arrays; they are taken out of the list, which frees their memory.
-        local: Folder of a fast disk that they move to before; "": they do not.
-
-    Returns:
-        Their checksums.
+        offsets: Byte offset of each HDF5 dataset.
+        pieces: Contiguous host arrays. The list is emptied, so that their memory can be freed.
+        local: Directory on a fast local disk to spool the pieces to first; "" to write directly.
 
     Raises:
-        OSError: A file system refuses.
+        OSError: A write fails.
     """
     blocks = list(cut_blocks(pieces))
     pieces.clear()
@@ -80,7 +82,7 @@ def _read_back(file: IO[bytes], copied: list[tuple[PartChecksum, Any]]) -> Itera
 def _write_blocks(
     path: Path, offsets: dict[str, int], blocks: Iterable[ArrayPiece]
 ) -> list[PartChecksum]:
-    """Write blocks, while other threads compute their checksums and force them to disk."""
+    """Write blocks while two threads compute their checksums and sync them to disk."""
     parts: list[PartChecksum] = []
     file = os.open(path, os.O_WRONLY)
     try:
@@ -94,7 +96,7 @@ def _write_blocks(
                 if flushed.done():  # the disk is never idle while checksums are computed
                     flushed.result()
                     flushed = disk.submit(os.fdatasync, file)
-            flushed.result()  # Linux tells an error once: `fsync` would not have it again
+            flushed.result()  # Linux reports a write error only once, so `fsync` would miss it
         if parts:
             os.fsync(file)
     finally:
@@ -108,41 +110,41 @@ def _write(file: int, data: NDArray[np.uint8], offset: int) -> None:
         done += os.pwrite(file, data[done:].data, offset + done)
 
 
-# room for the metadata, which is reserved together with the data; and for each part more
+# Space reserved for the metadata: a fixed amount, plus an amount for each checksum.
 META_BYTES, PART_BYTES = 1 << 16, 512
 
 
 def lay_out(path: Path, datasets: dict[str, Dataset], ranks: int) -> dict[str, int]:
-    """Create a file and reserve its blocks: a full disk is noticed here, not in mid-write.
+    """Create a file and preallocate its space, so that a full disk is detected before writing.
 
     Returns:
-        Where each dataset begins, in bytes; empty ones have no place.
+        The byte offset of each nonempty HDF5 dataset.
     """
     with create(path, datasets) as file:
-        found = {name: file[name].id.get_offset() for name in datasets}
+        offsets = {name: file[name].id.get_offset() for name in datasets}
     size = path.stat().st_size
     reserve(path, size + META_BYTES + PART_BYTES * (ranks * len(datasets) + size // BLOCK))
-    return {name: offset for name, offset in found.items() if offset is not None}
+    return {name: offset for name, offset in offsets.items() if offset is not None}
 
 
 def create(path: Path, datasets: dict[str, Dataset], protection: Protection = PLAINTEXT) -> Any:
-    """An open HDF5 file with room for all datasets."""
+    """Create and return an open HDF5 file with all datasets allocated."""
     path.parent.mkdir(parents=True, exist_ok=True)
     file = hdf5.open_file(path, "w", seal=protection.create_key(), page_aligned=True)
-    for name, one in datasets.items():
+    for name, dataset in datasets.items():
         properties = hdf5.early_allocation()
-        file.create_dataset(name, (one.size,), np.dtype(one.dtype), dcpl=properties)
+        file.create_dataset(name, (dataset.size,), np.dtype(dataset.dtype), dcpl=properties)
     return file
 
 
 def add_meta(file: Any, meta: Meta) -> None:
-    """Write the metadata, with the release that does, and their digest."""
+    """Write the metadata, including the mpidl version, and its checksum."""
     encoded = msgspec.json.encode(msgspec.structs.replace(meta, release=mpidl.__version__))
     file.create_dataset(META, data=np.frombuffer(encoded, np.uint8))
     file.attrs["meta_sha256"] = hashlib.sha256(encoded).hexdigest()
 
 
 def add_metadata(path: Path, meta: Meta) -> None:
-    """Add the metadata to a file that `lay_out` has made."""
+    """Add the metadata to a file that `lay_out` has created."""
     with hdf5.open_file(path, "r+") as file:
         add_meta(file, meta)

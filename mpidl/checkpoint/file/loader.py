@@ -1,6 +1,6 @@
-"""Reads a checkpoint into the memory of all ranks: each reads and verifies its share, once.
+"""Reads a checkpoint in parallel: each rank reads and verifies a different share of the file.
 
-So neither the number of ranks that wrote the file matters, nor how they had divided it.
+The shares do not depend on the number of ranks that wrote the file, or on their parallel layout.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ import numpy as np
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import META, Meta, NotAdmitted, PartChecksum, compute_digest
 from mpidl.checkpoint.file.reader import (
+    check_digest,
+    check_kind,
     damaged,
     open_array,
     open_checkpoint,
     open_frozen,
     read_meta,
     read_part,
-    reject_frozen_file,
 )
 from mpidl.checkpoint.retention import list_checkpoints, newest_intact
 from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
-from mpidl.errors import CheckpointError, SecurityError
+from mpidl.errors import SecurityError
 from mpidl.storage import is_sealed
 
 Admit = Callable[[Path], AbstractContextManager[Any]]
@@ -50,19 +51,19 @@ def load_snapshot(
     *,
     streamed: bool = False,
 ) -> Snapshot:
-    """This rank's share of a checkpoint, verified on all ranks. Collective.
+    """Read and verify this rank's share of a checkpoint. Collective; errors occur on all ranks.
 
     Args:
-        admit: A block in which rank 0 may use a file.
-        only: Names of the datasets that are wanted; None: all.
-        streamed: Parameters and optimizer buffers are verified, and read again when they are used,
-            so that the snapshot needs no memory for them.
+        admit: Returns a context in which rank 0 may use a file, for signature checks.
+        only: Names of the HDF5 datasets to read. If None, all.
+        streamed: Verify parameters and optimizer buffers now, but read them again on use, so that
+            the snapshot needs no memory for them.
 
     Raises:
-        DamagedCheckpoint: The file is not what was written; on all ranks, as the next.
-        NotAdmitted: Rank 0 may not use it.
-        CheckpointError: It cannot be read now, or not by this version.
-        SecurityError: It is sealed for others.
+        DamagedCheckpoint: The file is corrupt.
+        NotAdmitted: The signature check fails.
+        CheckpointError: The file is currently unreadable, or has an unsupported version.
+        SecurityError: The file is encrypted for other recipients.
     """
     activity = f"reading {path}"
     with ExitStack() as admitted:
@@ -75,13 +76,13 @@ def load_snapshot(
         head = context.bcast_object(head, _Head)
         meta, datasets = head.meta, head.datasets
         if only is not None:
-            datasets = {name: one for name, one in datasets.items() if name in only}
+            datasets = {name: dataset for name, dataset in datasets.items() if name in only}
         readers = _readers(path, context)
         with context.fail_together(activity):
-            made = _read_share(path, meta, datasets, readers, context.rank, streamed=streamed)
+            snapshot = _read_share(path, meta, datasets, readers, context.rank, streamed=streamed)
         with context.fail_together(activity), _admitting():
             admitted.close()
-    return made
+    return snapshot
 
 
 def _read_share(
@@ -98,13 +99,13 @@ def _read_share(
     large = ("parameters", "optimizer.") if streamed else ()
     later = [part for part in parts if part.dataset.startswith(large)]
     parts = [part for part in parts if not part.dataset.startswith(large)]
-    made = Snapshot.allocate(meta, datasets, [(p.dataset, p.start, p.stop) for p in parts])
+    snapshot = Snapshot.allocate(meta, datasets, [(p.dataset, p.start, p.stop) for p in parts])
     if parts:
-        _fill(path, made, parts)
+        _fill(path, snapshot, parts)
     reference, state = meta.frozen_file, datasets.get("state")
-    pieces = [*made.pieces, *_stream(path, later)]
+    pieces = [*snapshot.pieces, *_stream(path, later)]
     if reference is None or state is None:
-        return Snapshot(meta, datasets, pieces) if later else made
+        return Snapshot(meta, datasets, pieces) if later else snapshot
     stored = [piece for piece in pieces if piece.dataset == "state"]
     pieces = [piece for piece in pieces if piece.dataset != "state"]
     pieces += frozen.from_stored(stored, frozen.remaining_spans(reference))
@@ -144,13 +145,9 @@ def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
 
 
 def load_newest(
-    folder: Path,
-    context: Context,
-    admit: Admit = nullcontext,
-    *,
-    streamed: bool = False,
+    folder: Path, context: Context, admit: Admit = nullcontext, *, streamed: bool = False
 ) -> tuple[Path, Snapshot]:
-    """The newest checkpoint that is intact, as `newest_intact` chooses. Collective."""
+    """Load the newest intact checkpoint; see `newest_intact`. Collective."""
     paths = context.on_root(lambda: list_checkpoints(folder), f"looking into {folder}", list[Path])
     load = partial(load_snapshot, context=context, admit=admit, streamed=streamed)
     return newest_intact(folder, paths, load)
@@ -172,30 +169,24 @@ def _admitting() -> Iterator[None]:
 
 
 def _read_head(path: Path) -> _Head:
-    """Metadata and datasets; the checksums are known to cover all data."""
+    """Read the metadata and dataset sizes, and check that checksums cover all data."""
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
-        if meta.quantized is not None:
-            raise CheckpointError(
-                "is a quantized model, which only predicts",
-                file=path,
-                remedy="name a checkpoint of the run that it was made from",
-            )
-        reject_frozen_file(file, path)
-        found = {name: open_array(file, name, path) for name in file if name != META}
-        datasets = {name: Dataset(one.size, one.dtype.str) for name, one in found.items()}
+        check_kind(file, meta, path)
+        arrays = {name: open_array(file, name, path) for name in file if name != META}
+        datasets = {name: Dataset(item.size, item.dtype.str) for name, item in arrays.items()}
     covered = dict.fromkeys(datasets, 0)
     for part in sorted(meta.parts, key=lambda part: (part.dataset, part.start)):
         if covered.get(part.dataset) != part.start or part.stop < part.start:
             raise damaged(path, "its checksums do not cover its data")
         covered[part.dataset] = part.stop
-    if any(covered[name] != one.size for name, one in datasets.items()):
+    if any(covered[name] != item.size for name, item in datasets.items()):
         raise damaged(path, "its checksums do not cover its data")
     return _Head(meta, datasets)
 
 
 def _readers(path: Path, context: Context) -> list[int]:
-    """The ranks that can read the file: of a sealed one, those that have a key."""
+    """Return the ranks that can open the file; if it is encrypted, those with a key."""
     able = True
     if not context.is_root and is_sealed(path):
         try:
@@ -209,7 +200,7 @@ def _readers(path: Path, context: Context) -> list[int]:
 def _choose_parts(
     meta: Meta, datasets: dict[str, Dataset], readers: Sequence[int], rank: int
 ) -> list[PartChecksum]:
-    """What `rank` reads: about as many bytes as the others, one behind the other in the file."""
+    """Return the blocks that `rank` reads: a contiguous, roughly equal share of the bytes."""
     if rank not in readers:
         return []
     parts = [part for part in meta.parts if part.dataset in datasets]
@@ -221,15 +212,13 @@ def _choose_parts(
     return [part for part, end in zip(parts, ends.tolist(), strict=True) if low < end <= high]
 
 
-def _fill(path: Path, made: Snapshot, parts: Sequence[PartChecksum]) -> None:
+def _fill(path: Path, snapshot: Snapshot, parts: Sequence[PartChecksum]) -> None:
     """Read and verify parts, into the memory of the snapshot."""
     with open_checkpoint(path) as file:
-        both = zip(parts, made.pieces, strict=True)
+        both = zip(parts, snapshot.pieces, strict=True)
         for name, group in groupby(both, key=lambda pair: pair[0].dataset):
             dataset = open_array(file, name, path)
             for part, piece in group:
                 if part.stop > part.start:
                     dataset.read_direct(piece.values, np.s_[part.start : part.stop])
-                if compute_digest(piece.values) != part.sha256:
-                    place = f"{name!r}[{part.start}:{part.stop}]"
-                    raise damaged(path, f"the checksum of {place} is wrong")
+                check_digest(compute_digest(piece.values), part, path)

@@ -1,4 +1,4 @@
-"""Reads checkpoints: verified as a whole before any of it is used."""
+"""Reads a checkpoint in one process, and verifies all of it before any of it is used."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from mpidl.optim import EMA, RunState
 from mpidl.own.allowed import distrust
 from mpidl.storage import signature_path
 
-READ_BYTES = 64 << 20  # of what is only verified, at a time
+READ_BYTES = 64 << 20  # chunk size for data that is verified but not kept
 Score = Callable[[float, Mapping[str, float]], float]
 WEIGHTS = {  # files that have no model -> how PyTorch reads them
     ".safetensors": "safetensors.torch.load_file({!r})",
@@ -63,28 +63,24 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
     With either option, the parameters of the loss are not with the model's but in `state.shared`.
 
     Args:
-        inference: It may be a quantized model.
+        inference: Also accept a quantized model.
         ema: Return the moving average of the weights as the parameters, if the run has kept it.
 
     Raises:
-        DamagedCheckpoint: The file is not what was written.
-        CheckpointError: It cannot be read now, or not by this version.
+        DamagedCheckpoint: The file is corrupt.
+        CheckpointError: The file is currently unreadable, or has an unsupported version.
     """
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
-        if meta.quantized is not None and not inference:
-            raise CheckpointError(
-                "is a quantized model, which only predicts",
-                file=path,
-                remedy="name a checkpoint of the run that it was made from",
-            )
-        reject_frozen_file(file, path)
-        own = {f"{OWN}{name}" for name in meta.own}
+        check_kind(file, meta, path, allow_quantized=inference)
+        per_rank = {f"{OWN}{name}" for name in meta.own}
         datasets = {name: open_array(file, name, path) for name in file if name != META}
         buffers = {
-            name: np.asarray(dataset[...]) for name, dataset in datasets.items() if name not in own
+            name: np.asarray(dataset[...])
+            for name, dataset in datasets.items()
+            if name not in per_rank
         }
-        streamed = {name: dataset for name, dataset in datasets.items() if name in own}
+        streamed = {name: dataset for name, dataset in datasets.items() if name in per_rank}
         _verify(path, meta, buffers, streamed)
     if (reference := meta.frozen_file) is not None:
         buffers["state"] = _complete_state(path, reference, buffers.get("state"))
@@ -101,11 +97,20 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
         raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
 
 
-def reject_frozen_file(file: Any, path: Path) -> None:
-    """Reject an open file of frozen weights that was named in place of a checkpoint."""
+def check_kind(file: Any, meta: Meta, path: Path, *, allow_quantized: bool = False) -> None:
+    """Reject a quantized model or a file of frozen weights in place of a checkpoint."""
+    if meta.quantized is not None and not allow_quantized:
+        what = "is a quantized model, which only predicts and cannot be trained"
+        raise CheckpointError(what, file=path, remedy="specify a checkpoint of the original run")
     if frozen.FROZEN in file:
         remedy = "name the run directory, best.h5 or a file step-*.h5"
         raise CheckpointError("holds only the frozen weights of a run", file=path, remedy=remedy)
+
+
+def check_digest(digest: str, part: PartChecksum, path: Path) -> None:
+    if digest != part.sha256:
+        place = f"{part.dataset!r}[{part.start}:{part.stop}]"
+        raise damaged(path, f"the checksum of {place} is wrong")
 
 
 @contextmanager
@@ -150,9 +155,7 @@ def _complete_state(path: Path, reference: FrozenFile, stored: Any) -> NDArray[A
 def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
     """Return the verified elements of a part of a dataset."""
     values = np.asarray(dataset[part.start : part.stop])
-    if compute_digest(values) != part.sha256:
-        place = f"{part.dataset!r}[{part.start}:{part.stop}]"
-        raise damaged(path, f"the checksum of {place} is wrong")
+    check_digest(compute_digest(values), part, path)
     return values
 
 
@@ -180,19 +183,18 @@ def _use_average(buffers: Buffers, state: RunState) -> None:
 
 
 def read_step(path: Path) -> int:
-    """The step of a checkpoint by its metadata; -1 if there is none that can be read."""
-    meta = _look_at(path)
-    return -1 if meta is None else meta.step
+    """Return the step stored in a checkpoint, or -1 if the file cannot be read."""
+    return meta.step if (meta := _try_read_meta(path)) else -1
 
 
 def read_best_score(folder: Path, score: Score | None = None) -> float | None:
-    """What best.h5 has reached; None if there is none that can be read.
+    """Return the score of best.h5, or None if that file cannot be read.
 
     Args:
-        folder: The checkpoints of a run.
-        score: Makes it of loss and metrics; None: as it was when the file was written.
+        folder: The checkpoint directory of a run.
+        score: Computes the score from the loss and the metrics. If None, the stored score is used.
     """
-    meta = _look_at(folder / BEST)
+    meta = _try_read_meta(folder / BEST)
     if meta is None or score is None or not meta.metrics:
         return None if meta is None else meta.best_score
     return score(meta.metrics.get("loss", math.nan), meta.metrics)
@@ -200,15 +202,15 @@ def read_best_score(folder: Path, score: Score | None = None) -> float | None:
 
 def frozen_files(path: Path) -> list[Path]:
     """Return the file of frozen weights that a checkpoint needs, if any, and its signature."""
-    meta = _look_at(path)
+    meta = _try_read_meta(path)
     if meta is None or meta.frozen_file is None:
         return []
     source = frozen.find_frozen(path, meta.frozen_file)
     return [file for file in (source, signature_path(source)) if file.is_file()]
 
 
-def _look_at(path: Path) -> Meta | None:
-    """The metadata of a checkpoint; None if there is none that can be read."""
+def _try_read_meta(path: Path) -> Meta | None:
+    """Return the metadata of a checkpoint, or None if the file cannot be read."""
     try:
         with open_checkpoint(path) as file:
             return read_meta(file, path)
@@ -233,14 +235,11 @@ def load_for(context: Context, find: Callable[[], Checkpoint], doing: str) -> Ch
     return Checkpoint(path, meta, buffers, state)
 
 
-def _broadcast_arrays(held: Buffers | None, context: Context) -> Buffers:
-    """Rank 0's arrays on every rank, in messages that MPI can count. Collective."""
-    own = {name: (array.shape, array.dtype.str) for name, array in (held or {}).items()}
-    shapes = context.bcast_object(own, dict[str, tuple[tuple[int, ...], str]])
-    if held is not None:
-        arrays = held
-    else:
-        arrays = {name: np.empty(shape, dtype) for name, (shape, dtype) in shapes.items()}
+def _broadcast_arrays(source: Buffers | None, context: Context) -> Buffers:
+    """Broadcast rank 0's arrays, in messages within MPI's count limit. Collective."""
+    local = {name: (array.shape, array.dtype.str) for name, array in (source or {}).items()}
+    shapes = context.bcast_object(local, dict[str, tuple[tuple[int, ...], str]])
+    arrays = source or {name: np.empty(shape, dtype) for name, (shape, dtype) in shapes.items()}
     for array in arrays.values():
         flat = array.reshape(-1)
         for start, stop in segments((0, flat.size), transport.MOST):
@@ -250,12 +249,12 @@ def _broadcast_arrays(held: Buffers | None, context: Context) -> Buffers:
 
 @contextmanager
 def open_checkpoint(path: Path) -> Iterator[Any]:
-    """The open HDF5 file; its errors are told apart into damage and what cannot be read now."""
+    """Open a checkpoint file. Distinguish corruption from temporary read errors."""
     if not path.is_file():
         raise CheckpointError("there is no such file", file=path, remedy="check the path")
     try:
         with reading(path):
-            _refuse_weights(path)
+            _reject_torch_weights(path)
         with reading(path), hdf5.open_file(path) as file:
             yield file
     except UnreadableError as error:
@@ -266,8 +265,8 @@ def open_checkpoint(path: Path) -> Iterator[Any]:
         raise damaged(path, getattr(error, "what", str(error))) from error
 
 
-def _refuse_weights(path: Path) -> None:
-    """Say what to do with a file that PyTorch has written."""
+def _reject_torch_weights(path: Path) -> None:
+    """Raise an error with instructions if the file is a PyTorch state dict."""
     if path.suffix not in WEIGHTS:
         return
     with path.open("rb") as file:
@@ -284,7 +283,7 @@ def _refuse_weights(path: Path) -> None:
 
 
 def damaged(path: Path, what: str) -> DamagedCheckpoint:
-    """The error for a file that is not what was written."""
+    """Return the error for a corrupt checkpoint."""
     return DamagedCheckpoint(what, file=path, remedy=DAMAGED)
 
 
@@ -298,22 +297,22 @@ def open_array(file: Any, name: str, path: Path) -> Any:
 
 
 def read_meta(file: Any, path: Path) -> Meta:
-    """The metadata of an open file, verified."""
+    """Read and verify the metadata of an open checkpoint file."""
     inside = META in file  # else an attribute: version 1
     if (not inside and META not in file.attrs) or "meta_sha256" not in file.attrs:
         raise damaged(path, "is not a checkpoint of mpidl, or was never finished")
-    held = hdf5.trusted_dataset(file, META, path)[...] if inside else file.attrs[META]
-    encoded = np.asarray(held).tobytes()
+    stored = hdf5.trusted_dataset(file, META, path)[...] if inside else file.attrs[META]
+    encoded = np.asarray(stored).tobytes()
     if hashlib.sha256(encoded).hexdigest() != file.attrs["meta_sha256"]:
         raise damaged(path, "the checksum of its metadata is wrong")
     return decode_meta(encoded, path)
 
 
 def decode_meta(encoded: bytes, path: Path) -> Meta:
-    """The metadata in its JSON.
+    """Decode JSON metadata, and migrate it from earlier format versions.
 
     Raises:
-        CheckpointError: It is of another version, or none.
+        CheckpointError: The metadata is malformed or has an unsupported version.
     """
     try:
         if msgspec.json.decode(encoded, type=_Version).version in (BUILT_IN_VERSION, VERSION):
@@ -322,14 +321,14 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
 
         tree = msgspec.json.decode(encoded, type=dict[str, Any])
         other = ", or name another checkpoint with --resume-from FILE"
-        found = open_tree("checkpoint", tree, VERSION, str(path), CheckpointError, other)
-        return _completed(msgspec.convert(found, Meta))
+        migrated = open_tree("checkpoint", tree, VERSION, str(path), CheckpointError, other)
+        return _completed(msgspec.convert(migrated, Meta))
     except UNDECODABLE as error:
         raise damaged(path, f"has metadata that cannot be read: {error}") from error
 
 
 def _completed(meta: Meta) -> Meta:
-    """Add the model options of later releases, and mark the settings as not the user's own."""
+    """Add the model options of later releases, and mark the settings as untrusted."""
     meta.config.update(distrust(meta.config))
     if "model" in meta.config:
         meta.config["model"] = add_former_defaults(meta.config["model"])
@@ -337,7 +336,7 @@ def _completed(meta: Meta) -> Meta:
 
 
 def _verify(path: Path, meta: Meta, buffers: Buffers, streamed: dict[str, Any]) -> None:
-    """Refuse the file unless its checksums cover all data and agree.
+    """Check that the checksums cover all data and match it.
 
     Args:
         streamed: Datasets that are not in memory.
@@ -345,16 +344,16 @@ def _verify(path: Path, meta: Meta, buffers: Buffers, streamed: dict[str, Any]) 
     every: dict[str, Any] = buffers | streamed
     covered = dict.fromkeys(every, 0)
     for part in meta.parts:
-        if part.dataset not in every or _digest_part(every[part.dataset], part) != part.sha256:
-            place = f"{part.dataset!r}[{part.start}:{part.stop}]"
-            raise damaged(path, f"the checksum of {place} is wrong")
+        if part.dataset not in every:
+            raise damaged(path, f"has a checksum of {part.dataset!r}, but no such dataset")
+        check_digest(_digest_part(every[part.dataset], part), part, path)
         covered[part.dataset] += part.stop - part.start
     if any(covered[name] != array.size for name, array in every.items()):
         raise damaged(path, "its checksums do not cover its data")
 
 
 def _digest_part(array: Any, part: PartChecksum) -> str:
-    """The SHA-256 of elements of an array, or of a dataset piece by piece."""
+    """Return the SHA-256 of a range of an array or HDF5 dataset, reading it in chunks."""
     digest = hashlib.sha256()
     step = max(1, READ_BYTES // array.dtype.itemsize)
     for start in range(part.start, part.stop, step):
@@ -364,10 +363,10 @@ def _digest_part(array: Any, part: PartChecksum) -> str:
 
 
 def thaw(saved: Checkpoint) -> Checkpoint:
-    """The same model with all parameters in one buffer; without buffers of the optimizer.
+    """Return a checkpoint with its frozen parameters merged in, and without optimizer state.
 
     Raises:
-        ValueError: A place is outside of its buffer.
+        ValueError: An offset is outside its buffer.
     """
     meta = saved.meta
     if not meta.frozen:

@@ -1,6 +1,6 @@
-"""Writes sealed checkpoints: rank 0 writes the whole file, at once; others send what is theirs.
+"""Writes encrypted checkpoints: the ranks send their pieces to rank 0, which writes the file.
 
-No rank but the first needs to know the recipients, and none has a key of the file.
+Only rank 0 needs to know the recipients, and no other rank gets the file key.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from mpidl.storage import Protection
 
 
 def write_sealed_checkpoint(
-    partial: Path, held: Snapshot, context: Context, protection: Protection
+    partial: Path, snapshot: Snapshot, context: Context, protection: Protection
 ) -> list[PartChecksum]:
     """Write a checkpoint under its partial name; return its checksums on rank 0. Collective.
 
     Args:
-        held: What this rank has of it; it is sent to rank 0 block by block.
+        snapshot: This rank's snapshot, which is sent to rank 0 block by block.
 
     Raises:
-        MpidlError: On all ranks: it could not be written.
+        MpidlError: The file could not be written; on all ranks.
     """
     file, parts = None, list[PartChecksum]()
     with context.fail_together(f"creating {partial}"):
         if context.is_root:
-            file = create(partial, held.datasets, protection)
+            file = create(partial, snapshot.datasets, protection)
     try:
         with context.fail_together(f"writing {partial}"):
             failed: Exception | None = None
-            # Received also after an error: the others are waiting
-            for piece in _gather(held, context):
+            # Keep receiving after an error, because the other ranks are blocked in Send.
+            for piece in _gather(snapshot, context):
                 try:
                     if failed is None:
                         parts.append(_write_piece(file, piece))
@@ -50,7 +50,7 @@ def write_sealed_checkpoint(
                 raise failed
         with context.fail_together(f"finishing {partial}"):
             if file is not None:
-                add_meta(file, msgspec.structs.replace(held.meta, parts=tuple(parts)))
+                add_meta(file, msgspec.structs.replace(snapshot.meta, parts=tuple(parts)))
                 file.close()
                 sync(partial)
     finally:
@@ -65,9 +65,9 @@ def _write_piece(file: Any, piece: ArrayPiece) -> PartChecksum:
     return PartChecksum(piece.dataset, piece.start, piece.stop, compute_digest(piece.values))
 
 
-def _gather(held: Snapshot, context: Context) -> Iterator[ArrayPiece]:
-    """The blocks of all ranks, on rank 0; nothing on the others. Collective."""
-    blocks = list(cut_blocks(held.pieces))
+def _gather(snapshot: Snapshot, context: Context) -> Iterator[ArrayPiece]:
+    """Yield the blocks of all ranks on rank 0, and nothing on the other ranks. Collective."""
+    blocks = list(cut_blocks(snapshot.pieces))
     ranges = [(block.dataset, block.start, block.stop) for block in blocks]
     every = context.allgather_object(ranges, list[tuple[str, int, int]])
     if not context.is_root:
@@ -77,6 +77,6 @@ def _gather(held: Snapshot, context: Context) -> Iterator[ArrayPiece]:
     yield from blocks
     for rank, theirs in enumerate(every[1:], 1):
         for name, start, stop in theirs:
-            values = np.empty(stop - start, held.datasets[name].dtype)
+            values = np.empty(stop - start, snapshot.datasets[name].dtype)
             context.comm.Recv(values.view(np.uint8), source=rank)
             yield ArrayPiece(name, start, values)

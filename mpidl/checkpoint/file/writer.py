@@ -1,7 +1,7 @@
-"""Writes checkpoints: by all ranks, into a partial file that is renamed when it is complete.
+"""Writes a checkpoint from all ranks to a temporary file, which is renamed when it is complete.
 
-The work of the file system is done in tasks that need neither MPI nor the other ranks, so that a
-run can go on meanwhile; between tasks the ranks meet.
+The file system work is split into tasks that need no MPI calls, so they can run in a thread while
+training continues. The ranks synchronize between tasks.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -30,18 +31,18 @@ from mpidl.messages import MessageText
 from mpidl.optim import RunState
 from mpidl.storage import Protection, SealFor, choose_protection, current_operation
 
-Task = tuple[str, Callable[[], Any]]  # what it does, for error messages, and the work itself
+Task = tuple[str, Callable[[], Any]]  # a description for error messages, and the work
 Tasks = Generator[Task, Any, None]
 
 
 class Writing:
-    """A checkpoint on its way to the disk.
+    """A checkpoint that is being written.
 
     The main thread makes all MPI calls. The background thread runs one file system task at a time
     on a private copy of the state, and returns its result through a future.
 
     Args:
-        background: Work in a thread; else in `advance`.
+        background: Run the tasks in a thread. If False, `advance` runs them.
 
     Attributes:
         digest: On rank 0, the digest of the checksums of the complete file.
@@ -74,7 +75,7 @@ class Writing:
             Whether the checkpoint is complete.
 
         Raises:
-            CheckpointError: It could not be written; earlier checkpoints are as they were.
+            CheckpointError: The write failed. Earlier checkpoints are unaffected.
         """
         result: Any = None
         try:
@@ -104,7 +105,7 @@ class Writing:
             pass
 
     def abandon(self) -> None:
-        """After the loss of ranks: wait for this rank's task, and begin no other one."""
+        """Wait for this rank's task and start no more, after a rank failure. Not collective."""
         wait([self._task])
         self._close()
 
@@ -125,7 +126,7 @@ class Writing:
 
 def begin_writing(
     path: Path,
-    held: Snapshot,
+    snapshot: Snapshot,
     context: Context,
     finish: Callable[[], None] = lambda: None,
     *,
@@ -137,12 +138,12 @@ def begin_writing(
 
     Args:
         path: The checkpoint file, which is replaced if it exists.
-        held: What this rank has of it, in host memory. In the background: a copy.
+        snapshot: This rank's snapshot in host memory. Must be a copy for background writing.
         finish: Called on rank 0 when the file is complete and has its name.
-        background: See `Writing`.
-        seal_for: The recipients, see `choose_protection`. An encrypted file is written at once,
-            because its blocks travel to rank 0 and only the main thread communicates.
-        local: Folder for a copy on the way, which frees the memory of `held`; "": none.
+        background: Write in a thread while training continues.
+        seal_for: The recipients, see `choose_protection`. An encrypted file is written
+            synchronously, because its blocks are sent to rank 0 and only the main thread uses MPI.
+        local: Directory to spool the snapshot to, which frees its memory sooner; "" for none.
     """
     unfinished, operation = partial_path(path), current_operation()
     try:
@@ -150,7 +151,7 @@ def begin_writing(
     except SecurityError as error:
         what = f"it could not be written: {error.what}"
         raise CheckpointError(what, file=path, remedy=error.remedy, agreed=True) from error
-    is_frozen = FROZEN in held.datasets  # such a file is named after its digest
+    is_frozen = FROZEN in snapshot.datasets  # such a file is named after its digest
 
     def check() -> None:
         operation.require("train")
@@ -172,7 +173,7 @@ def begin_writing(
             finish()
 
     context.on_root(check, f"preparing to write into {path.parent}")
-    tasks = _write(path, held, context, conclude, protection, local)
+    tasks = _write(path, snapshot, context, conclude, protection, local)
     writing = Writing(path, tasks, context, background=background)
     writing.advance()
     return writing
@@ -180,32 +181,28 @@ def begin_writing(
 
 def _write(
     path: Path,
-    held: Snapshot,
+    snapshot: Snapshot,
     context: Context,
     conclude: Callable[[Meta, Sequence[PartChecksum]], None],
     protection: Protection,
     local: str,
 ) -> Tasks:
-    unfinished, meta, parts = partial_path(path), held.meta, list[PartChecksum]()
+    unfinished, meta, parts = partial_path(path), snapshot.meta, list[PartChecksum]()
     try:
         if protection:
             from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
 
-            parts = write_sealed_checkpoint(unfinished, held, context, protection)
+            parts = write_sealed_checkpoint(unfinished, snapshot, context, protection)
         else:
-            datasets, root = held.datasets, context.is_root
+            datasets, root = snapshot.datasets, context.is_root
             create = (lambda: lay_out(unfinished, datasets, context.size)) if root else dict
             offsets = yield f"creating {unfinished}", create
             offsets = context.bcast_object(offsets, dict[str, int])
-            pieces = list(held.pieces)
-            del held  # the memory is free when all is written
-            mine = yield (
-                f"writing {unfinished}",
-                lambda: write_pieces(unfinished, offsets, pieces, local),
-            )
-            parts = [
-                part for one in context.allgather_object(mine, list[PartChecksum]) for part in one
-            ]
+            pieces = list(snapshot.pieces)
+            del snapshot  # so that the memory is freed as soon as it is written
+            write = partial(write_pieces, unfinished, offsets, pieces, local)
+            written = yield f"writing {unfinished}", write
+            parts = list(chain(*context.allgather_object(written, list[PartChecksum])))
         yield f"finishing {path}", lambda: conclude(meta, parts)
     except RunLockError:
         raise  # the partial file may belong to the other job by now
@@ -231,19 +228,19 @@ def save(
     state: RunState | None = None,
     seal_for: SealFor = (),
 ) -> Path:
-    """Write `folder`/step-N.h5 at once. Collective.
+    """Write `folder`/step-N.h5 synchronously, and delete old checkpoints. Collective.
 
     Args:
         folder: The folder of the checkpoints.
-        meta: Without parts, ranks, shared and own, which are filled in.
+        meta: The metadata. Its fields parts, ranks, shared and own are filled in.
         buffers: Name -> (n,) host arrays, equal on all ranks.
         keep: How many of the newest checkpoints to keep.
-        best: Whether best.h5 becomes this one.
-        state: What else a resumed run needs.
+        best: Also link the checkpoint as best.h5.
+        state: The run state, apart from the buffers.
         seal_for: The recipients, see `choose_protection`.
 
     Raises:
-        CheckpointError: It could not be written; earlier checkpoints are as they were.
+        CheckpointError: The write failed. Earlier checkpoints are unaffected.
     """
     path = checkpoint_path(folder, meta.step)
     finish = partial(retain, path, keep=keep, best=best)
@@ -261,17 +258,17 @@ def save_file(
     state: RunState | None = None,
     finish: Callable[[], None] = lambda: None,
 ) -> None:
-    """Write buffers under a name of their own. Collective.
+    """Write a checkpoint to a given path, synchronously. Collective.
 
     Args:
         path: The checkpoint file, which is replaced if it exists.
-        meta: Without parts and ranks, which are filled in.
+        meta: The metadata. Its fields parts and ranks are filled in.
         buffers: Name -> (n,) host arrays, equal on all ranks.
         seal_for: The recipients, see `choose_protection`.
         state: The Python state of a module, if the model has any.
 
     Raises:
-        CheckpointError: It could not be written; a former file is as it was.
+        CheckpointError: The write failed. An existing file is unaffected.
     """
     snapshot = select(meta, buffers, state or RunState(), context)
     begin_writing(path, snapshot, context, finish, seal_for=seal_for).finish()

@@ -1,5 +1,5 @@
 """The lock that keeps a second job out of a run directory.
 
-`holder` identifies the owner of a lock, `file` is the lock file with its heartbeat, and `job` takes
-the lock for all ranks. docs/decisions/027-run-directory-lock.md explains the design.
+`file` implements the lock file with its heartbeat, and `job` takes the lock for all ranks.
+docs/decisions/027-run-directory-lock.md explains the design.
 """

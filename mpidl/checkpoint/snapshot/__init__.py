@@ -1,1 +1,1 @@
-"""What one rank has of the state of a run: it is selected, copied, and given to other ranks."""
+"""Snapshots: one rank's part of the state of a run, in memory."""

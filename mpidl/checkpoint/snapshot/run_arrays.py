@@ -1,4 +1,8 @@
-"""What a snapshot has of a run: its arrays, and the part of its state that another run can use."""
+"""Maps the parameter and optimizer arrays of a rank to and from those of a checkpoint.
+
+A checkpoint holds flat arrays over the whole model and does not depend on the parallel layout.
+Ranks with any layout find their elements by the offsets of the parameters.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +41,16 @@ if TYPE_CHECKING:
 
 
 class Placement:
-    """Places of one kind of arrays: those like the flat buffer, or those like the state of layers.
+    """Map a model-parallel rank's flat arrays to the arrays over the whole model.
 
     Args:
-        of_state: They are like `parameters.state`.
+        of_state: Map arrays laid out like `parameters.state`, instead of like the parameters.
     """
 
     def __init__(self, parameters: FlatParameters, division: Division, *, of_state: bool) -> None:
         whole = parameters.whole
         self.ops = parameters.ops
-        self.own = parameters.state_slots if of_state else parameters.slots
+        self.local = parameters.state_slots if of_state else parameters.slots
         self.length = parameters.state.size if of_state else parameters.length
         self.every = whole.state_slots if of_state else whole.slots
         self.size = whole.state_length if of_state else whole.length
@@ -59,11 +63,11 @@ class Placement:
 
     @property
     def _spans(self) -> list[tuple[int, int]]:
-        """Ranges of the whole arrays that hold the layers of this rank, with what is between."""
+        """The ranges of the whole array that hold this rank's layers, including padding."""
         edges = [slot.start for slot in self.every.values()]
         ends = dict(zip(self.every, [*edges[1:], self.size], strict=True))
         spans: list[tuple[int, int]] = []
-        for name in self.own:
+        for name in self.local:
             start = self.every[name].start
             if spans and spans[-1][1] == start:
                 spans[-1] = spans[-1][0], ends[name]
@@ -72,50 +76,46 @@ class Placement:
         return spans
 
     def save(self, array: Array) -> Scattered:
-        """This rank's share of what the replicas save of an array. Collective.
+        """Return the pieces of an array that this rank writes. Collective.
 
-        No rank ever has more than one parameter whole, besides its share.
+        Apart from these pieces, a rank holds at most one full parameter at a time.
         """
         shares = []
         for first, last in self._spans:
             low, high = block_range(self.holder, self.holders, last - first)
             shares.append((first + low, self.ops.xp.zeros(high - low, array.dtype)))
-        for name, slot in self.own.items():
+        for name, slot in self.local.items():
             place = self.every[name]
             values = self._make_whole(slot, array[slot.start : slot.stop])
             for low, share in shares:
                 start, stop = max(low, place.start), min(low + share.size, place.stop)
                 if start < stop:
-                    found = values[start - place.start : stop - place.start]
-                    share[start - low : stop - low] = found
+                    overlap = values[start - place.start : stop - place.start]
+                    share[start - low : stop - low] = overlap
         return Scattered(self.size, np.dtype(array.dtype), shares)
 
     def _make_whole(self, slot: Slot, values: Array) -> Array:
-        """All elements of a parameter of which this rank has some."""
+        """All-gather a parameter that is sharded by tensor or expert parallelism."""
         slab = slot.spec.slab
         if slab is None:
             return values
         xp, group = self.ops.xp, self.groups[slab.among]
         parts = [_part_of(slab, rank, group.size) for rank in range(group.size)]
-        held = xp.zeros((group.size, max(part.size for part in parts)), values.dtype)
-        held[group.rank, : values.size] = values
-        all_gather(held.reshape(-1), comm=group, name=slot.spec.name)
+        gathered = xp.zeros((group.size, max(part.size for part in parts)), values.dtype)
+        gathered[group.rank, : values.size] = values
+        all_gather(gathered.reshape(-1), comm=group, name=slot.spec.name)
         whole: Array = xp.empty(slot.spec.whole.size, values.dtype)
-        for part, row in zip(parts, held, strict=True):
+        for part, row in zip(parts, gathered, strict=True):
             part.put(row[: part.size], whole)
         return whole
 
     def request(
         self, name: str, dtype: DTypeLike
     ) -> tuple[NDArray[Any], list[ArrayPiece | SlabPiece]]:
-        """What this rank needs of a saved array.
-
-        Returns:
-            An array like those that `save` takes, on the host, and its pieces to fill.
-        """
+        """Return a host array in this rank's layout, and the pieces to load into it."""
         array = np.zeros(self.length, dtype)
         pieces: list[ArrayPiece | SlabPiece] = []
-        for key, slot in self.own.items():
+        for key, slot in self.local.items():
             start, slab = self.every[key].start, slot.spec.slab
             values = array[slot.start : slot.stop]
             pieces.append(
@@ -126,29 +126,29 @@ class Placement:
         return array, pieces
 
 
-def load_part(model: Model, division: Division, held: Snapshot, context: Context) -> None:
-    """Fill the parameters and the state of a part of a model. Collective.
+def load_part(model: Model, division: Division, snapshot: Snapshot, context: Context) -> None:
+    """Load this rank's part of a model-parallel model from a checkpoint. Collective.
 
     Args:
-        model: The part of this rank.
-        held: This rank's share of a checkpoint; its averaged weights are used if it has any.
+        model: This rank's part of the model.
+        snapshot: This rank's share of a checkpoint; its averaged weights are used if it has any.
         context: The ranks that have the checkpoint together.
     """
-    weights = AVERAGE if AVERAGE in held.datasets else "parameters"
+    weights = AVERAGE if AVERAGE in snapshot.datasets else "parameters"
     targets = {weights: model.parameters.values, "state": model.parameters.state}
     wanted: list[ArrayPiece | SlabPiece] = []
-    found = {}
-    for name in (name for name in targets if name in held.datasets):
+    arrays = {}
+    for name in (name for name in targets if name in snapshot.datasets):
         places = Placement(model.parameters, division, of_state=name == "state")
-        found[name], pieces = places.request(name, held.datasets[name].dtype)
+        arrays[name], pieces = places.request(name, snapshot.datasets[name].dtype)
         wanted += pieces
-    distribute_pieces([held], wanted, context)
-    for name, array in found.items():
+    distribute_pieces([snapshot], wanted, context)
+    for name, array in arrays.items():
         targets[name][...] = model.ops.to_device(array)
 
 
 def _part_of(slab: ParameterPart, rank: int, size: int) -> ParameterPart:
-    """What another rank has of a parameter."""
+    """Return another rank's shard of the same parameter."""
     start, stop = block_range(rank, size, slab.view[slab.axis])
     return replace(slab, start=start, stop=stop)
 
@@ -157,12 +157,11 @@ TOGETHER = 1 << 20  # elements checked at a time
 
 
 class RunArrays:
-    """Parameters, optimizer buffers and state of layers, as the strategy has them on this rank.
+    """This rank's parameters, optimizer buffers and layer state, for saving and restoring.
 
     Args:
-        optimizer: The optimizer on the shard of this rank.
-        strategy: Knows which rank holds what.
-        division: How ranks divide the model, if they do.
+        strategy: Determines which rank holds which shard.
+        division: The model-parallel layout, if any.
     """
 
     def __init__(
@@ -178,19 +177,18 @@ class RunArrays:
         self.strategy = strategy
         self.context = context
         self.division = division
-        self.places: dict[bool, Placement] = {}
+        self.places: dict[bool, Placement] = {}  # by `of_state`; empty without model parallelism
         if division is not None:
             for of_state in (False, True):
-                made = Placement(model.parameters, division, of_state=of_state)
-                self.places[of_state] = made
+                self.places[of_state] = Placement(model.parameters, division, of_state=of_state)
 
     def names(self) -> set[str]:
-        """What a checkpoint holds besides parameters and run state."""
+        """Return the names of the optimizer and layer state datasets of a checkpoint."""
         state = {"state"} if self.model.parameters.whole.state_length else set()
         return {f"optimizer.{name}" for name in self.optimizer.state} | state
 
     def layout(self) -> dict[str, tuple[int, list[int]]]:
-        """Where each parameter begins in the flat buffer, and its shape."""
+        """Return each parameter's offset in the flat buffer and its shape."""
         slots = self.model.parameters.whole.slots
         return {name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()}
 
@@ -210,23 +208,30 @@ class RunArrays:
             NumericsError: A parameter is not finite; on all ranks.
         """
         snapshot = select(meta, self.collect(), state, self.context)
-        self.refuse_nonfinite(snapshot.pieces, meta.step)
+        error = None
+        pieces = (piece for piece in snapshot.pieces if piece.dataset == "parameters")
+        if name := next(filter(None, map(self._first_nonfinite, pieces)), None):
+            error = NumericsError(
+                f"parameter {name} is not finite after step {meta.step}; it was not saved",
+                remedy="lower optim.lr; resume from the last checkpoint with --resume",
+            )
+        self.context.raise_on_all(error, "checkpointing")
         return snapshot
 
     # --- saving ---
     def collect(self) -> dict[str, Array | Scattered]:
-        """All of them by name, not copied. Collective, unless each rank has all of the run."""
-        found: dict[str, Array | Scattered] = {"parameters": self._parameters()}
+        """Return all arrays by dataset name, as views. Collective if they are sharded."""
+        arrays: dict[str, Array | Scattered] = {"parameters": self._parameters()}
         for name, array in self.optimizer.state.items():
             scattered = self._scatter(array)
-            found[f"optimizer.{name}"] = scattered or self._place(self.strategy.gather_full(array))
+            arrays[f"optimizer.{name}"] = scattered or self._place(self.strategy.gather_full(array))
         whole = self.model.parameters.whole
         if whole.state_length:
-            found["state"] = self._place(self.model.parameters.state, of_state=True)
-        return found
+            arrays["state"] = self._place(self.model.parameters.state, of_state=True)
+        return arrays
 
     def _place(self, array: Array, *, of_state: bool = False) -> Array | Scattered:
-        """An array of this rank, as its part of the one over the whole model."""
+        """Map one of this rank's arrays to its pieces of the array over the whole model."""
         return self.places[of_state].save(array) if self.places else array
 
     def _parameters(self) -> Array | Scattered:
@@ -237,7 +242,7 @@ class RunArrays:
         return self._place(self.strategy.values())
 
     def _scatter(self, array: Array) -> Scattered | None:
-        """An array of the shard's length; None where ranks have to combine those."""
+        """Map a ZeRO shard to pieces of the whole array; None if it must be gathered instead."""
         if self.strategy.partition is None or self.division is not None:
             return None
         pieces, low = [], 0
@@ -246,22 +251,6 @@ class RunArrays:
             pieces.append((start, array[low : low + stop - start]))
             low += stop - start
         return Scattered(parameters.whole.length, array.dtype, pieces)
-
-    def refuse_nonfinite(self, pieces: Iterable[ArrayPiece], step: int) -> None:
-        """Check this rank's pieces of the parameters. Collective.
-
-        Raises:
-            NumericsError: Some parameter is not finite; on all ranks.
-        """
-        error = None
-        for piece in pieces:
-            if piece.dataset == "parameters" and (name := self._first_nonfinite(piece)):
-                error = NumericsError(
-                    f"parameter {name} is not finite after step {step}; it was not saved",
-                    remedy="lower optim.lr; resume from the last checkpoint with --resume",
-                )
-                break
-        self.context.raise_on_all(error, "checkpointing")
 
     def _first_nonfinite(self, piece: ArrayPiece) -> str | None:
         xp: Any = self.model.ops.xp
@@ -275,62 +264,62 @@ class RunArrays:
 
     # --- restoring ---
     def fits_own(self, meta: Meta) -> bool:
-        """Whether each rank can go on with what the same rank had of its own."""
+        """Return whether the ranks and their layout match the checkpoint's per-rank state."""
         before = ParallelConfig.read(meta.config.get("parallel", {}), Place(("parallel",)))
         now = ParallelConfig() if self.division is None else self.division.config
         return meta.ranks == self.context.size and now.gives_same_parts(before)
 
-    def fill(self, held: Sequence[Snapshot]) -> RunState:
-        """Take parameters, buffers and run state from the snapshots of all ranks. Collective.
+    def fill(self, snapshots: Sequence[Snapshot]) -> RunState:
+        """Restore parameters and buffers from the snapshots of all ranks. Collective.
 
         Args:
-            held: What this rank has of them; at least one.
+            snapshots: This rank's snapshots; at least one.
 
         Returns:
-            The run state: of this rank's own where it fits (`fits_own`).
+            The run state. It includes this rank's own entries if `fits_own` is true.
         """
-        meta, datasets = held[0].meta, held[0].datasets
+        meta, datasets = snapshots[0].meta, snapshots[0].datasets
         whole: dict[str, NDArray[Any]] = {}
         wanted: list[ArrayPiece | SlabPiece] = []
-        for name, one in datasets.items():
+        for name, dataset in datasets.items():
             if not name.startswith(OWN) and name not in self._scattered():
-                whole[name], pieces = self._request(name, one)
+                whole[name], pieces = self._request(name, dataset)
                 wanted += pieces
-        own: dict[str, NDArray[Any]] = {}
+        local: dict[str, NDArray[Any]] = {}
         for name, arrays in meta.own.items() if self.fits_own(meta) else ():
             shape = arrays.shapes[self.context.rank]
             if shape is not None:
-                own[name] = np.empty(shape, arrays.dtype)
+                local[name] = np.empty(shape, arrays.dtype)
                 start, _ = arrays.span(self.context.rank)
-                wanted.append(ArrayPiece(f"{OWN}{name}", start, own[name].reshape(-1)))
+                wanted.append(ArrayPiece(f"{OWN}{name}", start, local[name].reshape(-1)))
         for name, scattered in self._scattered().items():
             wanted += [ArrayPiece(name, start, values) for start, values in scattered.pieces]
-        distribute_pieces(held, wanted, self.context, self.model.ops.to_device)
+        distribute_pieces(snapshots, wanted, self.context, self.model.ops.to_device)
         self._load(whole)
         shared = {n: whole[f"{SHARED}{n}"].reshape(shape) for n, shape in meta.shared.items()}
         numbers = {name: np.array([value]) for name, value in meta.numbers.items()}
-        return RunState(shared | numbers, own)
+        return RunState(shared | numbers, local)
 
     def _request(
         self, name: str, dataset: Dataset
     ) -> tuple[NDArray[Any], list[ArrayPiece | SlabPiece]]:
-        """Memory for what this rank needs of an array, and where that lies in it."""
+        """Allocate a host array for a dataset, and return it with the pieces that fill it."""
         if self.places and not name.startswith(SHARED):
             return self.places[name == "state"].request(name, dataset.dtype)
         array = np.empty(dataset.size, dataset.dtype)
         return array, [ArrayPiece(name, 0, array)]
 
     def _scattered(self) -> dict[str, Scattered]:
-        """The arrays that are filled in place."""
-        found = {
+        """Return the sharded arrays, which are filled in place."""
+        arrays = {
             f"optimizer.{n}": self._scatter(array) for n, array in self.optimizer.state.items()
         }
         if self.model.parameters.gathers_in_passes:
-            found["parameters"] = self._scatter(self.strategy.shard.values)
-        return {name: one for name, one in found.items() if one is not None}
+            arrays["parameters"] = self._scatter(self.strategy.shard.values)
+        return {name: pieces for name, pieces in arrays.items() if pieces is not None}
 
     def _load(self, whole: dict[str, NDArray[Any]]) -> None:
-        """What is over the whole model on each rank."""
+        """Copy the arrays that are not filled in place into the model and the optimizer."""
         to_device = self.model.ops.to_device
         if "parameters" in whole:
             self.strategy.load_values(to_device(whole["parameters"]))
@@ -342,42 +331,37 @@ class RunArrays:
 
 
 def keep_usable(state: RunState, meta: Meta, sync: SyncConfig, arrays: RunArrays) -> RunState:
-    """The state without what belongs to other settings or ranks; says what that is.
+    """Drop the run state that does not fit the current strategy or ranks, and log its names.
 
     Args:
-        state: The run state as it was saved; it is changed.
-        sync: The strategy of the run that goes on.
-        arrays: Know how that run is divided among ranks.
+        state: The saved run state. Modified in place.
+        sync: The `[sync]` settings of the resumed run.
     """
     before = SyncConfig.read(meta.config["sync"], Place(("sync",)))
     if before.strategy != sync.strategy:
         dropped = state.take_section("strategy")
-        say_dropped(dropped.names(), f"the run had the strategy {before.strategy!r}")
+        log_dropped(dropped.names(), f"the run had the strategy {before.strategy!r}")
     elif _compressor(before) != _compressor(sync):
         dropped = state.take_section("strategy.compression")
-        say_dropped(dropped.names(), f"compression was {_compressor(before)!r}")
+        log_dropped(dropped.names(), f"compression was {_compressor(before)!r}")
     if not arrays.fits_own(meta):
         lost = [name for name in meta.own if name not in state.shared]
         now = f"there are {arrays.context.size}"
         if meta.ranks == arrays.context.size:
             now = "they have other parts of the model"
-        say_dropped(lost, f"each of {meta.ranks} ranks had its own, now {now}")
+        log_dropped(lost, f"each of {meta.ranks} ranks had its own, now {now}")
     return state
 
 
-def say_dropped(names: Iterable[str], why: str) -> None:
-    """Say which state cannot be used.
-
-    Args:
-        names: Names of arrays that are dropped.
-    """
+def log_dropped(names: Iterable[str], why: str) -> None:
+    """Log the names of the saved arrays that cannot be used, and the reason."""
     short = dict.fromkeys(name.split(":")[0] for name in names)
     if short:
         logger.status(f"not used from the checkpoint: {', '.join(short)} ({why})")
 
 
 def _compressor(sync: SyncConfig) -> str:
-    """The name of the compressor; "none" also for strategies without."""
+    """Return the name of the gradient compressor, or "none"."""
     return getattr(getattr(sync.options, "compression", None), "name", "none")
 
 

@@ -1,4 +1,4 @@
-"""What each rank saves of a run: pieces that together are the whole, each on one rank only."""
+"""Partitions the state of a run among the ranks, so that each element is saved exactly once."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ EDGE = 4096  # elements: ranks write whole pages of the file, which NFS clients 
 
 @dataclass(frozen=True)
 class Scattered:
-    """An array over the whole model of which each rank holds other elements.
+    """An array over the whole model whose elements are sharded over the ranks.
 
     Attributes:
-        size: Elements of all ranks.
-        pieces: The first element, and the values, of each piece of this rank; views.
+        size: Total number of elements.
+        pieces: (offset, view of the values) for each of this rank's pieces.
     """
 
     size: int
@@ -35,44 +35,44 @@ class Scattered:
 def select(
     meta: Meta, buffers: Mapping[str, Array | Scattered], state: RunState, context: Context
 ) -> Snapshot:
-    """What this rank saves of a run, where it lies: `Snapshot.copy` makes a copy. Collective.
+    """Return this rank's part of a checkpoint as views; `Snapshot.copy` copies it. Collective.
 
-    What is equal on all ranks is divided among them, and what is their own is added.
+    Replicated arrays are split evenly among the ranks, and each rank adds its per-rank state.
 
     Args:
-        meta: Without parts, ranks, shared and own.
-        buffers: Arrays over the whole model: equal on all ranks, or scattered.
-        state: What else a resumed run needs.
+        meta: The metadata. Its fields ranks, shared and own are filled in.
+        buffers: Arrays over the whole model, either replicated or scattered.
+        state: The run state, apart from the buffers.
     """
-    own = _describe_own(state, context)
+    per_rank = _describe_own(state, context)
     datasets: dict[str, Dataset] = {}
     pieces: list[ArrayPiece] = []
     shared = {f"{SHARED}{name}": array.reshape(-1) for name, array in state.shared.items()}
-    for name, held in (*buffers.items(), *shared.items()):
-        scattered = held if isinstance(held, Scattered) else _share(held, context)
+    for name, buffer in (*buffers.items(), *shared.items()):
+        scattered = buffer if isinstance(buffer, Scattered) else _share(buffer, context)
         datasets[name] = Dataset(scattered.size, scattered.dtype.str)
         pieces += [ArrayPiece(name, start, values) for start, values in scattered.pieces]
-    for name, one in own.items():
-        datasets[f"{OWN}{name}"] = Dataset(one.size, one.dtype)
+    for name, arrays in per_rank.items():
+        datasets[f"{OWN}{name}"] = Dataset(arrays.size, arrays.dtype)
         if name in state.own:
-            start, _ = one.span(context.rank)
+            start, _ = arrays.span(context.rank)
             pieces.append(ArrayPiece(f"{OWN}{name}", start, state.own[name].reshape(-1)))
     complete = msgspec.structs.replace(
         meta,
         ranks=context.size,
         shared={name: array.shape for name, array in state.shared.items()},
-        own=own,
+        own=per_rank,
     )
     return Snapshot(complete, datasets, [piece for piece in pieces if piece.values.size])
 
 
 def select_replica(meta: Meta, buffers: Mapping[str, Array], state: RunState) -> Snapshot:
-    """All of a run that this rank has a replica of, but for what is its own. Asks no other rank.
+    """Return a snapshot of this rank's full replica, without per-rank state. Not collective.
 
     Args:
-        meta: Without parts, ranks and shared.
+        meta: The metadata. Its fields ranks and shared are filled in.
         buffers: Host arrays over the whole model.
-        state: What else a resumed run needs.
+        state: The run state, apart from the buffers.
     """
     shared = {f"{SHARED}{name}": array.reshape(-1) for name, array in state.shared.items()}
     arrays = {**buffers, **shared}
@@ -85,38 +85,40 @@ def select_replica(meta: Meta, buffers: Mapping[str, Array], state: RunState) ->
 
 
 def _share(array: Array, context: Context) -> Scattered:
-    """This rank's block of an array that all have; what is small is left to the first ranks."""
+    """Return this rank's block of a replicated array. Small arrays go to the first ranks."""
     each = -(-array.size // (EDGE * context.size)) * EDGE
     start, stop = (min(array.size, rank * each) for rank in (context.rank, context.rank + 1))
     return Scattered(array.size, array.dtype, [(start, array[start:stop])])
 
 
 def _describe_own(state: RunState, context: Context) -> dict[str, OwnArrays]:
-    """What the ranks have of their own, but for what is shared too and equal on all. Collective."""
-    held = context.allgather_object(
+    """Describe the per-rank arrays, omitting those equal to a shared array. Collective."""
+    ranks = context.allgather_object(
         {
             name: (array.dtype.str, array.shape, _bytes_if_shared(state, name))
             for name, array in state.own.items()
         },
         dict[str, tuple[str, tuple[int, ...], bytes | None]],
     )
-    every = dict.fromkeys(name for one in held for name in one)
-    first = held[0]
+    every = dict.fromkeys(name for arrays in ranks for name in arrays)
+    first = ranks[0]
     equal = {
         name
         for name in first
-        if first[name][2] is not None and all(one.get(name) == first[name] for one in held)
+        if first[name][2] is not None and all(arrays.get(name) == first[name] for arrays in ranks)
     }
     names = [name for name in every if name not in equal]
-    dtypes = {name: next(one[name][0] for one in held if name in one) for name in names}
+    dtypes = {name: next(arrays[name][0] for arrays in ranks if name in arrays) for name in names}
     return {
-        name: OwnArrays(dtypes[name], tuple(one[name][1] if name in one else None for one in held))
+        name: OwnArrays(
+            dtypes[name], tuple(arrays[name][1] if name in arrays else None for arrays in ranks)
+        )
         for name in names
     }
 
 
 def _bytes_if_shared(state: RunState, name: str) -> bytes | None:
-    """The bytes of a rank's own array if the shared one is equal."""
-    own = state.own[name]
+    """Return the bytes of a per-rank array if they equal the shared array's, else None."""
+    local = state.own[name]
     shared = state.shared.get(name)
-    return own.tobytes() if shared is not None and shared.tobytes() == own.tobytes() else None
+    return local.tobytes() if shared is not None and shared.tobytes() == local.tobytes() else None

@@ -1,7 +1,7 @@
-"""A run in memory: everything that a resumed run needs, of which each rank holds some pieces.
+"""Snapshots: the in-memory form of a checkpoint, of which each rank holds some pieces.
 
-Checkpoint files are written from snapshots and read into them; runs are restored from the snapshots
-of all ranks, wherever those come from. No rank ever holds the whole.
+Checkpoint files are written from snapshots and read into them. A run is restored from the snapshots
+of all ranks, whether they come from a file or from memory. No rank needs the whole.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ WINDOW = 16 << 20  # bytes of one message of `distribute_pieces`, which every ra
 
 
 class Dataset(msgspec.Struct, frozen=True):
-    """An array over all ranks.
+    """The size and dtype of a flat array of a checkpoint.
 
     Attributes:
-        size: Elements.
-        dtype: The type of the elements, as "<f4".
+        size: Total number of elements on all ranks.
+        dtype: NumPy type string, such as "<f4".
     """
 
     size: int
@@ -54,28 +54,28 @@ class ArrayPiece(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """Behind the last element."""
+        """The end of the range (exclusive)."""
         return self.start + int(self.values.size)
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """Copy the elements that a piece on the host has too; returns their number."""
+        """Copy the elements that overlap with a host piece, and return their number."""
         start, stop = max(source.start, self.start), min(source.stop, self.stop)
         if start >= stop:
             return 0
-        found = source.values[start - source.start : stop - source.start]
+        overlap = source.values[start - source.start : stop - source.start]
         place = self.values[start - self.start : stop - self.start]
-        place[...] = to_device(found) if is_device(place) else found
+        place[...] = to_device(overlap) if is_device(place) else overlap
         return stop - start
 
 
 class SlabPiece(NamedTuple):
-    """Elements of a dataset that are a range along one axis of a parameter.
+    """A tensor-parallel shard of a parameter: a range along one of its axes.
 
     Attributes:
-        dataset: Its name in a checkpoint.
-        start: Where the whole parameter begins.
-        values: (slab.size,) array on the host.
-        slab: Which elements of the parameter they are.
+        dataset: Name of the HDF5 dataset.
+        start: Offset of the whole parameter in the dataset.
+        values: Host array of shape (slab.size,).
+        slab: The axis and range of the shard.
     """
 
     dataset: str
@@ -84,20 +84,20 @@ class SlabPiece(NamedTuple):
     slab: ParameterPart
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """As `ArrayPiece.take`."""
+        """Copy the elements that overlap with a host piece, and return their number."""
         low = max(source.start - self.start, 0)
         high = min(source.stop - self.start, math.prod(self.slab.whole))
         if low >= high:
             return 0
         common = source.values[low + self.start - source.start : high + self.start - source.start]
-        found = common[self.slab.contains(low, high)]
+        overlap = common[self.slab.contains(low, high)]
         place = self.slab.count_before(low)
-        self.values[place : place + found.size] = found
-        return int(found.size)
+        self.values[place : place + overlap.size] = overlap
+        return int(overlap.size)
 
 
 class PiecePlace(msgspec.Struct, frozen=True, array_like=True):
-    """Where a piece lies in the memory of a snapshot, from byte `offset` on."""
+    """The range of a piece in its dataset, and its byte offset in a snapshot's memory."""
 
     dataset: str
     start: int
@@ -106,14 +106,13 @@ class PiecePlace(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Contents(msgspec.Struct, frozen=True):
-    """What the memory of a snapshot holds, for other ranks and for files.
+    """The table of contents of a snapshot's memory, for sending or storing it.
 
     Attributes:
-        meta: The metadata of the checkpoint: configuration, position, shapes. Equal on all ranks,
-            but for what only rank 0 knows.
-        datasets: All of them, by name. Equal on all ranks.
+        meta: The checkpoint metadata. Equal on all ranks, except for fields that only rank 0 sets.
+        datasets: All datasets by name. Equal on all ranks.
         places: The pieces of this rank.
-        nbytes: Size of their memory.
+        nbytes: Size of the memory that holds these pieces.
     """
 
     meta: Meta
@@ -127,14 +126,14 @@ Range = tuple[str, int, int]  # a dataset, the first of its elements, and where 
 
 @dataclass(frozen=True, eq=False)
 class Snapshot:
-    """What one rank has of a run between two steps; with those of the other ranks, the whole.
+    """One rank's part of the state of a run between two steps.
 
     Attributes:
-        meta: The metadata of the checkpoint, complete but for the checksums.
+        meta: The checkpoint metadata, without the checksums.
         datasets: All datasets of the checkpoint by name, equal on all ranks.
-        pieces: Elements of them that this rank has.
-        memory: (nbytes,) bytes of host memory that hold all pieces, one behind the other; None: the
-            pieces lie where the run has them, and its next step changes them.
+        pieces: This rank's ranges of the datasets.
+        memory: One host buffer that holds all pieces. If None, the pieces are views of the live
+            arrays, which the next step modifies.
     """
 
     meta: Meta
@@ -146,17 +145,13 @@ class Snapshot:
     def allocate(
         cls, meta: Meta, datasets: dict[str, Dataset], ranges: Iterable[Range]
     ) -> Snapshot:
-        """A snapshot with room for pieces.
-
-        Args:
-            meta: See `Snapshot`, as the next.
-        """
+        """Return a snapshot with uninitialized memory for the given ranges."""
         contents = _lay_out(meta, datasets, ranges)
         return cls.unpack(contents, np.empty(contents.nbytes, np.uint8))
 
     @classmethod
     def unpack(cls, contents: Contents, memory: NDArray[np.uint8]) -> Snapshot:
-        """The snapshot that has these contents in this memory."""
+        """Return the snapshot that `contents` describes, as views of `memory`."""
         pieces = []
         for place in contents.places:
             dtype = np.dtype(contents.datasets[place.dataset].dtype)
@@ -166,30 +161,30 @@ class Snapshot:
         return cls(contents.meta, contents.datasets, pieces, memory)
 
     def copy(self, to_host: Callable[[Array], NDArray[Any]] = np.asarray) -> Snapshot:
-        """A copy in one block of host memory, which no further step changes.
+        """Return a copy in one host buffer, which later steps do not affect.
 
         Args:
-            to_host: Gives the values of a piece in host memory.
+            to_host: Transfers the values of a piece to host memory.
         """
-        made = self.allocate(self.meta, self.datasets, self.ranges)
-        for target, source in zip(made.pieces, self.pieces, strict=True):
+        snapshot = self.allocate(self.meta, self.datasets, self.ranges)
+        for target, source in zip(snapshot.pieces, self.pieces, strict=True):
             target.values[...] = to_host(source.values)
-        return made
+        return snapshot
 
     @property
     def ranges(self) -> list[Range]:
-        """Which elements the pieces are."""
+        """(dataset, start, stop) of each piece."""
         return [(piece.dataset, piece.start, piece.stop) for piece in self.pieces]
 
     def pack(self) -> tuple[Contents, NDArray[np.uint8]]:
-        """What `unpack` takes."""
+        """Return the arguments for `unpack`."""
         if self.memory is None:
             return self.copy().pack()
         return _lay_out(self.meta, self.datasets, self.ranges), self.memory
 
 
 def _lay_out(meta: Meta, datasets: dict[str, Dataset], ranges: Iterable[Range]) -> Contents:
-    """Places for pieces in one block of memory, each aligned."""
+    """Assign each piece an aligned offset in one buffer."""
     places, end = [], 0
     for name, start, stop in ranges:
         places.append(PiecePlace(name, start, stop, end))
@@ -199,7 +194,7 @@ def _lay_out(meta: Meta, datasets: dict[str, Dataset], ranges: Iterable[Range]) 
 
 
 def distribute_pieces(
-    held: Sequence[Snapshot],
+    snapshots: Sequence[Snapshot],
     wanted: Iterable[ArrayPiece | SlabPiece],
     context: Context,
     to_device: Any = np.asarray,
@@ -207,27 +202,29 @@ def distribute_pieces(
     """Fill arrays from the snapshots of all ranks. Collective.
 
     Args:
-        held: What this rank has: of all ranks together they cover what is wanted.
+        snapshots: This rank's snapshots. Those of all ranks together must cover `wanted`.
         wanted: Arrays of this rank to fill, on the host or on a device.
         to_device: Brings a host array to a device.
 
     Raises:
-        CheckpointError: Something is missing; on all ranks.
+        CheckpointError: Some elements are in no snapshot; on all ranks.
     """
-    pieces = [piece for one in held for piece in one.pieces]
-    ranges = [found for one in held for found in one.ranges]
+    pieces = [piece for item in snapshots for piece in item.pieces]
+    ranges = [span for item in snapshots for span in item.ranges]
     targets: dict[str, list[ArrayPiece | SlabPiece]] = {}
     missing = 0
     for target in wanted:
         targets.setdefault(target.dataset, []).append(target)
         missing += int(target.values.size)
-    dtypes = {name: one.dtype for snapshot in held for name, one in snapshot.datasets.items()}
+    dtypes = {
+        name: item.dtype for snapshot in snapshots for name, item in snapshot.datasets.items()
+    }
     for every in context.allgather_object(dtypes, dict[str, str]):
         dtypes |= every
     for root, theirs in enumerate(context.allgather_object(ranges, list[Range])):
-        for index, found in enumerate(theirs):
+        for index, span in enumerate(theirs):
             source = pieces[index].values if root == context.rank else None
-            for piece in _broadcast(found, np.dtype(dtypes[found[0]]), source, root, context):
+            for piece in _broadcast(span, np.dtype(dtypes[span[0]]), source, root, context):
                 for target in targets.get(piece.dataset, ()):
                     missing -= target.take(piece, to_device)
     error = None
@@ -242,7 +239,7 @@ def distribute_pieces(
 def _broadcast(
     wanted: Range, dtype: np.dtype[Any], source: NDArray[Any] | None, root: int, context: Context
 ) -> Iterator[ArrayPiece]:
-    """A piece of rank `root` on every rank, one window after the other."""
+    """Yield a piece of rank `root` on every rank, in chunks of at most `WINDOW` bytes."""
     name, first, last = wanted
     for start, stop in segments((first, last), WINDOW // dtype.itemsize):
         if source is None:

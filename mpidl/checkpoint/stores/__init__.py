@@ -1,6 +1,5 @@
-"""Where the state of a run is kept: in files, in the memory of its nodes, with partner ranks.
+"""Storage for snapshots: checkpoint files, node memory, and partner ranks.
 
-Each store takes snapshots (`save`), knows the newest step that it has of all ranks (`newest`), and
-gives them back (`load`). Files outlive everything; the memory of nodes outlives a job, and that of
-partners the loss of some ranks.
+Each store can `save` and `load` snapshots. Partner copies survive the failure of some ranks, node
+memory survives a crash of the job, and files survive both.
 """

@@ -1,4 +1,4 @@
-"""Snapshots in checkpoint files, which all ranks write while the run goes on."""
+"""Stores snapshots as checkpoint files, with the frozen weights in one shared file."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class FrozenStore:
         of_state = (piece for piece in snapshot.pieces if piece.dataset == "state")
         pieces = frozen.to_stored(of_state, spans, frozen.FROZEN)
         contents = Snapshot(
-            Meta(VERSION, 0, 0, 0, {}, {}, {}, {}, None),
+            Meta.of({}),
             {frozen.FROZEN: Dataset(sum(span.length for span in spans), state.dtype)},
             [piece._replace(values=to_host(piece.values)) for piece in pieces],
         )
@@ -120,13 +120,13 @@ class FrozenStore:
 
 
 class FileStore:
-    """Keeps the states of a run in files. All ranks make one; its methods are collective.
+    """Save and load the checkpoint files of a run. Every rank creates one; collective methods.
 
     Args:
-        folder: Where the files are.
-        config: How files are written, and which are kept.
-        seal_for: Recipients of sealed files; none: they are not sealed.
-        background: Write snapshots that are copies while the run goes on.
+        folder: The checkpoint directory.
+        config: The `[checkpoint]` settings.
+        seal_for: Recipients for whom the files are encrypted, if any.
+        background: Write in a thread while training continues.
 
     Attributes:
         saved: The newest complete file that this job has written or read.
@@ -169,12 +169,12 @@ class FileStore:
         since: float | None = None,
         then: Callable[[], None] = lambda: None,
     ) -> None:
-        """Begin to write a file; in the background `advance` does the rest.
+        """Start writing a checkpoint. With background writing, `advance` completes it.
 
         Args:
-            snapshot: What this rank has, in host memory. In the background: a copy.
-            best: Whether best.h5 becomes this one.
-            since: When the run has begun to wait for this (`time.monotonic`); None: now.
+            snapshot: This rank's snapshot in host memory. Must be a copy for background writing.
+            best: Also link the checkpoint as best.h5.
+            since: `time.monotonic()` at which training paused for this checkpoint. If None, now.
             then: Called once the file is complete.
         """
         self.finish()
@@ -197,22 +197,24 @@ class FileStore:
 
     @property
     def is_due(self) -> bool:
-        """Whether the last file is too long ago."""
+        """Whether `checkpoint.every_minutes` have passed since the last checkpoint."""
         minutes = self._config.every_minutes
         return bool(minutes) and time.monotonic() - self._begun > 60 * minutes
 
     @property
     def written(self) -> float:
-        """For `StepScalars`: where the sum reaches the number of ranks, all call `advance`.
+        """This rank's `StepScalars.written` flag. If the sum reaches the rank count, call
+        `advance`.
 
-        An error on one rank is reason enough.
+        It is 1 once the background task is done, and the rank count if the task has failed, so that
+        one failure suffices.
         """
         if self._writing is None or not self._writing.is_ready:
             return 0.0
         return float(self._context.size if self._writing.has_failed else 1)
 
     def advance(self) -> None:
-        """Go on with what is written in the background.
+        """Wait for the current background task, and start the next one.
 
         Raises:
             CheckpointError: It could not be written; on all ranks.
@@ -236,12 +238,12 @@ class FileStore:
             self.advance()
 
     def abandon(self) -> None:
-        """After the loss of ranks: do no more for an unfinished file. Not collective."""
+        """Stop writing an unfinished checkpoint after a rank failure. Not collective."""
         if self._writing is not None:
             self._writing.abandon()
 
     def _suggest_interval(self) -> None:
-        """Once, from what the first file has cost."""
+        """Log the optimal checkpoint interval once, based on the cost of the first file."""
         hours = self._config.failure_hours
         if hours and not self._suggested:
             self._suggested = True
@@ -251,26 +253,20 @@ class FileStore:
                 f"{hours:g} h, checkpoint.every_minutes = {minutes:.2g} loses the least time"
             )
 
-    # --- going on ---
-    def newest(self) -> int:
-        """The step of the newest file by its name; -1: there is none."""
-        return self._context.on_root(self.newest_here, f"looking into {self.folder}", int)
+    # --- resuming ---
 
     def newest_here(self) -> int:
-        """As `newest`, on one rank."""
+        """Return the step of the newest checkpoint, or -1 if there is none. Not collective."""
         return max(map(step_in_name, list_checkpoints(self.folder)[:1]), default=-1)
 
     def load(self, file: Path | None = None) -> list[Snapshot]:
-        """Read and verify a file, each rank its share of it.
+        """Read and verify a checkpoint in parallel, and return this rank's share.
 
         Args:
-            file: Also one of another folder; None: the newest intact one of this.
-
-        Returns:
-            What this rank has of it.
+            file: The checkpoint, possibly of another run. If None, the newest intact one.
 
         Raises:
-            CheckpointError: There is none that can be used.
+            CheckpointError: No checkpoint is usable.
         """
         context = self._context
         with requiring(bool(self._seal_for)):
@@ -280,19 +276,19 @@ class FileStore:
             give_up = partial(give_up_bad, self.folder)
             context.on_root(give_up, f"looking into {self.folder}")
             with route_messages(current_writer() if context.is_root else None):
-                self.saved, found = load_newest(
+                self.saved, snapshot = load_newest(
                     self.folder, context, self._gate.file, streamed=self.streamed
                 )
-            return [found]
+            return [snapshot]
 
     def go_on(self, step: int, *, former: bool) -> bool:
-        """Make the file that `load` has read the newest of this folder.
+        """Make the loaded file the newest checkpoint of this run.
 
         Args:
-            former: An earlier release wrote it, which can go on from a second name of it.
+            former: An earlier release wrote the file; keep a link that this release can resume.
 
         Returns:
-            Whether there were files of later steps, which have other names now.
+            Whether checkpoints of later steps existed and were renamed.
         """
         loaded, later = self.saved, list[Path]()
         assert loaded is not None
@@ -300,16 +296,16 @@ class FileStore:
         def tidy() -> Path:
             later.extend(set_aside_later(self.folder, loaded, step))
             self.remove_unfinished()
-            own = adopt(self.folder, loaded, step)
+            adopted = adopt(self.folder, loaded, step)
             if former:
-                keep_former(own)
-            note_restart(own)
-            return own
+                keep_former(adopted)
+            note_restart(adopted)
+            return adopted
 
         self.saved = self._context.on_root(tidy, f"looking into {self.folder}", Path)
         return bool(later)
 
     def remove_unfinished(self) -> None:
-        """Remove what jobs or ranks have left that were killed while they wrote. On one rank."""
+        """Delete the partial files of killed jobs or ranks. Not collective."""
         for unfinished in self.folder.glob("*.h5.partial"):
             unfinished.unlink()

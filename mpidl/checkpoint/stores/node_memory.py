@@ -1,7 +1,8 @@
-"""Snapshots in the memory of the nodes: they outlive a job that crashes, and the next one goes on.
+"""Stores snapshots in node memory, from which the next job can resume after a crash.
 
-Each is a file in /dev/shm, or on a disk of the node; on several nodes a partner has a copy. Other
-users can make files there too: only a folder of one's own that nobody else can write to is used.
+Each snapshot is a file in /dev/shm or on a local disk. In a multi-node job, a partner on another
+node has a copy. Other users can create files there too, so only a directory that this user owns and
+nobody else can write to is used.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ _NAME = re.compile(r"step-(\d{8,18})\.rank-(\d{1,7})-of-(\d{1,7})\.state")
 
 
 def local_disk(setting: str) -> Path | None:
-    """The folder `checkpoint.local` on this node; None: the setting is empty.
+    """Return the directory `checkpoint.local` on this node, or None if the setting is empty.
 
     Raises:
-        ConfigError: It has a variable that is not set here, or nothing can be written there.
+        ConfigError: It uses an unset environment variable, or the directory is not writable.
     """
     if not setting:
         return None
@@ -58,14 +59,14 @@ def local_disk(setting: str) -> Path | None:
 
 
 def agree_on_folder(run: Path, context: Context, local: str = "") -> Path | None:
-    """Where the states of a run lie on each of its nodes. Collective.
+    """Return the snapshot directory of a run, which has the same name on all nodes. Collective.
 
     Args:
-        run: The folder of the run. A new run in it has another folder.
-        local: On a disk of each node; "": in memory.
+        run: The run directory. Each new run in it gets a different snapshot directory.
+        local: The setting `checkpoint.local`; "" for shared memory.
 
     Returns:
-        With the same name on all ranks. None: no run has begun there.
+        None if no run has started in `run`.
 
     Raises:
         ConfigError: See `local_disk`.
@@ -78,8 +79,8 @@ def agree_on_folder(run: Path, context: Context, local: str = "") -> Path | None
             return ""
         return hashlib.sha256(f"{run.resolve()} {begun}".encode()).hexdigest()[:16]
 
-    found = context.on_root(name, f"looking into {run}", str)  # other nodes may see a former file
-    return (local_disk(local) or FOLDER) / f"{PREFIX}{found}" if found else None
+    key = context.on_root(name, f"looking into {run}", str)  # other nodes may see a stale mtime
+    return (local_disk(local) or FOLDER) / f"{PREFIX}{key}" if key else None
 
 
 def write_snapshot(folder: Path, key: SnapshotKey, snapshot: Snapshot) -> None:
@@ -110,7 +111,7 @@ def read_snapshot(path: Path) -> Snapshot:
     """Read and verify a snapshot.
 
     Raises:
-        DamagedCheckpoint: It is not what was written.
+        DamagedCheckpoint: The file is corrupt.
         OSError: It cannot be read.
     """
     with path.open("rb") as file:
@@ -133,31 +134,30 @@ def read_snapshot(path: Path) -> Snapshot:
 
 
 def file_name(key: SnapshotKey) -> str:
-    """The name of the file of a snapshot."""
     return f"step-{key.step:08d}.rank-{key.rank}-of-{key.ranks}.state"
 
 
 def list_snapshots(folder: Path | None) -> dict[SnapshotKey, Path]:
-    """The complete files of a folder; none where it is missing, or somebody else's."""
+    """Return the complete snapshots in a directory; none if this user does not own it."""
     if folder is None or not is_own(folder):
         return {}
-    found = {}
+    paths = {}
     for path in folder.iterdir():
         if match := _NAME.fullmatch(path.name):
             step, rank, ranks = map(int, match.groups())
             if rank < ranks:
-                found[SnapshotKey(step, ranks, rank)] = path
-    return found
+                paths[SnapshotKey(step, ranks, rank)] = path
+    return paths
 
 
 class NodeStore:
-    """Keeps the last two states of a run on its nodes. All ranks make one; methods are collective.
+    """Keep a run's last two snapshots on its nodes. Every rank creates one; collective methods.
 
     The writer thread owns the snapshot copy that it is given. `is_ready` and `clear` wait for the
     thread before the main thread changes anything that it uses.
 
     Args:
-        run: The output folder of the run, which has begun. A new run in it has other states.
+        run: The run directory, in which the run has started.
         local: A folder on a disk of each node; "": the memory of the node.
 
     Raises:
@@ -173,7 +173,7 @@ class NodeStore:
         self._writing: Future[None] | None = None
 
     def start(self, step: int) -> None:
-        """Delete what nobody goes on from: later states than that of `step`, and forgotten runs."""
+        """Delete the snapshots after `step`, partial files, and expired snapshots of old runs."""
         if self._folder is not None and self._context.local_rank == 0:
             delete_forgotten(self._folder.parent)
             for key, path in list_snapshots(self._folder).items():
@@ -183,7 +183,7 @@ class NodeStore:
                 path.unlink(missing_ok=True)
 
     def is_ready(self) -> bool:
-        """Whether all ranks have written the last state completely; if one cannot, none goes on."""
+        """Wait for the previous write. If it failed on any rank, disable the store."""
         if self._folder is None:
             return False
         problems = self._context.allgather_object(self._wait(), str)
@@ -196,7 +196,7 @@ class NodeStore:
         return not any(problems)
 
     def _wait(self) -> str:
-        """Wait for the last state; why it was not written."""
+        """Wait for the previous write, and return its error message or ""."""
         try:
             if self._writing is not None:
                 self._writing.result()
@@ -205,20 +205,20 @@ class NodeStore:
         return ""
 
     def save(self, snapshot: Snapshot) -> None:
-        """Write the state while the run goes on. `is_ready` has been asked before.
+        """Write a snapshot in the background. Call `is_ready` first.
 
         Args:
-            snapshot: A copy of what this rank has.
+            snapshot: A copy of this rank's state.
         """
-        held = {self._context.rank: snapshot}
+        snapshots = {self._context.rank: snapshot}
         if self._partners is not None:
-            held[self._partners.source] = self._partners.swap(snapshot)
-        self._writing = self._thread.submit(self._write, held)
+            snapshots[self._partners.source] = self._partners.swap(snapshot)
+        self._writing = self._thread.submit(self._write, snapshots)
 
-    def _write(self, held: dict[int, Snapshot]) -> None:
-        """In the thread: write the state, and delete the one before the last."""
+    def _write(self, snapshots: dict[int, Snapshot]) -> None:
+        """Write snapshots and delete those older than the previous one. Runs in the thread."""
         assert self._folder is not None
-        for rank, snapshot in held.items():
+        for rank, snapshot in snapshots.items():
             step = snapshot.meta.step
             write_snapshot(self._folder, SnapshotKey(step, self._context.size, rank), snapshot)
         for key, path in list_snapshots(self._folder).items():
@@ -227,41 +227,38 @@ class NodeStore:
         self._last = step
 
     def newest(self) -> int:
-        """The newest step of which the snapshots of all ranks are in reach; -1: none."""
+        """Return the newest step for which the snapshots of all ranks exist, or -1."""
         complete = find_holders(list_snapshots(self._folder), self._context)[1]
         return complete[0].step if complete else -1
 
     def load(self, after: int = -1) -> list[Snapshot]:
-        """The newest complete state, read and verified by those that have its files.
+        """Read the newest complete set of snapshots, and return this rank's share (empty if none).
 
         Args:
-            after: Earlier states, and that of this step, are of no use.
-
-        Returns:
-            What this rank has of it; empty: there is no such state.
+            after: Ignore the snapshots of this step and earlier steps.
         """
         return load_complete(list_snapshots(self._folder), read_snapshot, self._context, after)
 
     def clear(self) -> None:
-        """Delete the states, and keep no more."""
+        """Delete the snapshots and disable the store."""
         self._wait()
         if self._folder is not None:
             delete_states(self._folder)
             self._folder = None
 
     def close(self) -> None:
-        """End without deleting anything: after an error the states are for the next job."""
+        """Stop the writer thread, and leave the snapshots for the next job."""
         self._thread.shutdown()
 
 
 def delete_states(folder: Path) -> None:
-    """Delete a folder of states, if it is there and one's own."""
+    """Delete a snapshot directory if it exists and this user owns it."""
     if is_own(folder):
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def delete_forgotten(base: Path) -> None:
-    """Delete what earlier runs of this user have left on this node, long ago."""
+    """Delete this user's snapshot directories that are older than `FORGOTTEN` seconds."""
     for folder in base.glob(f"{PREFIX}*"):
         with suppress(OSError):
             if time.time() - folder.stat().st_mtime > FORGOTTEN:

@@ -1,7 +1,7 @@
-"""Snapshots in the memory of ranks, each with a copy on another node, for ranks lost in mid-run.
+"""Stores snapshots in the memory of the ranks, with a copy on another node, for fault tolerance.
 
-After Zheng, Shi, Kale (2004), FTC-Charm++: in-memory checkpoints of which each process holds its
-own and that of a partner ("buddy").
+This is the double in-memory checkpoint of Zheng, Shi and Kale (2004), FTC-Charm++: each process
+holds its own snapshot and that of a partner ("buddy").
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 
 class SnapshotKey(NamedTuple):
-    """Names the snapshot of one rank.
+    """Identifies the snapshot of one rank.
 
     Attributes:
-        ranks: How many ranks have the state together.
-        rank: Which of them has this part.
-        losses: How many times ranks were lost before: the others are numbered anew each time.
+        ranks: Number of ranks that saved the state together.
+        rank: The rank that saved this part.
+        losses: Number of earlier rank failures. The ranks are renumbered after each.
     """
 
     step: int
@@ -39,21 +39,21 @@ class SnapshotKey(NamedTuple):
     losses: int = 0
 
     def state(self) -> tuple[int, int, int]:
-        """Alike for all snapshots of a state, and larger for newer ones."""
+        """Return a sort key that is equal for all snapshots of one state, and grows with time."""
         return self.losses, self.step, self.ranks
 
 
 def find_holders(
     mine: Iterable[SnapshotKey], context: Context
 ) -> tuple[dict[SnapshotKey, list[int]], list[SnapshotKey]]:
-    """Which ranks have which snapshots. Collective.
+    """Find out which ranks hold which snapshots. Collective.
 
     Args:
         mine: The snapshots that this rank can read.
-        context: The ranks that ask; others than those that have made the snapshots, perhaps.
+        context: The current ranks, which may differ from those that saved the snapshots.
 
     Returns:
-        The holders of each snapshot, and the first snapshot of each complete state, newest first.
+        The holders of each snapshot, and the key of rank 0 of each complete state, newest first.
     """
     holders: dict[SnapshotKey, list[int]] = {}
     for rank, theirs in enumerate(context.allgather_object(list(mine), list[SnapshotKey])):
@@ -70,17 +70,17 @@ def find_holders(
 def load_complete(
     mine: Mapping[SnapshotKey, T], read: Callable[[T], Snapshot], context: Context, after: int = -1
 ) -> list[Snapshot]:
-    """The newest complete state, each snapshot from one of its holders. Collective.
+    """Read the newest complete state, each snapshot on one of its holders. Collective.
 
     Args:
-        mine: Where this rank finds its snapshots.
-        read: Gives the snapshot of such a place.
-        context: The ranks; they may be others than those that have made the snapshots.
-        after: States of this step and earlier ones are of no use.
+        mine: The locations of the snapshots that this rank can read.
+        read: Reads the snapshot at a location.
+        context: The current ranks, which may differ from those that saved the snapshots.
+        after: Ignore the states of this step and earlier steps.
 
     Returns:
-        What this rank has read; together the whole. All begin with the metadata of rank 0. Empty:
-        there is no such state.
+        An empty snapshot with rank 0's metadata, followed by the snapshots that this rank has read.
+        An empty list if no state is complete.
     """
     holders, complete = find_holders(mine, context)
     for first in complete:
@@ -88,10 +88,10 @@ def load_complete(
             break
         keys = [first._replace(rank=rank) for rank in range(first.ranks)]
         chosen = {key: holders[key][key.rank % len(holders[key])] for key in keys}
-        held, problem = list[Snapshot](), ""
+        snapshots, problem = list[Snapshot](), ""
         for key in (key for key in keys if chosen[key] == context.rank):
             try:
-                held.append(read(mine[key]))
+                snapshots.append(read(mine[key]))
             except (OSError, CheckpointError) as error:
                 problem = f"{mine[key]} on node {socket.gethostname()}: {error}"
         problems = [text for text in context.allgather_object(problem, str) if text]
@@ -101,9 +101,11 @@ def load_complete(
             )
         if not problems:
             root = chosen[first]
-            head = Contents(held[0].meta, held[0].datasets) if root == context.rank else None
+            head = (
+                Contents(snapshots[0].meta, snapshots[0].datasets) if root == context.rank else None
+            )
             head = context.bcast_object(head, Contents, root)
-            return [Snapshot(head.meta, head.datasets), *held]
+            return [Snapshot(head.meta, head.datasets), *snapshots]
     return []
 
 
@@ -112,7 +114,7 @@ FILE = "resume from the last checkpoint in a file, with --resume"
 
 
 def choose_partners(nodes: Sequence[int]) -> list[int]:
-    """The rank that keeps a copy of each rank's snapshot.
+    """Return, for each rank, the partner rank that keeps a copy of its snapshot.
 
     It is on another node, unless one node has more than half of all ranks.
 
@@ -130,21 +132,18 @@ def choose_partners(nodes: Sequence[int]) -> list[int]:
 
 @with_former_names
 class PartnerStore:
-    """Keeps this rank's snapshots, and copies of those of one other rank. All ranks make one.
+    """Keep this rank's snapshots and copies of one other rank's. Every rank creates one.
 
-    The last two states are there, since ranks may differ in which is their newest one: memory for
-    four snapshots.
+    The last two states are kept, because a failure during `save` can leave the newest incomplete.
+    This needs memory for four snapshots.
 
     Args:
-        held: What this rank has already, from before some were lost.
-        losses: How many times ranks were lost before.
+        held: The snapshots that this rank has from before a rank failure.
+        losses: Number of earlier rank failures.
     """
 
     def __init__(
-        self,
-        context: Context,
-        held: dict[SnapshotKey, Snapshot] | None = None,
-        losses: int = 0,
+        self, context: Context, held: dict[SnapshotKey, Snapshot] | None = None, losses: int = 0
     ) -> None:
         self._context = context
         self._held = {} if held is None else held
@@ -156,21 +155,21 @@ class PartnerStore:
 
     @property
     def partner(self) -> int:
-        """The rank that keeps this rank's snapshots. Collective at first, as the next."""
+        """The rank that keeps copies of this rank's snapshots. Collective on first use."""
         return self._partners[self._context.rank]
 
     @property
     def source(self) -> int:
-        """The rank whose snapshots are kept here."""
+        """The rank whose snapshots this rank keeps. Collective on first use."""
         return self._partners.index(self._context.rank)
 
     def save(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot, give the partner a copy, and take that of `source`. Collective.
+        """Keep a snapshot, send a copy to `partner`, and receive one from `source`. Collective.
 
-        If a rank is lost meanwhile, the state before is still there.
+        If a rank fails meanwhile, the previous state is still complete.
 
         Args:
-            snapshot: A copy of what this rank has, after the same step on all ranks.
+            snapshot: A copy of this rank's state, after the same step on all ranks.
         """
         self.confirm()
         step, ranks = snapshot.meta.step, self._context.size
@@ -178,14 +177,14 @@ class PartnerStore:
         self._held[SnapshotKey(step, ranks, self.source, self._losses)] = self.swap(snapshot)
 
     def save_replica(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot that has all of the run, whoever has made it. Asks no other rank."""
+        """Keep a snapshot of a full replica. Not collective."""
         self._held[SnapshotKey(snapshot.meta.step, 1, 0, self._losses)] = snapshot
 
     def confirm(self) -> None:
         """Drop all states but the newest.
 
-        To be called when all ranks are known to have finished the last `save`: after the next
-        step in which they met.
+        Call it only when all ranks must have finished the last `save`, such as after the next
+        all-reduce.
         """
         self._drop_all_but(max(map(SnapshotKey.state, self._held), default=None))
 
@@ -194,32 +193,31 @@ class PartnerStore:
             del self._held[key]
 
     def swap(self, snapshot: Snapshot) -> Snapshot:
-        """Give the partner a snapshot; that of `source`, which is not kept. Collective."""
-        found = exchange_snapshots(self._context, snapshot, self.partner, self.source)
-        assert found is not None
-        return found
+        """Send a snapshot to `partner`, and return the one from `source`. Collective."""
+        received = exchange_snapshots(self._context, snapshot, self.partner, self.source)
+        assert received is not None
+        return received
 
     def newest(self, context: Context | None = None) -> int:
-        """The newest step of which the snapshots of all ranks are there; -1: none. Collective.
+        """Return the newest step for which the snapshots of all ranks exist, or -1. Collective.
 
         Args:
-            context: The ranks that are left; None: those that save.
+            context: The surviving ranks. If None, the ranks that saved.
         """
         complete = find_holders(self._held, context or self._context)[1]
         return complete[0].step if complete else -1
 
     def load(self, context: Context | None = None) -> list[Snapshot]:
-        """The newest state that is there after the loss of ranks. Collective.
+        """Load the newest state that is complete after a rank failure. Collective.
 
         Args:
-            context: The ranks that are left, and new ones, which have none; None: those that save.
+            context: The surviving ranks and any new ranks. If None, the ranks that saved.
 
         Returns:
-            What this rank has of it. `distribute` gives each rank what it needs of all. Empty: no
-            rank has any.
+            This rank's snapshots, for `distribute_pieces`. Empty if no rank has any.
 
         Raises:
-            CheckpointError: A rank and its partner are both lost; on all ranks.
+            CheckpointError: A rank and its partner have both failed; on all ranks.
         """
         context = context or self._context
         holders, complete = find_holders(self._held, context)
@@ -235,19 +233,21 @@ class PartnerStore:
         raise CheckpointError(what, remedy=FILE, agreed=True)
 
 
-def hand_over(held: list[Snapshot], context: Context, training: Sequence[int]) -> list[Snapshot]:
-    """Give the snapshots of ranks that will wait as spares to those that train. Collective.
+def hand_over(
+    snapshots: list[Snapshot], context: Context, training: Sequence[int]
+) -> list[Snapshot]:
+    """Move the snapshots of ranks that become spares to the ranks that train. Collective.
 
     Args:
-        context: The ranks that have the snapshots together.
-        training: Those of them that train.
+        context: All ranks that hold snapshots.
+        training: The ranks of `context` that continue training.
 
     Returns:
-        What this rank has now; the same on a spare.
+        This rank's snapshots, including the received ones.
     """
-    full, nobody = [one for one in held if one.pieces], mpi.load().PROC_NULL
+    full, nobody = [snapshot for snapshot in snapshots if snapshot.pieces], mpi.load().PROC_NULL
     counts = context.allgather_object(len(full), int)
-    found = list(held)
+    result = list(snapshots)
     spares = [rank for rank in range(context.size) if rank not in training]
     for index, spare in enumerate(spares):
         target = training[index % len(training)]
@@ -256,8 +256,8 @@ def hand_over(held: list[Snapshot], context: Context, training: Sequence[int]) -
                 exchange_snapshots(context, full[number], target, nobody)
             elif context.rank == target:
                 taken = exchange_snapshots(context, None, nobody, spare)
-                found += [taken] if taken else []
-    return found
+                result += [taken] if taken else []
+    return result
 
 
 def exchange_snapshots(
@@ -266,9 +266,9 @@ def exchange_snapshots(
     """Send a snapshot to one rank, and receive one from another.
 
     Args:
-        snapshot: What is sent; None: nothing.
-        target: Who gets it; PROC_NULL: nobody.
-        source: Who sends one; PROC_NULL: nobody.
+        snapshot: The snapshot to send, or None.
+        target: The destination rank, or PROC_NULL.
+        source: The source rank, or PROC_NULL.
     """
     packed, memory = np.empty(0, np.uint8), np.empty(0, np.uint8)
     if snapshot is not None:

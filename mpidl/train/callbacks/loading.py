@@ -1,4 +1,4 @@
-"""Construct callbacks on the ranks that run them, and validate their hooks."""
+"""Constructs and validates callbacks, and provides the module copy that their hooks see."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mpidl.nn import Model
 
 
 class ModuleCopy:
-    """Constructs a second module when it is first needed, and updates it once for each event."""
+    """A lazily built copy of the PyTorch module, so that callbacks cannot affect training."""
 
     def __init__(self, model: Model) -> None:
         self._model = model

@@ -85,7 +85,7 @@ _RESERVED = ("kind", "step", "epoch", "loss", "samples", "split", "seconds", "se
 
 @dataclass
 class RunView:
-    """A run as a hook sees it.
+    """The argument of every callback hook: the state of the run, and `log` and `stop`.
 
     Attributes:
         step: Number of finished steps.
@@ -140,7 +140,7 @@ class CallbackRunner(Observer):
     """The callbacks of a run. Every rank has one, and its public methods are collective.
 
     Args:
-        trainer: Needs only its settings and ranks yet.
+        trainer: The trainer under construction; only its settings and ranks are used at first.
         given: Callbacks that the program has constructed, in addition to `train.callbacks`.
 
     Attributes:
@@ -234,9 +234,8 @@ class CallbackRunner(Observer):
     def agree(self) -> None:
         """Find out whether a callback has failed or has requested a stop on any rank."""
         if self.hooks:
-            status = objects.largest(
-                self._context.comm, 2 if self._error else int(self._wants_stop)
-            )
+            local = 2 if self._error else int(self._wants_stop)
+            status = objects.largest(self._context.comm, local)
             self.has_failed |= status == 2
             self.has_stopped |= status == 1
 
@@ -385,7 +384,8 @@ class CallbackRunner(Observer):
                 section.own[name] = np.frombuffer(data, np.uint8)
         state.add(CALLBACK_STATE, section)
         stopped_in = self._trainer.planned_steps if self.has_stopped else 0
-        state.set_numbers(**{"hooks.ended_epoch": self._ended_epoch, "hooks.stopped": stopped_in})
+        numbers = {"hooks.ended_epoch": self._ended_epoch, "hooks.stopped": stopped_in}
+        state.set_numbers(own=False, **numbers)
 
     def load_state(self, state: RunState) -> None:
         """Restore the callbacks from the state of a run."""

@@ -1,4 +1,4 @@
-"""What a step consumes: batches on the device, in the model's shape."""
+"""Turns the batches of a loader into micro-batches of model inputs on the device."""
 
 from mpidl.former import provide_submodule_names
 

@@ -1,4 +1,4 @@
-"""Inputs and targets of training batches that are augmented on the device."""
+"""Applies data augmentation to training batches on the device."""
 
 from __future__ import annotations
 
@@ -17,19 +17,18 @@ from mpidl.config import ModelConfig
 from mpidl.data import Batch
 from mpidl.errors import ConfigError
 from mpidl.train.feed.teacher import Teacher
-
-MicroBatch = tuple[Array, Array]
+from mpidl.train.step.engine import MicroBatch
 
 
 def augment(
     config: AugmentConfig, model: ModelConfig, seed: int, inputs: Inputs, teacher: Teacher | None
 ) -> AugmentedInputs | None:
-    """What `[augment]` asks for; None where it asks for nothing.
+    """Build the pipeline that `[augment]` configures; return None if that section is empty.
 
     Args:
-        model: What the model of the inputs was made from.
-        inputs: Inputs without augmentation. Their model is told of samples of another size.
-        teacher: Is told of that size too; None: there is none.
+        model: The settings of `inputs.model`.
+        inputs: Inputs without augmentation. Their model is prepared for the patch size, if any.
+        teacher: The distillation teacher, which is prepared for the patch size too.
 
     Raises:
         ConfigError: An augmentation cannot be applied to these samples.
@@ -37,22 +36,16 @@ def augment(
     chosen = config.entries
     if not chosen:
         return None
-    if inputs.ids:
-        raise ConfigError(
-            "tokens cannot be augmented", setting="augment", remedy="remove the section [augment]"
-        )
-    if inputs.spec.apart:
-        raise ConfigError(
-            "the model takes several separate fields, which cannot be augmented",
-            setting="augment",
-            remedy="remove the section [augment], and augment in the forward pass of the module",
-        )
-    if inputs.task.draws:
-        raise ConfigError(
-            f"the task {inputs.spec.task!r} takes parts of samples, which cannot be augmented",
-            setting="augment",
-            remedy="remove the section [augment]",
-        )
+    crops = f"the task {inputs.spec.task!r} takes parts of samples, which"
+    in_forward = ", and augment in the forward pass of the module"
+    for is_unsupported, subject, advice in (
+        (inputs.ids, "tokens", ""),
+        (inputs.spec.apart, "the model takes several separate fields, which", in_forward),
+        (inputs.task.draws, crops, ""),
+    ):
+        if is_unsupported:
+            remedy = f"remove the section [augment]{advice}"
+            raise ConfigError(f"{subject} cannot be augmented", setting="augment", remedy=remedy)
     spec = inputs.spec
     label = spec.target.fields
     scale, shift = (1.0, 0.0) if inputs.scalar is None else inputs.scalar
@@ -77,7 +70,7 @@ def augment(
 
 
 def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
-    """Colors are compared and components of vectors exchanged: they need one normalization."""
+    """Reject per-channel normalization with augmentations that mix channels."""
     apart = inputs.scalar is None
     if "jitter" in chosen and apart:
         raise ConfigError(
@@ -103,11 +96,11 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
 
 
 class AugmentedInputs:
-    """Makes inputs and targets of micro-batches, in memory that every step reuses.
+    """Produce augmented inputs and targets, in buffers that every step reuses.
 
     Args:
-        inputs: Without augmentation.
-        seed: The seed that random changes are drawn from.
+        inputs: Produces inputs and targets without augmentation.
+        seed: Seed of the random transforms.
     """
 
     def __init__(self, inputs: Inputs, pipeline: augmentations.Pipeline, seed: int) -> None:
@@ -121,37 +114,39 @@ class AugmentedInputs:
         self._table = None if mixing is None else inputs.ops.to_device(mixing.quantiles)
 
     def stage(self, batch: Batch, low: int, high: int) -> MicroBatch:
-        """The inputs and targets of the samples [low, high) of this rank's batch."""
+        """Return the inputs and targets of samples [low, high) of this rank's batch."""
         if self._pipeline.mixing is None:
             return self._change(batch, low, high, self._space)[:2]
         if batch.partner is None:
             raise ValueError("the sampler does not pair the samples")
-        held = self._change(batch.partner, low, high, self._partners)
-        # the memory of targets belongs to `Inputs`, which use it again
-        other = self._partners.get("kept", held[1].shape, held[1].dtype)
-        other[...] = held[1]
-        return self._mix(*self._change(batch, low, high, self._space), held[0], other)
+        partner = self._change(batch.partner, low, high, self._partners)
+        # Copy the partner's targets, because `Inputs` reuses their buffer.
+        other = self._partners.get("kept", partner[1].shape, partner[1].dtype)
+        other[...] = partner[1]
+        return self._mix(*self._change(batch, low, high, self._space), partner[0], other)
 
-    def _mix(self, x: Array, own: Array, drawn: Drawn, other_x: Array, other: Array) -> MicroBatch:
+    def _mix(
+        self, x: Array, targets: Array, drawn: Drawn, other_x: Array, other: Array
+    ) -> MicroBatch:
         mixing, ops, table = self._pipeline.mixing, self._inputs.ops, self._table
         assert mixing is not None and table is not None
         exact = accumulator(x.dtype)
         share = self._space.get("share", (len(x),), exact)
         mixing.apply(ops, x, other_x, share, table, drawn)
         if self._pipeline.samples.has_field_targets:
-            real, rest = self._real(own), self._real(other)
+            real, rest = self._real(targets), self._real(other)
             if mixing.mix_fields(ops, real, rest, table, drawn):
-                own[...] = real
-                return x, own
-        shape = (len(x), self._pipeline.samples.classes) if mixing.one_class else own.shape
-        mixed = self._space.get("mixed", shape, exact if mixing.one_class else own.dtype)
-        augmentations.mix_targets(ops, share, own, other, mixed)
+                targets[...] = real
+                return x, targets
+        shape = (len(x), self._pipeline.samples.classes) if mixing.one_class else targets.shape
+        mixed = self._space.get("mixed", shape, exact if mixing.one_class else targets.dtype)
+        augmentations.mix_targets(ops, share, targets, other, mixed)
         return x, mixed
 
     def _change(
         self, batch: Batch, low: int, high: int, space: Workspace
     ) -> tuple[Array, Array, Drawn]:
-        """Inputs and targets of samples on their own, and what was drawn from."""
+        """Apply the per-sample transforms. Return inputs, targets and their random keys."""
         inputs, ops = self._inputs, self._inputs.ops
         numbers, arrays = batch.samples, batch.arrays
         if high - low < batch.count:
@@ -168,7 +163,7 @@ class AugmentedInputs:
 
     @staticmethod
     def _real(targets: Array) -> Array:
-        """Classes as numbers of 64 bits, which hold them exactly."""
+        """Return targets as floats; class indices become float64, which is exact."""
         return targets if targets.dtype.kind == "f" else targets.astype(np.float64)
 
     def _targets(self, given: Array, drawn: Drawn, space: Workspace) -> Array:
@@ -180,6 +175,6 @@ class AugmentedInputs:
         self._pipeline.targets(real, moved, drawn)
         if moved.dtype == given.dtype:
             return moved
-        held = space.get("targets", shape, given.dtype)
-        held[...] = moved
-        return held
+        converted = space.get("targets", shape, given.dtype)
+        converted[...] = moved
+        return converted

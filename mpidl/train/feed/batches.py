@@ -1,4 +1,4 @@
-"""Batches of a loader, cut into micro-batches and staged on the device: what a step consumes."""
+"""Splits the batches of a loader into micro-batches and stages them on the device."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 
 
 class Feed:
-    """This rank's batches of a run.
+    """Yield this rank's training batches in the form that `TrainingStep` consumes.
 
     Args:
-        sampler: Says where they are cut.
-        inputs: Turns samples into inputs and targets of the model.
-        micro_batches: How many micro-batches all ranks together have in a step.
-        augmented: Changes the samples of each batch; None: they stay what they are.
+        sampler: Defines the sample order and the micro-batch boundaries.
+        inputs: Converts samples to model inputs and targets.
+        micro_batches: Micro-batches per step, counted over all ranks.
+        augmented: Applies data augmentation, if any.
 
     Attributes:
-        ranks: The ranks that must learn of a failed read before their passes, if these wait for
-            each other. Set for custom datasets only, because it costs a collective in each step.
+        ranks: If set and the passes contain collectives, these ranks agree after each read on
+            whether it has failed. This costs one small collective per step.
     """
 
     ranks: Context | None = None
@@ -51,14 +51,14 @@ class Feed:
         self.augmented = augmented
 
     @property
-    def own_micro_batches(self) -> int:
-        """Micro-batches of this rank in a step: one, where the ranks cannot share them evenly."""
+    def local_micro_batches(self) -> int:
+        """Micro-batches per step on this rank; 1 if they do not divide evenly among the ranks."""
         even = self.micro_batches % self.sampler.size == 0
         return self.micro_batches // self.sampler.size if even else 1
 
     @property
     def stages_empty(self) -> bool:
-        """Whether micro-batches without samples need passes too: other ranks wait in theirs."""
+        """Whether empty micro-batches must run too, because the passes contain collectives."""
         model = self.inputs.model
         return model.needs_collective or model.parameters.gathers_in_passes
 
@@ -66,22 +66,22 @@ class Feed:
     def _counts_passes(self) -> bool:
         """Whether the model has state that must advance once per step on every rank."""
         holders = (layer for layer in self.inputs.model.walk() if isinstance(layer, PythonState))
-        return self.own_micro_batches == 1 and any(layer.counts_passes for layer in holders)
+        return self.local_micro_batches == 1 and any(layer.counts_passes for layer in holders)
 
     def divide(self, borders: tuple[int, ...]) -> None:
-        """Give the ranks other shares of the batches, from the next call of `epoch` on.
+        """Change each rank's share of the global batch, from the next call of `epoch` on.
 
         Args:
-            borders: See `LaneSampler`.
+            borders: The first lane of each rank, followed by the number of lanes.
         """
         self.draw_as(replace(self.sampler, borders=borders))
 
     def draw_as(self, sampler: LaneSampler) -> None:
-        """Take the samples in another order, from the next call of `epoch` on."""
+        """Replace the sampler, from the next call of `epoch` on."""
         self.sampler = self.loader.sampler = sampler
 
     def epoch(self, epoch: int, first_step: int = 0) -> Generator[StepBatch]:
-        """The batches of `epoch`, from step `first_step` on."""
+        """Yield the batches of `epoch`, starting at `first_step`."""
         batches = self.loader.epoch(epoch, first_step)
         if self.ranks is not None and self.stages_empty:
             batches = _read_together(batches, self.ranks)
@@ -89,14 +89,14 @@ class Feed:
             yield self._prepare(batch)
 
     def endless(self, first_step: int, epochs: int) -> Iterator[StepBatch]:
-        """Batches without an end, for ranks that take steps asynchronously.
+        """Yield batches indefinitely, for asynchronous strategies.
 
-        A fast rank needs more than its share of an epoch: it goes on with orders of the data that
-        no epoch of the run has.
+        A fast rank needs more than its share of an epoch. It continues with the shuffles of epoch
+        numbers that the run itself never uses.
 
         Args:
-            first_step: The number of finished steps of the run.
-            epochs: How many epochs the run has.
+            first_step: Number of steps that the run has finished.
+            epochs: Total number of epochs of the run.
         """
         epoch, step = divmod(first_step, self.loader.steps)
         while True:
@@ -122,7 +122,7 @@ class Feed:
                 yield self.inputs.features(arrays), self.inputs.targets(arrays)
 
     def _cut(self, batch: Batch, low: int, high: int) -> Arrays:
-        """The samples [low, high) of this rank's batch, or what of them the epoch trains on."""
+        """Return samples [low, high) of a batch, cropped to a random window if the task does so."""
         arrays = {name: array[low:high] for name, array in batch.arrays.items()}
         task = self.inputs.task
         if not task.draws:

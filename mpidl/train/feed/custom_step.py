@@ -38,12 +38,9 @@ class CustomStepFeed(Feed):
             self._collator = field_collator(config, reader)
 
     def _stage(self, batch: Batch) -> Iterator[Any]:
-        samples, cuts = (
-            batch.samples,
-            self.sampler.cuts(batch.step, self.micro_batches, batch.epoch),
-        )
+        cuts = self.sampler.cuts(batch.step, self.micro_batches, batch.epoch)
         for index, (low, high) in enumerate(pairwise(cuts)):
-            indices = samples[low:high]
+            indices = batch.samples[low:high]
             if low == high:
                 yield (self._make_placeholder(), indices) if self.stages_empty else None
             elif isinstance(batch, CollatedBatch):

@@ -1,4 +1,4 @@
-"""The data sets of a run where its ranks read them: where they are, or in copies on the nodes."""
+"""Opens the datasets of a run, in place or from node-local copies."""
 
 from __future__ import annotations
 
@@ -26,18 +26,19 @@ SOURCE = "source"  # key of the dataset object that replaces a stored copy in tr
 
 
 class DataSets:
-    """Training, validation and test data, signed where they have to be. Its methods are collective.
+    """The training, validation and test datasets of a run. All methods are collective.
 
     Args:
-        config: Which data sets, and how they are read.
-        copies: Whether they are copied to the nodes first.
+        config: The `[data]` settings.
+        copies: The `[stage]` settings, for copying datasets to node-local storage.
+        gate: Checks signatures and the access policy.
         custom: The open custom datasets, see `open_custom_readers`.
 
     Attributes:
         held_out: The readers that `open_held_out` has opened, by split.
 
     Raises:
-        MpidlError: They cannot be used, or not be copied; on every rank.
+        MpidlError: A dataset cannot be opened or copied; on all ranks.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class DataSets:
         self.gate = gate
         self.context = context
         self._custom = custom or {}
+        self._places = list(config.stored)  # of the stored datasets: training, then held-out
         self._staging = self._copy(copies) if copies.folder and config.stored else None
         if self._staging is None:
             with context.fail_together("looking for the data sets"):
@@ -59,11 +61,6 @@ class DataSets:
                     _check_local(place)
         self.held_out: dict[Split, Reader] = {}
         self.train = self._custom["train"] if "train" in self._custom else self._open_training()
-
-    @property
-    def _places(self) -> list[str]:
-        """Return the locations of the stored datasets: for training, then the held-out ones."""
-        return list(self.config.stored)
 
     @property
     def test(self) -> Reader | None:
@@ -79,7 +76,7 @@ class DataSets:
         return stage(self._places, copies, self.context, verify=self.config.verify)
 
     def _folders(self) -> Sequence[str]:
-        """Where the ranks read them, in the order of `_places`."""
+        """Return the directories that the ranks read from, in the order of `_places`."""
         return self._places if self._staging is None else [*map(str, self._staging.folders)]
 
     def _open_training(self) -> Reader | Mixture:
@@ -136,10 +133,10 @@ class DataSets:
         return (*readers_of(self.train), *self.held_out.values())
 
     def wait_checked(self) -> None:
-        """Wait until copies have been compared with their checksums.
+        """Wait until the checksums of node-local copies have been verified.
 
         Raises:
-            DataError: Some are damaged; on all ranks.
+            DataError: A copy is corrupt; on all ranks.
         """
         if self._staging is not None:
             with self.context.fail_together("comparing copied data with their checksums"):
@@ -147,7 +144,7 @@ class DataSets:
                     reader.wait_checked()
 
     def close(self) -> None:
-        """Close the files, which is collective where they are open through mpio."""
+        """Close the files. Collective if they were opened with parallel HDF5."""
         for reader in (self.train, *self.held_out.values()):
             reader.close()
         self._stop_workers()
@@ -158,7 +155,7 @@ class DataSets:
 def _check_local(place: str) -> None:
     if is_remote(place):
         raise ConfigError(
-            f"{place} is a URL: such data sets are copied to the nodes first",
+            f"{place} is a URL, so the dataset must be copied to the nodes first",
             setting="data",
             file=place,
             remedy='name a folder for the copies: --set stage.folder="\\$TMPDIR"',

@@ -1,9 +1,8 @@
-"""Shares of the global batch for ranks of unlike speed.
+"""Straggler detection, and load balancing of the global batch over heterogeneous ranks.
 
-A rank owns lanes of the data (mpidl.data.loading.sampler); a slow one gets fewer. Gradients
-are sums
-over samples, divided by the global batch: the result does not depend on who computes them, but for
-rounding.
+Each rank reads a range of lanes (positions in the global batch, see `mpidl.data.loading.sampler`),
+and a slow rank gets fewer. Gradients are summed over samples and divided by the global batch size,
+so the result does not depend on the assignment, apart from rounding.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -30,41 +28,36 @@ from mpidl.train.observers.events import Observer
 from mpidl.train.step.engine import StepBatch
 
 FIRST = 16  # steps after which shares are measured for the first time
-SKIPPED = 3  # steps that fill caches
-KEPT = 64  # steps that are looked at
-GAIN = 0.03  # of the step time: less is not worth reading other data
-SLOW = 1.5  # times slower than the median: worth a note
-LOOK = 100  # steps after which equal shares are looked at
-OFTEN = 1000  # steps between later looks
+SKIPPED = 3  # warm-up steps that are not measured
+KEPT = 64  # steps in the measurement window
+GAIN = 0.03  # minimum relative gain in step time that justifies rebalancing
+SLOW = 1.5  # a rank this many times slower than the median is reported
+LOOK = 100  # step of the first straggler check
+OFTEN = 1000  # steps between later checks
 
 
 def borders(global_batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
-    """Where the lanes of each rank begin, in proportion to its speed; each has one at least.
+    """Assign lanes to ranks in proportion to their speed, at least one to each rank.
 
     Args:
-        global_batch: Number of lanes, not less than ranks.
+        global_batch: Number of lanes. Must be at least the number of ranks.
         speeds: The speed of each rank, in any unit.
 
     Returns:
-        One more than ranks: the last is the number of lanes.
+        The first lane of each rank, followed by the number of lanes.
     """
-    lanes = 1 + apportion(global_batch - len(speeds), _above_one(global_batch, speeds))
+    exact = global_batch * np.asarray(speeds, np.float64) / np.sum(speeds)
+    rest = np.maximum(exact - 1, 0)  # each rank gets one lane first
+    lanes = 1 + apportion(global_batch - len(speeds), rest if rest.any() else np.ones(len(rest)))
     return (0, *np.cumsum(lanes).tolist())
 
 
-def _above_one(global_batch: int, speeds: Sequence[float]) -> Any:
-    """Weights of what is left when each rank has one lane."""
-    exact = global_batch * np.asarray(speeds, np.float64) / np.sum(speeds)
-    rest = np.maximum(exact - 1, 0)
-    return rest if rest.any() else np.ones(len(rest))
-
-
 class SpeedReport(msgspec.Struct, frozen=True):
-    """What a rank says of itself.
+    """The measured speed of one rank.
 
     Attributes:
-        seconds: Seconds to compute one sample; NaN: not known.
-        reason: Why it may be slow.
+        seconds: Compute time per sample; NaN if unknown.
+        reason: A possible cause if the rank is slow.
     """
 
     seconds: float
@@ -73,11 +66,7 @@ class SpeedReport(msgspec.Struct, frozen=True):
 
 
 class Speedometer(Observer):
-    """Measures what this rank needs for a sample, without the time in which it waits for others.
-
-    Args:
-        strategy: It may exchange gradients during the backward pass.
-    """
+    """Measure this rank's compute time per sample, excluding time spent waiting for other ranks."""
 
     def __init__(self, strategy: AnyStrategy) -> None:
         from mpidl.performance.slowness import NodeLoad
@@ -90,12 +79,12 @@ class Speedometer(Observer):
         self._before = NodeLoad.read()
 
     def time(self, ready: GradientsReady) -> GradientsReady:
-        """What takes gradients during backward, with its time taken off that of the pass."""
+        """Wrap the callback that sends gradients, so that its time is not counted as compute."""
         if not self._waits:
             return ready
 
         def timed(start: int, stop: int) -> None:
-            self._ops.synchronize()  # what a GPU still computes is no waiting
+            self._ops.synchronize()  # pending GPU work counts as compute time
             began = time.perf_counter()
             ready(start, stop)
             self._waited += time.perf_counter() - began
@@ -103,18 +92,16 @@ class Speedometer(Observer):
         return timed
 
     def pass_started(self) -> None:
-        """Start the clock."""
         self._started, self._waited = time.perf_counter(), 0.0
 
     def pass_finished(self, own: StepScalars) -> None:
-        """Stop it."""
         self._steps += 1
         if own.count and self._steps > SKIPPED:
             taken = time.perf_counter() - self._started - self._waited
             self._samples.append(taken / own.count)
 
     def report(self) -> SpeedReport:
-        """What the steps since the last report have taken."""
+        """Return the median time per sample since the previous report."""
         from mpidl.performance.slowness import NodeLoad
 
         seconds = float(np.median(self._samples)) if self._samples else math.nan
@@ -125,39 +112,39 @@ class Speedometer(Observer):
 
 
 class RankSpeeds:
-    """Says which ranks are slow, now and then. Batches stay as they are."""
+    """Periodically log which ranks are stragglers, without rebalancing."""
 
     def __init__(self, feed: Feed, context: Context, speedometer: Speedometer) -> None:
         self.feed = feed
         self.context = context
         self.speedometer = speedometer
         self._steps = 0
-        self._told: set[int] = set()
+        self._reported: set[int] = set()
 
     def epoch(self, epoch: int, first_step: int = 0) -> Iterator[StepBatch]:
-        """As `Feed.epoch`. Collective: at some steps the ranks compare their speed."""
+        """Yield the batches of `Feed.epoch`, comparing speeds periodically. Collective."""
         for batch in self.feed.epoch(epoch, first_step):
             if self._steps == LOOK or (self._steps and self._steps % OFTEN == 0):
-                self._look()
+                self._report_stragglers()
             self._steps += 1
             yield batch
 
-    def _look(self) -> None:
-        """Name slow ranks that were not named before. Collective."""
+    def _report_stragglers(self) -> None:
+        """Log the stragglers that have not been reported yet. Collective."""
         for rank, text in self._slow_ranks(self._gather()).items():
-            if rank not in self._told:
-                self._told.add(rank)
+            if rank not in self._reported:
+                self._reported.add(rank)
                 logger.info(f'{text}; train.shares = "measured" gives slow ranks fewer samples')
 
     def _gather(self) -> list[SpeedReport]:
-        """The reports of all ranks; none if one cannot say. Collective."""
+        """Return the reports of all ranks, or none if one has no measurement. Collective."""
         reports = self.context.allgather_object(self.speedometer.report(), SpeedReport)
         return reports if all(math.isfinite(report.seconds) for report in reports) else []
 
     def _slow_ranks(
         self, reports: Sequence[SpeedReport], and_gets: Callable[[int], str] = lambda rank: ""
     ) -> dict[int, str]:
-        """Slow ranks, and a note about each of them."""
+        """Return a message for each straggler, by rank."""
         times = sorted(report.seconds for report in reports) or [0.0]
         usual = times[(len(times) - 1) // 2]
         return {
@@ -169,13 +156,13 @@ class RankSpeeds:
 
 
 class MeasuredShares(RankSpeeds):
-    """Divides the batches anew, after the first steps and between epochs.
+    """Rebalance the global batch by measured speed, after the first steps and between epochs.
 
-    The order of the samples does not depend on their shares, so that this is possible at any step.
+    The sample order does not depend on the shares, so they can change at any step.
     """
 
     def epoch(self, epoch: int, first_step: int = 0) -> Iterator[StepBatch]:
-        """As `Feed.epoch`. Collective: at some steps the ranks compare their speed."""
+        """Yield the batches of `Feed.epoch`, rebalancing first. Collective."""
         self.rebalance()
         first_steps = self.feed.epoch(epoch, first_step)
         if self.feed.sampler.borders is None:  # not measured yet
@@ -186,21 +173,21 @@ class MeasuredShares(RankSpeeds):
         yield from first_steps
 
     def rebalance(self) -> None:
-        """Divide the batches by the speed of the ranks. Collective."""
+        """Reassign the lanes if that shortens the step noticeably. Collective."""
         if not (reports := self._gather()):
             return
         seconds = np.array([report.seconds for report in reports])
         batch = self.feed.sampler.global_batch
         new = borders(batch, (1 / seconds).tolist())
         lanes = [np.diff(each) for each in (self._borders, new)]
-        before, after = ((own * seconds).max() for own in lanes)
+        before, after = ((counts * seconds).max() for counts in lanes)
         if after > (1 - GAIN) * before:
             return
         self.feed.divide(new)
-        found = self._slow_ranks(
+        stragglers = self._slow_ranks(
             reports, lambda rank: f", and gets {lanes[1][rank]} of {batch} samples of a batch"
         )
-        for text in found.values():
+        for text in stragglers.values():
             logger.info(text)
 
     @property
@@ -213,14 +200,14 @@ class MeasuredShares(RankSpeeds):
 def choose_shares(
     setting: str | Sequence[float], feed: Feed, strategy: AnyStrategy, context: Context
 ) -> RankSpeeds | None:
-    """Divide the batches as `train.shares` says.
+    """Partition the global batch according to `train.shares`.
 
     Returns:
-        What compares the speed of the ranks; None: nothing does, as they need each other in a pass,
-        or work on GPUs, whose speed can only be measured by waiting for them.
+        The object that compares the speeds of the ranks. None if the shares are fixed, the passes
+        contain collectives, or measuring would force GPUs to synchronize.
 
     Raises:
-        ConfigError: The list does not fit, or the speed of ranks cannot be measured.
+        ConfigError: The list has the wrong length, or speeds cannot be measured.
     """
     if setting == "even":
         apart = strategy.admits_unequal_shares and not feed.stages_empty
@@ -232,8 +219,8 @@ def choose_shares(
     if isinstance(setting, str):
         if feed.stages_empty:
             raise ConfigError(
-                "the ranks wait for each other within passes (batch norm over all ranks, zero of "
-                "stage 3), so that their own speed cannot be measured",
+                'train.shares = "measured" cannot be used with synchronized batch norm or ZeRO '
+                "stage 3, because the ranks wait for each other within passes",
                 setting="train.shares",
                 remedy="give a list of one number for each rank",
             )

@@ -1,4 +1,4 @@
-"""The trained model that a run learns from (see `mpidl.task.distill`)."""
+"""Loads and runs the teacher model for knowledge distillation (see `mpidl.task.distill`)."""
 
 from __future__ import annotations
 
@@ -33,18 +33,19 @@ SETTING = "task.distill"
 
 
 class Teacher:
-    """A trained model that sees the inputs of another one. Its parameters stay what they are.
+    """A trained, frozen model that is run on the inputs of the student.
 
     Args:
-        precision: What it computes in, as the run that learns from it.
+        precision: The compute precision, which is the student's.
+        model: The student.
 
     Attributes:
-        config: The configuration that it was trained with.
-        digest: Tells its parameters from others.
+        config: The configuration that the teacher was trained with.
+        digest: Checksum of the teacher's parameters.
 
     Raises:
-        ConfigError: Its outputs for these inputs cannot be compared with those of `model`.
-        CheckpointError: The checkpoint is not what was written.
+        ConfigError: The teacher's inputs or outputs do not match the student's.
+        CheckpointError: The checkpoint does not match its own model.
     """
 
     def __init__(self, saved: ckpt.Checkpoint, precision: str, task: Task, model: Model) -> None:
@@ -52,11 +53,11 @@ class Teacher:
         self.config = read_stored_config(saved.meta, saved.path)
         spec = ckpt.read_input_spec(saved.meta, where)
         _check(spec, task.spec, where)
-        own = self.config.task.create(spec)
+        teacher_task = self.config.task.create(spec)
         self.ops = model.ops
-        self.model = build_for_data(self.config.model, own, model.ops, precision)
+        self.model = build_for_data(self.config.model, teacher_task, model.ops, precision)
         if self.model.takes_ids != model.takes_ids:
-            raise _refused("one of the two models takes whole numbers, the other real ones", where)
+            raise _refused("one model takes integer inputs, the other floats", where)
         self._load(saved)
         self._promised, self._origins = saved.meta.privacy, saved.meta.origins
         layout = spec.layout
@@ -77,20 +78,20 @@ class Teacher:
         pairs += [("state", parameters.state)] if parameters.state.size else []
         digests = []
         for name, array in pairs:
-            held = saved.buffers.get(name, np.empty(0))
-            if held.shape != array.shape or held.dtype not in (array.dtype, np.float32):
+            values = saved.buffers.get(name, np.empty(0))
+            if values.shape != array.shape or values.dtype not in (array.dtype, np.float32):
                 raise CheckpointError(
                     "does not fit its own model",
                     file=saved.path,
                     remedy="use the mpidl that wrote it",
                 )
-            array[...] = self.ops.to_device(held)
-            digests.append(compute_digest(held))
+            array[...] = self.ops.to_device(values)
+            digests.append(compute_digest(values))
         load_python_state(self.model, saved.state)
         self.digest = "".join(digests)
 
     def check_private(self, readers: Sequence[Reader]) -> None:
-        """Refuse to teach a private run what was learned from its data without privacy.
+        """Reject a teacher that was trained on the same data without differential privacy.
 
         Args:
             readers: The training data of the private run.
@@ -98,7 +99,9 @@ class Teacher:
         if self._promised is not None and self._promised.epsilon is not None:
             return
         for reader in readers:
-            if any(manifest_digest(reader.folder) in one.data.values() for one in self._origins):
+            if any(
+                manifest_digest(reader.folder) in origin.data.values() for origin in self._origins
+            ):
                 raise ConfigError(
                     f"the teacher has learned from {reader.place} without differential privacy, "
                     "and would pass on what it knows of single samples",
@@ -109,24 +112,24 @@ class Teacher:
     def teach(
         self, through: Forward, loss: Loss, task: Task, config: DistillConfig
     ) -> tuple[Forward, Loss]:
-        """What samples pass through in training, and the loss, which compare with the teacher.
+        """Return the forward wrapper and the loss for training with distillation.
 
         Args:
-            through: What samples pass through without a teacher.
-            loss: What the model is trained with without a teacher.
+            through: The student's forward pass.
+            loss: The loss without distillation.
         """
         assert task.soft is not None  # as `open_teacher` has checked
         both = DistilledLoss(loss, task.soft(loss.ops, config.temperature), config.weight)
         return TaughtForward(through, self, both), both
 
     def outputs(self, x: Array) -> Array:
-        """What it gives for inputs of the other model, valid until the next call.
+        """Run the teacher on the student's inputs. The result is valid until the next call.
 
         Args:
-            x: (n, *input shape), normalized for the other model.
+            x: Inputs of shape (n, *input shape), normalized for the student.
 
         Returns:
-            (n, ...): logits, or values in the normalization of the other model's targets.
+            Logits, or regression outputs in the normalization of the student's targets.
         """
         if not self._fields:
             x = self._rescale(0, x)
@@ -151,11 +154,11 @@ class Teacher:
 
 
 class TaughtForward:
-    """What samples pass through in training: the teacher sees them before the model does.
+    """Run the teacher before the student in each training pass.
 
     Args:
-        through: What they pass through without a teacher.
-        loss: It is told of the teacher's outputs.
+        through: The student's forward pass.
+        loss: Receives the teacher's outputs.
     """
 
     def __init__(self, through: Forward, teacher: Teacher, loss: DistilledLoss) -> None:
@@ -165,7 +168,6 @@ class TaughtForward:
         self.output_shape = through.output_shape
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """See `Model.forward`."""
         if train:
             self.loss.taught = self.teacher.outputs(x)
         return self.through.forward(x, train=train)
@@ -173,20 +175,17 @@ class TaughtForward:
 
 def open_teacher(
     config: DistillConfig, train: TrainConfig, gate: Admission, inputs: Inputs, context: Context
-) -> Teacher | None:
-    """The teacher that a configuration names; None: it names none. Collective.
+) -> Teacher:
+    """Load the teacher that `task.distill` names. Collective.
 
     Args:
-        config: Names the run whose model it is.
-        train: The precision and the output folder of the run that learns.
-        inputs: Inputs and model of the run that learns.
+        train: The student's `[train]` settings.
+        inputs: The student's inputs and model.
 
     Raises:
-        MpidlError: It cannot be loaded, or is of no use; on all ranks together.
+        MpidlError: The teacher cannot be loaded or does not match the student; on all ranks.
     """
     run, task = config.run, inputs.task
-    if not run:
-        return None
     with context.fail_together("checking the teacher"):
         if task.soft is None:
             raise _refused(f"outputs of the task {task.spec.task!r} are not compared with those "
@@ -194,7 +193,7 @@ def open_teacher(
         output = Path(train.output).resolve()
         if output == Path(run).resolve() or output in Path(run).resolve().parents:
             raise ConfigError(
-                "the teacher lies in the output folder of the run itself",
+                "the teacher must not be inside the output folder of the run itself",
                 setting=SETTING,
                 remedy="choose another train.output",
             )
@@ -214,14 +213,14 @@ def open_teacher(
     return teacher
 
 
-def _check(own: InputSpec, other: InputSpec, where: str) -> None:
-    """Refuse a teacher of another task, of other inputs, or of other targets."""
-    mine, theirs = own.target, other.target
+def _check(teacher: InputSpec, student: InputSpec, where: str) -> None:
+    """Reject a teacher with a different task, different inputs or different targets."""
+    mine, theirs = teacher.target, student.target
     pairs = (
-        ("the task", own.task, other.task),
-        ("inputs", [(f.name, f.shape) for f in own.features],
-         [(f.name, f.shape) for f in other.features]),
-        ("inputs of the shape", own.shape, other.shape),
+        ("the task", teacher.task, student.task),
+        ("inputs", [(f.name, f.shape) for f in teacher.features],
+         [(f.name, f.shape) for f in student.features]),
+        ("inputs of the shape", teacher.shape, student.shape),
         ("targets", [(f.name, f.shape) for f in mine.fields],
          [(f.name, f.shape) for f in theirs.fields]),
         ("this number of classes", mine.classes, theirs.classes),
@@ -231,11 +230,13 @@ def _check(own: InputSpec, other: InputSpec, where: str) -> None:
             raise _refused(f"it was trained for {what} {had!r}, this run has {wanted!r}", where)
     if mine.class_names and theirs.class_names and mine.class_names != theirs.class_names:
         raise _refused("its classes have other names, or another order", where)
-    for one, two in zip(own.features, other.features, strict=True):
-        if one.is_integer and (one.mean, one.std) != (two.mean, two.std):
-            raise _refused(f"it takes {two.name!r} as integers, which this run normalizes", where)
-        if one.columns and two.columns and one.columns != two.columns:
-            what = f"the columns of its {two.name!r} have other names, or another order"
+    for trained, current in zip(teacher.features, student.features, strict=True):
+        if trained.is_integer and (trained.mean, trained.std) != (current.mean, current.std):
+            raise _refused(
+                f"it takes {current.name!r} as integers, which this run normalizes", where
+            )
+        if trained.columns and current.columns and trained.columns != current.columns:
+            what = f"the columns of its {current.name!r} have other names, or another order"
             raise _refused(what, where)
 
 
@@ -252,7 +253,7 @@ def _refused(why: str, where: str) -> ConfigError:
 def _rescaled(
     given: Iterable[FieldSpec], wanted: Iterable[FieldSpec], layout: str, ops: Ops
 ) -> Scale | None:
-    """From the normalization of some fields to another one; None: they are the same."""
+    """Return the conversion between two normalizations, or None if they are equal."""
     (mean, std), (to_mean, to_std) = (_normalization(fields, layout) for fields in (given, wanted))
     if np.array_equal(mean, to_mean) and np.array_equal(std, to_std):
         return None
@@ -262,7 +263,7 @@ def _rescaled(
 def _normalization(
     fields: Iterable[FieldSpec], layout: str
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Mean and standard deviation of all channels of some fields, float64."""
+    """Return the float64 mean and standard deviation of all channels of the fields."""
     means, stds = [np.empty(0)], [np.empty(0)]
     for field in fields:
         width = channel_shape(field.shape, layout)[-1]

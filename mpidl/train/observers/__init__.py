@@ -1,4 +1,4 @@
-"""Who is told what happens in a run: metrics, curves, audit, signals."""
+"""Observers of the training loop: metrics, plots, audit log, tracing and signal handling."""
 
 from mpidl.former import provide_submodule_names
 

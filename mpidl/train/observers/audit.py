@@ -30,10 +30,10 @@ FILES = 64  # named in one record
 
 
 def security_observers(config: Config, context: Context) -> list[Observer]:
-    """What the section `[security]` asks for; nothing without it. Collective.
+    """Return the observers that `[security]` requires, if any. Collective.
 
     Raises:
-        MpidlError: Nobody can sign, or there can be no log; on every rank.
+        MpidlError: The signing key or the audit log is unavailable; on all ranks.
     """
     if config.security.sign_checkpoints:
         context.on_root(current_operation().load_signer, "preparing to sign checkpoints")
@@ -42,7 +42,7 @@ def security_observers(config: Config, context: Context) -> list[Observer]:
 
 
 class AuditObserver(Observer):
-    """Tells the audit log of a run: on all ranks, rank 0 writes.
+    """Record a run in the audit log. Every rank has one, and rank 0 writes.
 
     Args:
         config: The configuration, whose digest the log keeps.
@@ -53,9 +53,9 @@ class AuditObserver(Observer):
         self._config = config
         self._context = context
         self._readers: Sequence[Reader] = ()
-        self._told: list[int] = []  # files that the log knows of, for each reader
+        self._logged_files: list[int] = []  # number of files recorded so far, per reader
         self._quarantined: Sequence[int] = ()
-        self._isolated = 0  # of those, how many the log knows of
+        self._logged_ranks = 0  # number of quarantined ranks recorded so far
         self._finished = False
         self._start = journal.add(
             "train.started",
@@ -74,8 +74,8 @@ class AuditObserver(Observer):
         )
 
     def run_started(self, start: RunStart) -> None:
-        """Data, and what the run resumes from."""
-        self._readers, self._told = start.readers, [0] * len(start.readers)
+        """Record the datasets and the checkpoint that the run resumes from."""
+        self._readers, self._logged_files = start.readers, [0] * len(start.readers)
         self._quarantined = start.quarantined
         if not self._context.is_root:
             return
@@ -97,10 +97,10 @@ class AuditObserver(Observer):
         self._journal.sign_head()
 
     def step_finished(self, record: StepRecord) -> None:
-        """Who does not count any more."""
-        if len(self._quarantined) == self._isolated:
+        """Record newly quarantined ranks."""
+        if len(self._quarantined) == self._logged_ranks:
             return
-        for rank in self._quarantined[self._isolated :]:
+        for rank in self._quarantined[self._logged_ranks :]:
             self._journal.add(
                 "rank.quarantined",
                 rank=rank,
@@ -108,11 +108,10 @@ class AuditObserver(Observer):
                 related=self._start,
                 details={"step": record.step},
             )
-        self._isolated = len(self._quarantined)
+        self._logged_ranks = len(self._quarantined)
         self._journal.sign_head()
 
     def recovered(self, record: Recovery) -> None:
-        """Who was lost."""
         self._journal.add(
             "train.recovered",
             related=self._start,
@@ -120,17 +119,18 @@ class AuditObserver(Observer):
         )
 
     def evaluated(self, record: EvaluationRecord) -> None:
-        """What was found."""
         details = {"step": record.step, **record.result.record()}
         self._journal.add("train.evaluated", related=self._start, details=details)
 
     def saved(self, record: SavedRecord) -> None:
-        """The files that all ranks have read since the last time, and the checkpoint."""
+        """Record the checkpoint, and the data files that ranks have read since the last one."""
         news = [
-            (str(reader.folder.absolute()), reader.files_read[told:])
-            for reader, told in zip(self._readers, self._told, strict=True)
+            (str(reader.folder.absolute()), reader.files_read[logged:])
+            for reader, logged in zip(self._readers, self._logged_files, strict=True)
         ]
-        self._told = [told + len(files) for told, (_, files) in zip(self._told, news, strict=True)]
+        self._logged_files = [
+            logged + len(files) for logged, (_, files) in zip(self._logged_files, news, strict=True)
+        ]
         kind = list[tuple[str, list[str]]]
         for rank, parts in enumerate(self._context.allgather_object(news, kind)):
             for folder, files in parts:
@@ -149,7 +149,6 @@ class AuditObserver(Observer):
         self._journal.sign_head()
 
     def run_finished(self, result: RunResult) -> None:
-        """How it ended."""
         self._finished = True
         if result.test is not None:
             details = {"step": result.steps, "split": "test", **result.test.record()}
@@ -162,7 +161,7 @@ class AuditObserver(Observer):
         )
 
     def close(self) -> None:
-        """End the log; say so if the run has failed."""
+        """Close the log, and record a failure if the run did not finish."""
         if not self._finished:
             error = sys.exception()
             self._finished = True

@@ -1,4 +1,4 @@
-"""The observers of a run, unless a program names others."""
+"""The default observers of a run: signal handling, flight recorder and report."""
 
 from __future__ import annotations
 
@@ -37,23 +37,25 @@ LAUNCHERS = {"mpirun", "mpiexec", "orterun", "prterun", "prun"}
 
 
 class StopObserver(StopRequest, Observer):
-    """Lets a run listen to signals from its first step to its end."""
+    """Handle stop signals for the duration of a run."""
 
     def run_started(self, start: RunStart) -> None:
-        """Install the handlers."""
         StopRequest.ended_early = False
         self.install()
 
     def stopping(self, step: int) -> None:
-        """Note it for who started this program (`mpidl.cluster.start`)."""
+        """Record the early end for `mpidl.cluster.start`."""
         StopRequest.ended_early = True
 
 
 class ResumeHint(Observer):
-    """Tells, at a signal, from where the run can go on.
+    """Print the command that resumes the run when a signal arrives.
+
+    After Ctrl-C, Open MPI's mpirun stops forwarding the output of the ranks and soon kills them.
+    The hint is therefore written directly to mpirun's stderr, if mpirun runs on this node.
 
     Args:
-        ranks: Number of ranks, for the command that goes on.
+        ranks: Number of ranks, for the printed command.
     """
 
     def __init__(self, output: Path, ranks: int) -> None:
@@ -64,18 +66,16 @@ class ResumeHint(Observer):
         self._saved = 0
 
     def run_started(self, start: RunStart) -> None:
-        """The run may go on from a checkpoint."""
         self._saved = start.step if start.resumed else 0
 
     def saved(self, record: SavedRecord) -> None:
-        """A later state is there."""
         self._saved = record.step
 
     def tell(self) -> None:
-        """Say it, from a handler of signals."""
+        """Print the hint. Called from a signal handler."""
         if self._out is None:
             return
-        kept = f"{self._output} has the state of step {self._saved}; go on from there with"
+        kept = f"{self._output} has the state of step {self._saved}; resume from there with"
         if not self._saved:
             kept = f"{self._output} has no state yet, as no epoch has ended; start again with"
         text = (
@@ -89,17 +89,16 @@ class ResumeHint(Observer):
             self.close()  # nobody reads it any more
 
     def close(self) -> None:
-        """Close the file."""
         descriptor, self._out = self._out, None  # first: a signal handler may call `tell`
         if descriptor is not None:
             os.close(descriptor)
 
 
 def resuming(arguments: Sequence[str], ranks: int) -> list[str]:
-    """The command that goes on with a run.
+    """Return the command line that resumes a run.
 
     Args:
-        arguments: Those of this process, its program first.
+        arguments: `sys.argv` of this process.
     """
     program, *given = arguments
     command = ["mpidl"] if Path(program).name in ("mpidl", "__main__.py") else ["python", program]
@@ -109,7 +108,7 @@ def resuming(arguments: Sequence[str], ranks: int) -> list[str]:
 
 
 def _open_errors(process: int) -> int | None:
-    """The standard error of a launcher on this node; None: the parent is none."""
+    """Open the stderr of a process; return None if it is not an MPI launcher."""
     try:
         if Path(f"/proc/{process}/comm").read_text().strip() not in LAUNCHERS:
             return None
@@ -139,15 +138,15 @@ class FlightObserver(Observer):
         self._lock.acquire(context)
         try:
             folder = context.on_root(lambda: _prepare(run), "the flight recorder", str)
-            wall = context.bcast_object(time.time(), float)  # all ranks have just met
+            wall = context.bcast_object(time.time(), float)  # the ranks have just synchronized
             with context.fail_together("the flight recorder"):
                 self._recorder = Recorder(
                     Path(folder), context.rank, context.size, wall=wall, nodes=context.nodes
                 )
-        except MpidlError as error:  # training needs no recorder; what else needs the disk will say
+        except MpidlError as error:  # training works without a recorder
             self.close()
             if context.is_root:
-                logger.notice(f"no flight recorder, so 'mpidl why' will know nothing: {error.what}")
+                logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
 
     def run_started(self, start: RunStart) -> None:
         """Delete the records of the oldest jobs."""
@@ -159,12 +158,11 @@ class FlightObserver(Observer):
             shutil.rmtree(old, ignore_errors=True)
 
     def run_finished(self, result: RunResult) -> None:
-        """Write that all went well."""
         if self._recorder is not None:
             self._recorder.end("stopped" if result.stopped else "finished")
 
     def close(self) -> None:
-        """Stop recording. Called while an error is on its way, that is the reason."""
+        """Stop recording. An exception that is propagating is recorded as the cause."""
         error = sys.exc_info()[1]
         if self._recorder is not None:
             self._recorder.close(error)
@@ -188,23 +186,19 @@ def _prepare(run: Path) -> str:
     """Create a directory for the records of this job, and return its path."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
     taken = len(list((run / FOLDER).glob(f"{stamp}*")))
-    made = run / FOLDER / (f"{stamp}-{taken}" if taken else stamp)
-    made.mkdir(parents=True)
-    return str(made)
+    folder = run / FOLDER / (f"{stamp}-{taken}" if taken else stamp)
+    folder.mkdir(parents=True)
+    return str(folder)
 
 
 class ReportObserver(Observer):
-    """Writes report.html.
-
-    Args:
-        folder: The output folder of the run.
-    """
+    """Write report.html to the output directory at the end of a run. Rank 0 only."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def run_finished(self, result: RunResult) -> None:
-        """Write it. The run is done and saved: a page is no reason to call it failed."""
+        """Write the report. A failure is only logged, because the run is already saved."""
         from mpidl.report.facts import read_facts
         from mpidl.report.page import FILE, write_report
 
@@ -221,21 +215,22 @@ CALLBACK_STATE = "callbacks"  # section of the state of a run
 def default_observers(
     config: Config, context: Context, say: object = None, *, quiet: bool = False
 ) -> list[Observer]:
-    """Signals on every rank; metrics, curves and, unless quiet, progress on rank 0.
+    """Return the default observers: signal handling on all ranks, and output on rank 0.
 
     Args:
         say: Ignored: observers log their messages, which `Trainer` passes to its own `say`.
+        quiet: Omit the progress bar.
     """
     output = Path(config.train.output)
-    found: list[Observer] = [FlightObserver(output, context)]
+    observers: list[Observer] = [FlightObserver(output, context)]
     if not context.is_root:
-        found.append(StopObserver())
+        observers.append(StopObserver())
     else:
         hint = ResumeHint(output, context.size)
-        found += [hint, StopObserver(hint.tell)]
+        observers += [hint, StopObserver(hint.tell)]
         batch = config.train.global_batch
         title = f"{config.model.name}, {context.size} rank(s), global batch {batch}"
-        found += [
+        observers += [
             MetricsObserver(output, config.train.log_every),
             CurvesObserver(output, title),
             ReportObserver(output),
@@ -246,8 +241,8 @@ def default_observers(
         from mpidl.train.observers.trace import TraceObserver, read_steps
 
         steps = read_steps(config.train.trace)
-        found.append(TraceObserver(output, context, steps, together=together))
-    return found
+        observers.append(TraceObserver(output, context, steps, together=together))
+    return observers
 
 
 class NoCallbacks(Observer):

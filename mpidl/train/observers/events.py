@@ -1,7 +1,7 @@
-"""What happens in a run, for those who watch it: observers of the training loop.
+"""The events of the training loop, and the `Observer` base class that receives them.
 
-The loop knows no metrics, no progress bar, no signals and no pictures; it tells observers
-(mpidl.train.observers.metrics has the usual ones) what has happened.
+The loop itself writes no metrics, shows no progress and handles no signals. Observers do; see
+`mpidl.train.observers.defaults`.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RunTotals:
-    """What a run has done so far, for comparisons.
+    """Cumulative totals of a run.
 
     Attributes:
-        seconds: Since the start of this job.
-        seen: Samples over all ranks, since the first step of the run.
+        seconds: Time since the start of this job.
+        seen: Samples processed by all ranks since the first step of the run.
         sent_bytes: Bytes that this rank has sent.
     """
 
@@ -44,10 +44,10 @@ class RunStart:
         step: Steps that earlier jobs of this run have finished.
         total_samples: Samples over all ranks at the end of the run.
         seen: Samples over all ranks in the finished steps.
-        readers: The data sets: training, then validation and test, if they are set.
-        resumed: The checkpoint that it resumes from.
-        privacy: What makes the run differentially private; None: nothing does.
-        quarantined: See `Strategy`; it grows during the run.
+        readers: The datasets: training, then validation and test, if they are set.
+        resumed: The checkpoint that the job resumes from, if any.
+        privacy: The differential privacy mechanism, if any.
+        quarantined: Ranks that the strategy has excluded. The list grows during the run.
     """
 
     step: int
@@ -68,11 +68,11 @@ class StepRecord:
         step: Number of finished steps.
         epoch: The epoch of this step, from 0.
         epochs: How many epochs the run has.
-        loss: Mean over the samples of the ranks that have met in this step.
+        loss: Mean loss over the samples of the ranks that took part in this step.
         metrics: Metrics of the batch by name, without the loss.
         lr: Learning rate.
-        samples: Samples of all ranks in this step, about.
-        totals: At its end.
+        samples: Size of the global batch; an estimate with asynchronous strategies.
+        totals: The totals at the end of this step.
     """
 
     step: int
@@ -92,7 +92,7 @@ class EvaluationRecord:
     Attributes:
         epoch: Number of epochs begun.
         epochs: How many epochs the run has.
-        totals: At its end.
+        totals: The totals at the end of this evaluation.
         split: The setting that names the dataset: "test" if `data.validation` is not set.
     """
 
@@ -135,7 +135,7 @@ class SavedRecord:
     """A checkpoint that was written.
 
     Attributes:
-        best: Whether it is the best so far, and best.h5 too.
+        best: Whether it is the best checkpoint so far, and thus also best.h5.
     """
 
     step: int
@@ -145,14 +145,14 @@ class SavedRecord:
 
 @dataclass(frozen=True)
 class Recovery:
-    """Lost ranks, without which the run has gone on.
+    """A recovery from rank failures.
 
     Attributes:
-        lost: Who, in words.
-        since: When the others noticed (`time.monotonic`).
-        step: The first one finished since then.
-        ranks: That train now.
-        seconds: From the notice to the end of that step.
+        lost: Description of the failed ranks.
+        since: Time at which the failure was detected (`time.monotonic`).
+        step: The first step that finished after the failure.
+        ranks: Number of ranks that train now.
+        seconds: Time from the detection to the end of that step.
     """
 
     lost: str
@@ -162,11 +162,10 @@ class Recovery:
     seconds: float = 0.0
 
     def finished(self, step: int, ranks: int) -> Recovery:
-        """A copy, after the first step."""
+        """Return the completed record, after the first step."""
         return replace(self, step=step, ranks=ranks, seconds=time.monotonic() - self.since)
 
     def __str__(self) -> str:
-        """In one line."""
         return (
             f"lost {self.lost}: going on with {self.ranks} rank(s) after {self.seconds:.2f} s, "
             f"step {self.step} is done"
@@ -180,15 +179,15 @@ class RunResult:
     Attributes:
         quality: The last evaluation on the validation set; without one, the averages over the
             last epoch's batches as they were trained on.
-        metric: What the task chooses the best checkpoint by.
+        metric: The metric that selects the best checkpoint.
         evaluated_on: The split that `quality` was measured on.
         epochs: Epochs begun.
         steps: Steps finished.
-        seconds: Time of the loop.
-        samples_per_second: Over all ranks.
-        checkpoint: The newest one.
+        seconds: Duration of the training loop.
+        samples_per_second: Throughput of all ranks together.
+        checkpoint: Path of the newest checkpoint.
         stopped: Whether a signal has ended the run.
-        epsilon: What a differentially private run has spent; None: it promises nothing.
+        epsilon: Privacy budget spent; None if the run has no differential privacy guarantee.
         delta: The probability with which that guarantee may fail.
         test: The final test, if the run finished and has both a validation and a test set.
     """
@@ -208,63 +207,63 @@ class RunResult:
     test: FinalTest | None = None
 
     def record(self) -> dict[str, Any]:
-        """Plain values, for --json."""
+        """Return the result as plain values, for --json."""
         plain = {key: value for key, value in vars(self).items() if key not in ("quality", "test")}
         return self.quality.record() | plain | ({"test": self.test.record()} if self.test else {})
 
 
 class Observer:
-    """Base of observers: every event does nothing unless it is overridden.
+    """Base class of training loop observers. Override the methods for the events that you need.
 
-    Events occur on every rank. An error in one ends the job.
+    Events occur on every rank. An exception in an observer aborts the job.
     """
 
     @property
     def stop_requested(self) -> bool:
-        """Whether this rank asks for the run to stop; all ranks stop at the same step."""
+        """Whether this rank requests a stop. All ranks then stop at the same step."""
         return False
 
     def run_started(self, start: RunStart) -> None:
-        """Before the first step of this job."""
+        """Handle the start of this job, before its first step."""
 
     def epoch_started(self) -> None:
-        """Before the first step of an epoch in this job."""
+        """Handle the start of an epoch, or its continuation after a resume."""
 
     def pass_started(self) -> None:
-        """Before the forward pass of a step."""
+        """Handle the start of a step's forward passes."""
 
     def pass_finished(self, own: StepScalars) -> None:
-        """After the backward pass, before the exchange; `own`: this rank's scalars."""
+        """Handle the end of a step's backward passes. `own` has this rank's scalars."""
 
     def step_finished(self, record: StepRecord) -> None:
-        """After the update."""
+        """Handle a finished step, after the parameter update."""
 
     def recovered(self, record: Recovery) -> None:
-        """After the first step without ranks that were lost."""
+        """Handle the first finished step after a rank failure."""
 
     def epoch_finished(self) -> None:
-        """After the last step of an epoch, before the ranks wait for each other."""
+        """Handle the end of an epoch, before the ranks synchronize."""
 
     def ranks_met(self) -> None:
-        """After steps of an asynchronous strategy: no rank is in one, and all know how many."""
+        """Handle the synchronization of all ranks after a round of asynchronous steps."""
 
     def evaluated(self, record: EvaluationRecord) -> None:
-        """After an evaluation on the validation set."""
+        """Handle an evaluation on the validation set."""
 
     def metrics_added(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
-        """After a callback or a LightningModule has logged metrics outside a step's record."""
+        """Handle metrics that a callback or LightningModule logs outside a step's record."""
 
     def saved(self, record: SavedRecord) -> None:
-        """After a checkpoint was written; on all ranks together."""
+        """Handle a completed checkpoint. Called on all ranks at the same point."""
 
     def stopping(self, step: int) -> None:
-        """All ranks have agreed to stop after `step` steps."""
+        """Handle the decision of all ranks to stop after `step` steps."""
 
     def run_finished(self, result: RunResult) -> None:
-        """After the last checkpoint of a run that ended without an error."""
+        """Handle the end of a run without errors, after its last checkpoint."""
 
     def close(self) -> None:
-        """At the end, also after an error."""
+        """Release resources. Also called after an error."""
 
 
 Observers = Sequence[Observer]

@@ -1,9 +1,8 @@
-"""Traces some steps of a run on all ranks, for Perfetto (`train.trace`).
+"""Records a Perfetto trace of a range of steps on all ranks (`train.trace`).
 
-Phases of the training loop, collectives, their messages and reads become slices: ranks are
-processes, threads are tracks. Arrows lead from where a message is sent to where it arrives, and
-join an exchange on one rank to the same one on those that come later. Off, it costs nothing; on, a
-few microseconds a step.
+Phases of the training loop, collectives, messages and reads become slices; ranks are processes and
+threads are tracks. Flow arrows connect each send with its receive, and the same collective across
+ranks. Tracing costs a few microseconds per step, and nothing when it is off.
 """
 
 from __future__ import annotations
@@ -35,16 +34,16 @@ _STEPS = re.compile(r"(?:steps? )?(\d{1,12})(?: ?(?:-|to) ?(\d{1,12}))?")
 
 
 def read_steps(text: str) -> tuple[int, int]:
-    """The first and last step of "steps 100-120", or of "100".
+    """Parse "steps 100-120" or "100" into the first and the last step.
 
     Raises:
-        ConfigError: It says something else.
+        ConfigError: The text has another form, or the range is too long.
     """
-    found = _STEPS.fullmatch(text.strip())
-    first, last = (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
+    match = _STEPS.fullmatch(text.strip())
+    first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 1 <= first <= last < first + MOST:
         raise ConfigError(
-            f"train.trace is {text!r}",
+            f"train.trace must be a range of steps, but is {text!r}",
             setting="train.trace",
             remedy=f'write the steps, at most {MOST:,}, as "steps 100-120"',
         )
@@ -52,21 +51,17 @@ def read_steps(text: str) -> tuple[int, int]:
 
 
 class TraceObserver(Observer):
-    """Writes trace-FIRST-LAST.pftrace into the folder of a run. On every rank.
+    """Write trace-FIRST-LAST.pftrace to the output directory. Every rank has one.
 
     Args:
         folder: The output folder of the run.
-        steps: The first and the last one, from 1.
-        together: Whether the ranks take each step together; else they write at their next meeting.
+        steps: The first and the last step to trace, counted from 1.
+        together: Whether the ranks step in lockstep. If not, the trace is written when they next
+            synchronize.
     """
 
     def __init__(
-        self,
-        folder: Path,
-        context: Context,
-        steps: tuple[int, int],
-        *,
-        together: bool = True,
+        self, folder: Path, context: Context, steps: tuple[int, int], *, together: bool = True
     ) -> None:
         self._path = folder / f"trace-{steps[0]}-{steps[1]}.pftrace"
         self._context = context
@@ -74,7 +69,7 @@ class TraceObserver(Observer):
         self._together = together
         self._on, self._shift = False, 0  # whether it records; ns from this clock to rank 0's
         self._written = False
-        # Time, phase and step of one after another: a tuple that is kept costs four times as much
+        # Flat list of (time, phase, step): keeping a tuple per entry costs four times as much.
         self._phases: list[Any] = []
         self._journals: list[bytes] = []  # copies of the journal, before it forgets
         self._spans: list[Slice] = []
@@ -83,13 +78,13 @@ class TraceObserver(Observer):
         self._copied = 0  # number of the next collective at the last copy
 
     def run_started(self, start: RunStart) -> None:
-        """Begin, where the first step is the next one."""
+        """Align the clocks, and start recording if the next step is in the range."""
         self._shift = self._compare_clocks()
         if self._first - 1 <= start.step < self._last:
             self._begin()
 
     def _compare_clocks(self) -> int:
-        """What to add to the clock of this rank for that of rank 0. Collective."""
+        """Return the offset in ns from this rank's clock to rank 0's. Collective."""
         first: dict[int, int] = {}  # rank of each node: the others have the same clock
         for rank, node in enumerate(self._context.allgather_object(self._context.node, int)):
             first.setdefault(node, rank)
@@ -106,7 +101,7 @@ class TraceObserver(Observer):
         journal.on_round = self._rounds.extend
 
     def _note(self, phase: str, step: int) -> None:
-        """A phase begins: on the thread that trains."""
+        """Record the start of a phase. Called on the training thread."""
         self._phases.extend((monotonic_ns(), phase, step))
         known = self._known  # None: the run has no flight recorder
         if known is not None and known.place[0] - self._copied > EVERY:  # journal.COUNT
@@ -120,7 +115,7 @@ class TraceObserver(Observer):
         self._spans.append(Slice(thread, name, begun, ended))
 
     def step_finished(self, record: StepRecord) -> None:
-        """Begin or end. A rank of an asynchronous strategy does not take all steps."""
+        """Start or stop recording. With asynchronous strategies, a rank skips step numbers."""
         if self._on and record.step >= self._last:
             self._stop()
             if self._together:
@@ -129,14 +124,14 @@ class TraceObserver(Observer):
             self._begin()
 
     def ranks_met(self) -> None:
-        """Write what ranks have recorded that do not wait for each other, once any is through."""
+        """Write the trace of an asynchronous run once any rank has passed the range."""
         if not self._together and not self._written:
             through = bool(self._phases) and not self._on
             if any(self._context.allgather_object(through, bool)):
                 self._write()
 
     def run_finished(self, result: RunResult) -> None:
-        """Write what there is, where the run has ended before."""
+        """Write a partial trace if the run ended within the range."""
         if not self._written and any(self._context.allgather_object(bool(self._phases), bool)):
             self._write()
 
@@ -155,50 +150,50 @@ class TraceObserver(Observer):
         self._stop()
 
     def _write(self) -> None:
-        """All ranks stop, and send rank 0 their part. Collective."""
+        """Stop recording, gather the traces on rank 0, and write the file. Collective."""
         self._stop()
         self._written = True
         rank = self._context.rank
-        own = encode_trace(rank + 1, f"rank {rank}", self._slices())
+        encoded = encode_trace(rank + 1, f"rank {rank}", self._slices())
         self._phases, self._journals, self._spans, self._rounds = [], [], [], []
-        sizes = self._context.allgather_object(len(own), int)
+        sizes = self._context.allgather_object(len(encoded), int)
         if rank != 0:  # not Gatherv, which encrypted ranks lack
-            self._context.comm.Send(np.frombuffer(own, np.uint8), dest=0)
+            self._context.comm.Send(np.frombuffer(encoded, np.uint8), dest=0)
             return
         parts = [np.empty(size, np.uint8) for size in sizes[1:]]
         for source, part in enumerate(parts, 1):
             self._context.comm.Recv(part, source=source)
-        write_file(self._path, b"".join([own, *(part.data for part in parts)]))
+        write_file(self._path, b"".join([encoded, *(part.data for part in parts)]))
         logger.status(f"trace: {self._path} (open it at ui.perfetto.dev)")
 
     def _slices(self) -> list[Slice]:
-        """All that was recorded, by the clock of rank 0."""
+        """Return all recorded slices, with times on the clock of rank 0."""
         if not self._phases:
             return []
-        found = [*self._spans]
+        slices = [*self._spans]
         begun: tuple[int, int] | None = None  # time and number of the step
         entries = zip(*(self._phases[place::3] for place in range(3)), strict=True)
         for (time, phase, step), (until, _, later) in pairwise(entries):
-            found.append(Slice("steps", phase, time, until))
+            slices.append(Slice("steps", phase, time, until))
             begun = begun or (time, step)
             if later != step:
-                found.append(Slice("steps", f"step {step}", begun[0], until, notes={"step": step}))
+                slices.append(Slice("steps", f"step {step}", begun[0], until, notes={"step": step}))
                 begun = None
         if begun:
             end = self._phases[-3]
-            found.append(
+            slices.append(
                 Slice("steps", f"step {begun[1]}", begun[0], end, notes={"step": begun[1]})
             )
-        found += self._exchanges()
-        found += self._messages()
+        slices += self._exchanges()
+        slices += self._messages()
         return [
-            one._replace(begun=one.begun + self._shift, ended=one.ended + self._shift)
-            for one in found
+            item._replace(begun=item.begun + self._shift, ended=item.ended + self._shift)
+            for item in slices
         ]
 
     def _exchanges(self) -> list[Slice]:
-        found = []
-        same: Counter[tuple[str, int]] = Counter()  # of a step, so that ranks number them alike
+        slices = []
+        same: Counter[tuple[str, int]] = Counter()  # per step, so that all ranks get the same ids
         # the later copies have the ends of what was in progress
         calls = dict(entry for copy in self._journals for entry in journal.read_entries(copy))
         for _, entry in sorted(calls.items()):
@@ -209,30 +204,30 @@ class TraceObserver(Observer):
             if not what or ended < begun or begun < self._phases[0]:
                 continue  # it had not ended, has failed, or was there before
             flow = journal.hash_words(what, str(step), str(same[what, step])) << 20 | step & 0xFFFFF
-            found.append(Slice("exchange", what, begun, ended, flow, {"bytes": nbytes}))
-        return found
+            slices.append(Slice("exchange", what, begun, ended, flow, {"bytes": nbytes}))
+        return slices
 
     def _messages(self) -> Iterator[Slice]:
-        """Where messages were sent, and where they arrived."""
+        """Yield a slice for each send and each receive."""
         world = numbers_in_world(self._context.comm)  # the number of each rank there
-        own = world[self._context.rank]
+        rank = world[self._context.rank]
         same: Counter[tuple[object, ...]] = Counter()
 
-        def flow(one: journal.RoundTimes, source: int, dest: int) -> int:
-            """The number of a message on both sides: MPI keeps the order between two ranks."""
-            name = (one.ranks, one.number, source, dest)
+        def flow(times: journal.RoundTimes, source: int, dest: int) -> int:
+            """Return an id that both ends compute: MPI preserves the order of their messages."""
+            name = (times.ranks, times.number, source, dest)
             same[name] += 1
             words = repr((name, same[name])).encode()
             return int.from_bytes(blake2b(words, digest_size=8).digest(), "little")
 
         count = len(journal.RoundTimes._fields)
         fields = (self._rounds[place::count] for place in range(count))
-        for one in map(journal.RoundTimes._make, zip(*fields, strict=True)):
-            if one.dest >= 0:
-                name = f"to rank {world.index(one.dest)}"
-                sent = flow(one, own, one.dest)
-                yield Slice("messages", name, one.begun, one.arrived, sent)
-            if one.source >= 0:
-                name = f"from rank {world.index(one.source)}"
-                came = flow(one, one.source, own)
-                yield Slice("messages", name, one.arrived, one.ended, came)
+        for times in map(journal.RoundTimes._make, zip(*fields, strict=True)):
+            if times.dest >= 0:
+                name = f"to rank {world.index(times.dest)}"
+                sent = flow(times, rank, times.dest)
+                yield Slice("messages", name, times.begun, times.arrived, sent)
+            if times.source >= 0:
+                name = f"from rank {world.index(times.source)}"
+                came = flow(times, times.source, rank)
+                yield Slice("messages", name, times.arrived, times.ended, came)

@@ -1,1 +1,1 @@
-"""Parameter groups, the moving average of the weights, and a module's own optimizers."""
+"""Optimizer setup: schedules, parameter groups, weight EMA and `configure_optimizers`."""

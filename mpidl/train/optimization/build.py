@@ -25,20 +25,19 @@ if TYPE_CHECKING:
 
 
 class Rates:
-    """The learning rate of a run.
+    """The learning rate scheduler of a run, built from `[optim]`.
 
     Args:
-        optim: The schedule, its settings and the peak.
-        train: The number of epochs, and the global batch that the peak is scaled by.
-        steps: The steps of an epoch.
-        optimizer: Told the momentum, where the schedule changes it.
-        task: Has the metrics that a schedule may go by.
+        train: Provides the number of epochs, and the batch size that scales the peak rate.
+        steps: Number of steps per epoch.
+        optimizer: Receives the momentum, if the schedule changes it.
+        task: Provides the metrics that the plateau schedule can monitor.
 
     Attributes:
-        warmup: Steps in which the rate rises to its peak.
+        warmup: Number of warm-up steps.
 
     Raises:
-        ConfigError: There is no such metric; on all ranks.
+        ConfigError: The monitored metric does not exist; on all ranks.
     """
 
     def __init__(
@@ -57,11 +56,7 @@ class Rates:
         self._metric = optim.plateau.metric
         self._maximize = task.is_larger_better(self._metric)
         known = ("loss", *task.metric_names)
-        if (
-            isinstance(self.schedule, Plateau)
-            and task.declares_metrics
-            and self._metric not in known
-        ):
+        if optim.schedule == "plateau" and task.declares_metrics and self._metric not in known:
             raise ConfigError(
                 f"the task {task.spec.task!r} has no metric {self._metric!r}",
                 setting="optim.plateau.metric",
@@ -70,29 +65,27 @@ class Rates:
             )
 
     def at(self, step: int) -> float:
-        """The rate for the step that follows `step` finished steps, which is taken next."""
+        """Return the learning rate of the zero-based `step`, and set the optimizer's momentum."""
         momentum = self.schedule.momentum(step)
         if momentum is not None:
             self._optimizer.use_momentum(momentum)
         return self.schedule.at(step)
 
-    def observe(self, found: Evaluation, step: int) -> None:
-        """Take note of an evaluation; only those at the ends of epochs are part of every run."""
+    def observe(self, result: Evaluation, step: int) -> None:
+        """Pass an evaluation to the schedule. Mid-epoch ones are ignored, for reproducibility."""
         if step % self._steps == 0:
-            value = {**found.metrics, "loss": found.loss}.get(self._metric, math.nan)
+            value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
             self.schedule.observe(value, maximize=self._maximize)
 
     def state(self) -> RunState:
-        """What the schedule has seen."""
         return self.schedule.state()
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned."""
         self.schedule.load_state(state)
 
 
 def _build(config: OptimConfig, peak: float, epochs: int, steps: int) -> Schedule:
-    """The schedule, whose settings in epochs become steps."""
+    """Build the schedule, converting its settings from epochs to steps."""
     if config.schedule == "one_cycle":
         return OneCycle(peak, epochs * steps, config.one_cycle)
     plateau = config.schedule == "plateau"
@@ -136,7 +129,7 @@ def build_run_optimizer(
 def build_rates_and_ema(
     config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None
 ) -> tuple[Rates | ModuleOptimizers, WeightAverage | None]:
-    """Return what sets the learning rate, and the moving average of the weights if there is one."""
+    """Return the learning rate scheduler, and the weight EMA if `optim.ema` is set."""
     ema = None
     if config.optim.ema:
         from mpidl.train.optimization.ema import WeightAverage
@@ -165,7 +158,6 @@ def _configures_optimizers(modules: list[Any]) -> bool:
 
 def find_configuring_layer(model: Model) -> Any:
     """Return the layer whose module defines `configure_optimizers`, or None."""
-    """Return the layer whose module defines `configure_optimizers`, or None."""
     return next((layer for layer in model.layers if getattr(layer, "has_optimizers", False)), None)
 
 
@@ -186,9 +178,8 @@ def _check_settings(config: Config, strategy: AnyStrategy) -> None:
             setting=ignored[0],
             remedy="keep only clip_norm and ema in [optim], or remove configure_optimizers",
         )
-    is_replicated = strategy.shard is strategy.parameters and strategy.has_identical_parameters(
-        False
-    )
+    is_sharded = strategy.shard is not strategy.parameters
+    is_replicated = not is_sharded and strategy.has_identical_parameters(False)
     conflicts = {
         "parallel": (strategy.run.parts > 1, "[parallel]"),
         "privacy": (config.privacy.is_on, "[privacy]"),

@@ -1,4 +1,7 @@
-"""Training steps with a module's own optimizers: one phase for each, on the same batch."""
+"""Training with the optimizers and schedulers of a module's `configure_optimizers`.
+
+A step has one phase for each optimizer, all on the same batch.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class GradientRecorder(Optimizer):
-    """Takes the place of the run's optimizer, and only notes the gradients that it is given.
+    """A placeholder optimizer that records the gradients instead of applying them.
 
     Attributes:
         gradients: The reduced and clipped gradients by name, as flat views. The copies that serve
@@ -46,7 +49,7 @@ class GradientRecorder(Optimizer):
 
 
 class ModuleOptimizers:
-    """Creates a module's optimizers, steps their schedulers, and saves both; in place of `Rates`.
+    """Create a module's optimizers, step their schedulers and save both. Replaces `Rates`.
 
     Args:
         layer: The `TorchModule`.
@@ -148,11 +151,11 @@ class ModuleOptimizers:
             if (short := name.removesuffix("_epoch")) != name and f"{short}_step" in terms:
                 latest[short] = latest[name]
 
-    def observe(self, found: Evaluation, step: int) -> None:
+    def observe(self, result: Evaluation, step: int) -> None:
         """Step the schedulers that monitor a metric, after the evaluation that ends an epoch."""
         epochs, index = divmod(step, self._steps)
         if index == 0:
-            self._metrics["val"] = {**found.metrics, "loss": found.loss}
+            self._metrics["val"] = {**result.metrics, "loss": result.loss}
             waiting = [c for c in self.bound.schedulers if c.monitor and c.interval == "epoch"]
             self._advance(
                 [config for config in waiting if epochs % config.frequency == 0], step - 1
@@ -222,14 +225,14 @@ def _validation_names(names: list[str]) -> set[str]:
 
 
 class PhasedStep(TrainingStep):
-    """Evaluates the global batch for each optimizer, and whenever a closure is called again.
+    """Compute gradients once for each optimizer, and again whenever one calls its closure.
 
-    An evaluation is a whole step of the base class, up to the clipped gradients of all ranks.
+    Each computation is a full `TrainingStep` up to the all-reduced, clipped gradients.
 
     Attributes:
-        rates: Has the optimizers; set before the first step.
+        rates: Holds the optimizers. Set before the first step.
         on_gradients: Called with the phase and its gradients by name before each optimizer step.
-        phase: As in `CustomStep`, like the next three.
+        phase: Index of the current optimizer. See `CustomStep` for the related flags.
     """
 
     optimizer: GradientRecorder
@@ -305,7 +308,9 @@ class PhasedStep(TrainingStep):
         activity = f"{name}.step"
 
         def evaluate() -> Evaluated:
-            self.context.raise_on_all(None, activity)  # a rank whose optimizer has failed is there
+            self.context.raise_on_all(
+                None, activity
+            )  # matches `together` on a rank that has failed
             self._require_plain_sums(f"{name}, which calls its closure several times,")
             if self.scaler.dynamic:
                 what = f"{name} calls its closure several times, which loss scaling does not allow"

@@ -1,1 +1,1 @@
-"""How a run goes on when ranks are lost."""
+"""Fault tolerance: continuing a run after ranks have failed."""

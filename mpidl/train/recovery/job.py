@@ -1,4 +1,4 @@
-"""Trains on when ranks are lost, in the same processes, from what the others have in memory."""
+"""Continues training after rank failures, in the surviving processes and from their memory."""
 
 from __future__ import annotations
 
@@ -35,41 +35,36 @@ T = TypeVar("T")
 
 
 class Recovered(Observer):
-    """Tells the other observers of a loss once the run goes on.
-
-    Args:
-        trainer: Knows the observers and the ranks that are left.
-    """
+    """Notify the other observers of a recovery, once its first step has finished."""
 
     def __init__(self, trainer: Trainer, recovery: Recovery) -> None:
         self._trainer = trainer
         self._recovery: Recovery | None = recovery
 
     def step_finished(self, record: StepRecord) -> None:
-        """After the first step."""
         if self._recovery is None:
             return
-        found = self._recovery.finished(record.step, self._trainer.context.size)
+        recovery = self._recovery.finished(record.step, self._trainer.context.size)
         self._recovery = None
         for observer in self._trainer.observers:
-            observer.recovered(found)
+            observer.recovered(recovery)
 
 
 class Make(Protocol):
-    """See `TrainingJob`."""
+    """A factory for trainers."""
 
     def __call__(self, config: Config, context: Context, *, again: bool) -> Trainer:
-        """Collective."""
+        """Create a trainer; `again` is True after a rank failure. Collective."""
 
 
 class TrainingJob(Generic[T]):
-    """A training that goes on whenever ranks are lost: a `Work` of `mpidl.fault.survive`.
+    """A training run that survives rank failures. Implements `mpidl.fault.survive.Work`.
 
     Args:
-        config: The run configuration, for the ranks of the start.
-        make: Makes the trainer; again: ranks were lost. Collective, as the next two.
-        prepare: Begins the run, from scratch or a checkpoint.
-        finish: What comes of a finished run.
+        config: The run configuration for the initial number of ranks.
+        make: Creates the trainer, initially and after each failure. Collective.
+        prepare: Starts the run from scratch or from a checkpoint. Collective.
+        finish: Computes the return value from the finished run. Collective.
     """
 
     def __init__(
@@ -83,9 +78,9 @@ class TrainingJob(Generic[T]):
         self._make = make
         self._prepare = prepare
         self._finish = finish
-        self._memory: dict[SnapshotKey, Snapshot] = {}  # for a loss: of this rank and its partner
-        self._own: tuple[int, RunState] = -1, RunState()  # a step, and what is this rank's own
-        self._held: list[Snapshot] = []  # what this rank has of the state of all, after a loss
+        self._memory: dict[SnapshotKey, Snapshot] = {}  # this rank's and its partner's snapshots
+        self._local_state: tuple[int, RunState] = -1, RunState()  # step, per-rank state
+        self._rescued: list[Snapshot] = []  # this rank's part of the state after a failure
         self._losses = 0
         self._begun = False
         # Outlives the trainers, so that no other job gets in while ranks recover from a failure.
@@ -95,7 +90,7 @@ class TrainingJob(Generic[T]):
         """Train to the end. Collective.
 
         Returns:
-            What `finish` has; None on a spare rank that nobody needed.
+            The result of `finish`; None on a spare rank that was never needed.
 
         Raises:
             RunLockError: Another job is training in the output directory.
@@ -125,31 +120,31 @@ class TrainingJob(Generic[T]):
         self._config = replace(self._config, parallel=parallel)
         return survive(context, fault, self)
 
-    # --- what `survive` asks for ---
+    # --- the interface of `survive` ---
     def fits(self, ranks: int) -> int:
-        """How many of so many ranks can divide the model and the data."""
+        """Return how many of `ranks` survivors the parallel layout can use."""
         from mpidl.parallel.fewer import count_fitting
 
         return count_fitting(self._config.parallel, ranks)
 
     def patience(self) -> float:
-        """As long as the watchdog would wait."""
+        """Return the timeout for other ranks in seconds, which is the watchdog's."""
         return watchdog.patience() if self._config.sync.watchdog else math.inf
 
     def rescue(self, everyone: Context, training: list[int]) -> None:
-        """Find the copies of the run that the ranks have, and bring them to those that train."""
-        # a rank may have missed the last one
+        """Find the newest complete snapshot, and move it to the ranks that continue training."""
+        # A rank may have missed the last failure, so take the largest count.
         self._losses = 1 + max(everyone.allgather_object(self._losses, int))
         try:
-            held = PartnerStore(everyone, self._memory).load()
+            snapshots = PartnerStore(everyone, self._memory).load()
         except CheckpointError as error:
             if everyone.is_root:
-                logger.notice(f"{error.what}; going on from the newest checkpoint, if there is one")
-            held = []
-        self._held = hand_over(held, everyone, training)
+                logger.notice(f"{error.what}; resuming from the newest checkpoint, if there is one")
+            snapshots = []
+        self._rescued = hand_over(snapshots, everyone, training)
 
     def wait(self) -> None:
-        """On a spare: import and open what a run of this kind needs, which takes a second."""
+        """Warm up a spare rank: import the modules and open the files that the run needs."""
         config = self._verified()
         places = *config.data.folders, *config.data.held_out.values()
         if config.data.custom_splits:
@@ -162,7 +157,7 @@ class TrainingJob(Generic[T]):
         parts.data.close()
 
     def train(self, context: Context, loss: LostRanks | None) -> T:
-        """Begin, or go on after a loss."""
+        """Start training, or continue after the failure described by `loss`."""
         if loss is not None:
             from mpidl.data.staging.stage import close_stagings
 
@@ -175,18 +170,18 @@ class TrainingJob(Generic[T]):
         if loss is None:
             self._prepare(trainer)
         else:
-            self._go_on(trainer, loss)
+            self._recover(trainer, loss)
         self._begun = True
         if config.fault.mode == "off":
             return self._finish(trainer, trainer.run())
-        return self._run_kept(trainer)
+        return self._run_with_snapshots(trainer)
 
     def _verified(self) -> Config:
-        """The configuration for data that were verified when the run began."""
+        """Return the configuration without data verification, which was done at the start."""
         return replace(self._config, data=replace(self._config.data, verify=False))
 
     def _config_after(self, loss: LostRanks) -> Config:
-        """The configuration for the ranks that train now."""
+        """Return the configuration adapted to the surviving ranks."""
         config, ranks = self._verified(), len(loss.places)
         from mpidl.parallel.fewer import divide_anew
 
@@ -195,12 +190,12 @@ class TrainingJob(Generic[T]):
             train = replace(train, shares=tuple(train.shares[place] for place in loss.places))
         return replace(config, train=train, parallel=parallel or config.parallel)
 
-    # --- what is kept for a loss ---
-    def _run_kept(self, trainer: Trainer) -> T:
-        """Run, and keep what the others need if this fails."""
-        self._held = []
+    # --- snapshots and recovery ---
+    def _run_with_snapshots(self, trainer: Trainer) -> T:
+        """Train while keeping the in-memory snapshots that a recovery needs."""
+        self._rescued = []
         store = PartnerStore(trainer.context, self._memory, self._losses)
-        from mpidl.train.recovery.snapshots import LayerState
+        from mpidl.train.recovery.snapshots import LayerState, PartnerSnapshots
 
         layers = LayerState(trainer.parts.model.parameters.state, trainer.parts.step.shared.varying)
         whole = trainer.parts.strategy.replicated and trainer.parts.step.division is None
@@ -208,8 +203,6 @@ class TrainingJob(Generic[T]):
             self._memory.clear()
             trainer.observers.append(layers)
         else:
-            from mpidl.train.recovery.snapshots import PartnerSnapshots
-
             is_asynchronous = isinstance(trainer.parts.strategy, AsynchronousStrategy)
             every = 0 if is_asynchronous else trainer.config.fault.copy_steps
             trainer.observers.append(PartnerSnapshots(store, every, trainer.take_snapshot))
@@ -220,21 +213,21 @@ class TrainingJob(Generic[T]):
             if whole:
                 layers.restore()
                 snapshot, state = trainer.saver.select_replica(trainer.at, trainer.parts.steps)
-                self._own = trainer.at.step, state
+                self._local_state = trainer.at.step, state
                 store.save_replica(snapshot)
             raise
 
-    def _go_on(self, trainer: Trainer, loss: LostRanks) -> None:
-        """Begin with what the ranks have in memory; else with the newest checkpoint."""
+    def _recover(self, trainer: Trainer, loss: LostRanks) -> None:
+        """Restore the run from in-memory snapshots, or else from the newest checkpoint."""
         context, now = trainer.context, time.monotonic()
         waited = objects.largest(context.comm, now - (loss.since or now))
         trainer.observers.append(Recovered(trainer, Recovery(str(loss), now - waited)))
         begun = any(context.allgather_object(self._begun, bool))
-        if self._held:
-            trainer.at, state = trainer.saver.restore_snapshots(self._held)
-            step, own = self._own
+        if self._rescued:
+            trainer.at, state = trainer.saver.restore_snapshots(self._rescued)
+            step, local = self._local_state
             if step == trainer.at.step:
-                state.own = dict(own.own)
+                state.own = dict(local.own)
             trainer.start(state)
             remove = trainer.saver.files.remove_unfinished
             context.on_root(remove, "removing an unfinished checkpoint")

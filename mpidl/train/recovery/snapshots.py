@@ -1,4 +1,4 @@
-"""Observers that keep snapshots of a run in memory, for when ranks or the whole job are lost."""
+"""Observers that keep in-memory snapshots, to recover from rank failures and job crashes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.checkpoint.stores.partner import PartnerStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
+from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
 
 
 class NodeSnapshots(Observer):
-    """Keeps the newest states in the memory of the nodes. All ranks make one.
+    """Save a snapshot to node memory every `checkpoint.memory_steps` steps. On all ranks.
 
     Args:
-        config: `checkpoint.memory_steps` is the interval.
         take_snapshot: Returns a copy of the state of this rank. Collective.
     """
 
@@ -32,34 +31,34 @@ class NodeSnapshots(Observer):
         self._store: NodeStore | None = None
 
     def run_started(self, start: RunStart) -> None:
-        """Delete what nobody goes on from."""
+        """Open the store and delete stale snapshots."""
         output, local = Path(self._config.train.output), self._config.checkpoint.local
         self._store = NodeStore(output, self._context, local)
         self._store.start(start.step)
 
     def step_finished(self, record: StepRecord) -> None:
-        """Write a state, where it is time."""
         if self._store is not None and record.step % self._every == 0 and self._store.is_ready():
             self._store.save(self._take_snapshot())
 
     def run_finished(self, result: RunResult) -> None:
-        """Delete the states: the last checkpoint has everything."""
+        """Delete the snapshots, which the final checkpoint supersedes."""
         if self._store is not None:
             self._store.clear()
 
     def close(self) -> None:
-        """Leave the states to the next job after an error."""
+        """Close the store. After an error, the snapshots remain for the next job."""
         if self._store is not None:
             self._store.close()
 
 
 class PartnerSnapshots(Observer):
-    """Gives partners copies every few steps, where ranks do not all hold the whole run.
+    """Send periodic snapshots to partner ranks, if the state is not replicated on all ranks.
 
-    Ranks of asynchronous strategies have a common state only when they meet: then these are made.
+    Asynchronous strategies have a consistent state only when the ranks synchronize, so their
+    snapshots are taken then.
 
     Args:
-        every: Interval in steps; 0: only when the ranks synchronize.
+        every: Interval in steps. If 0, snapshots are taken only when the ranks synchronize.
         take_snapshot: Returns a copy of the state of this rank. Collective.
     """
 
@@ -71,28 +70,25 @@ class PartnerSnapshots(Observer):
         self._take_snapshot = take_snapshot
 
     def run_started(self, start: RunStart) -> None:
-        """From here on there is something to go back to."""
         self._store.save(self._take_snapshot())
 
     def step_finished(self, record: StepRecord) -> None:
-        """Exchange copies, where it is time."""
         if self._every and record.step % self._every == 0:
             self._store.save(self._take_snapshot())
 
     def ranks_met(self) -> None:
-        """The only time when there is a state to copy."""
         self._store.save(self._take_snapshot())
 
 
 class LayerState(Observer):
-    """Keeps the running statistics of batch norms as they were between two steps.
+    """Keep a copy of the batch norm running statistics from the end of the last finished step.
 
-    The next step changes them before the ranks meet in it. Parameters and optimizer change only
-    after that.
+    A step that fails has already changed them in its forward pass. Parameters and optimizer state
+    need no copy, because they change only after a successful all-reduce.
 
     Args:
-        state: Those of the model.
-        varying: Returns the ranges of `state` that may have changed; None: all.
+        state: The model's flat state buffer.
+        varying: Returns the ranges of `state` that may have changed. If None, all of it.
     """
 
     def __init__(
@@ -102,22 +98,13 @@ class LayerState(Observer):
         self._varying = varying or (lambda: [(0, state.size)])
         self._kept: Array = state.copy()
 
-    def _keep(self) -> None:
+    def _keep(self, record: object = None) -> None:
         for start, stop in self._varying() if self._state.size else ():
             self._kept[start:stop] = self._state[start:stop]
 
-    def epoch_started(self) -> None:
-        """After the ranks have averaged them."""
-        self._keep()
-
-    def step_finished(self, record: StepRecord) -> None:
-        """After the update."""
-        self._keep()
-
-    def evaluated(self, record: EvaluationRecord) -> None:
-        """After the ranks have averaged them."""
-        self._keep()
+    # The statistics are consistent after an update, and after the ranks have averaged them.
+    epoch_started = step_finished = evaluated = _keep
 
     def restore(self) -> None:
-        """Undo what an unfinished step has changed."""
+        """Undo the changes of an unfinished step."""
         self._state[...] = self._kept

@@ -1,1 +1,1 @@
-"""How far a run has come, and how it is saved and resumed."""
+"""The progress of a run, and saving and resuming it."""

@@ -1,4 +1,4 @@
-"""What a run keeps of the release that has begun it, to go on with the same numbers."""
+"""Keeps the numerical behavior of the release that started a run when the run is resumed."""
 
 from __future__ import annotations
 
@@ -27,20 +27,16 @@ LAMB_EPS = 1e-8
 
 
 def follow_checkpoint(
-    config: Config,
-    context: Context,
-    *,
-    resumes: bool = False,
-    file: Path | None = None,
+    config: Config, context: Context, *, resumes: bool = False, file: Path | None = None
 ) -> Config:
-    """The configuration with the model that a run began with, or that its weights are of.
+    """Return the configuration with the model options of the checkpoint that a run starts from.
 
-    Models may have options that runs of earlier releases lack. Collective.
+    Defaults of model options can differ between releases. Collective.
 
     Args:
         config: The configuration as the user has written it.
-        resumes: Whether the run goes on from a checkpoint in its folder, if there is any.
-        file: The checkpoint that it goes on from; None: the newest.
+        resumes: Whether the run resumes from a checkpoint in its output directory, if there is one.
+        file: The checkpoint to resume from. If None, the newest.
     """
     if not resumes and file is None and config.data.custom_splits:
         from mpidl.train.feed.custom_data import forget_scan
@@ -50,9 +46,9 @@ def follow_checkpoint(
     if config.model.name not in ADDED:
         return config
     look = partial(_find_added, config, resumes=resumes, file=file)
-    found = context.on_root(look, "looking for checkpoints", dict[str, Any])
+    added = context.on_root(look, "looking for checkpoints", dict[str, Any])
     now = asdict(config.model.options)
-    stored = {key: as_option(value) for key, value in found.items()}
+    stored = {key: as_option(value) for key, value in added.items()}
     changed = {key: value for key, value in stored.items() if now[key] != value}
     if not changed:
         return config
@@ -62,13 +58,7 @@ def follow_checkpoint(
     return replace(config, model=replace(config.model, options=options))
 
 
-def _follow_inputs(
-    config: Config,
-    context: Context,
-    *,
-    resumes: bool,
-    file: Path | None,
-) -> Config:
+def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:
     """Set `data.legacy_inputs` if the weights of the run were trained with such inputs."""
     data = config.data
     has_only_std = data.std is not None and data.mean is None
@@ -109,7 +99,7 @@ def _read_start(
 
 
 def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str, Any]:
-    """Such options in the checkpoint that a run begins from. On one rank."""
+    """Return the starting checkpoint's values of the options in `ADDED`. Not collective."""
     meta, is_new_run = _read_start(config, resumes=resumes, file=file)
     model = {} if meta is None else meta.config.get("model", {})
     if meta is None or model.get("name") != config.model.name:
@@ -131,10 +121,10 @@ def _inherit_generation_options(
 
 
 class FormerRelease:
-    """Which release has begun a run, where that matters; checkpoints have it.
+    """Record in checkpoints that 0.1.0 started the run, and keep that release's behavior.
 
     Args:
-        window_bytes: What all ranks together may hold of the data, see `data.window_bytes`.
+        window_bytes: The setting `data.window_bytes`.
     """
 
     def __init__(self, window_bytes: int, feed: Feed, optimizer: Optimizer) -> None:
@@ -144,31 +134,23 @@ class FormerRelease:
         self._by = 0
 
     def state(self) -> RunState:
-        """Nothing, for a run of the present kind."""
+        """Return the marker of 0.1.0, or an empty state for runs of later releases."""
         state = RunState()
         if self._by:
             state.set_numbers(by=self._by)
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Go on as the run has begun."""
-        by = int(state.take_number("by", 0))
-        if by == FIRST and not self._by:
-            self._by = by
-            self._restore_order()
-            self._restore_eps()
-
-    def _restore_eps(self) -> None:
-        """Let LAMB have the eps that was its default, unless the configuration has another."""
-        optimizer = self._optimizer
-        if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:
-            optimizer.options = replace(optimizer.options, eps=LAMB_EPS)
-
-    def _restore_order(self) -> None:
-        """Draw the samples as 0.1.0 did, if the run draws each once an epoch, as all did there."""
+        """Restore the sample order and the LAMB default of 0.1.0, if that release began the run."""
+        if int(state.take_number("by", 0)) != FIRST or self._by:
+            return
         from mpidl.data.loading.legacy_sampler import FormerSampler
 
-        sampler, manifest = self._feed.sampler, self._feed.loader.reader.manifest
-        if type(sampler) is LaneSampler and sampler.strata is None:
-            former = FormerSampler.like(sampler, manifest.sample_bytes, self._window_bytes)
-            self._feed.draw_as(former)
+        self._by, sampler, optimizer = FIRST, self._feed.sampler, self._optimizer
+        if (
+            type(sampler) is LaneSampler and sampler.strata is None
+        ):  # 0.1.0 had no weighted sampling
+            sample_bytes = self._feed.loader.reader.manifest.sample_bytes
+            self._feed.draw_as(FormerSampler.like(sampler, sample_bytes, self._window_bytes))
+        if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:
+            optimizer.options = replace(optimizer.options, eps=LAMB_EPS)

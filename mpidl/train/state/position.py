@@ -1,4 +1,4 @@
-"""How far a run has come, and which metric says what its best checkpoint is."""
+"""The progress of a run, and the metric that selects its best checkpoint."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from mpidl.log import logger
 from mpidl.task import AUTO, Evaluation
 from mpidl.train.assemble import Parts
 
-RARE = "macro_f1"  # which counts each class alike
+RARE = "macro_f1"  # weights all classes equally
 
 
 @dataclass
 class Position:
-    """How far a run has come.
+    """The progress of a run.
 
     Attributes:
-        best_score: The best score at the end of an epoch; None before the first.
-        last: The newest evaluation.
-        evaluated: Its step; -1 before the first.
-        highest: The same at once: `best_score` waits until that checkpoint is written.
-        stalled: Evaluations since then.
-        warming: The newest evaluation is of a model whose learning rate still rose: it is neither
-            the best nor a reason to stop.
+        step: Number of finished steps.
+        best_score: Score of best.h5; None before the first end-of-epoch evaluation.
+        last: The latest evaluation.
+        evaluated: Step of the latest evaluation; -1 before the first.
+        highest: Best validation score so far. `best_score` follows once its checkpoint is on disk.
+        stalled: Number of evaluations since `highest` last improved.
+        warming: Whether the latest evaluation was during the learning rate warm-up. It then counts
+            for neither model selection nor early stopping.
     """
 
     step: int = 0
@@ -40,18 +41,18 @@ class Position:
 
     @staticmethod
     def is_better(score: float, best: float | None) -> bool:
-        """Whether a score is the best so far; NaN, of outputs that have diverged, never is."""
+        """Return whether `score` exceeds `best`. A NaN score never does."""
         return score > (-math.inf if best is None else best)
 
     def add(
-        self, found: Evaluation, step: int, *, warming: bool = False, mid_epoch: bool = False
+        self, result: Evaluation, step: int, *, warming: bool = False, mid_epoch: bool = False
     ) -> None:
         """Record an evaluation; during warm-up or mid-epoch it does not count for patience."""
-        self.last, self.evaluated, self.warming = found, step, warming
+        self.last, self.evaluated, self.warming = result, step, warming
         if warming or mid_epoch:
             return
-        better = self.is_better(found.score, self.highest)
-        self.highest = found.score if better else self.highest
+        better = self.is_better(result.score, self.highest)
+        self.highest = result.score if better else self.highest
         self.stalled = 0 if better else self.stalled + 1
 
     def forget_best(self) -> None:
@@ -59,25 +60,20 @@ class Position:
         self.best_score, self.highest, self.stalled = None, None, 0
 
     def has_stalled(self, patience: int) -> bool:
-        """Whether no evaluation was better for as long as `patience`; 0: for ever."""
+        """Return whether `patience` evaluations brought no improvement. 0 disables this."""
         return 0 < patience <= self.stalled
 
 
 def choose_best_metric(
-    wanted: str,
-    parts: Parts,
-    context: Context,
-    *,
-    is_open: bool = False,
+    wanted: str, parts: Parts, context: Context, *, is_open: bool = False
 ) -> None:
-    """Let a task choose the best checkpoint as `task.best` says. Collective.
+    """Set the metric that selects the best checkpoint, according to `task.best`. Collective.
 
-    If some classes of the validation set are rare, the accuracy is high for a model that never
-    finds them: the macro F1 takes its place, unless the setting names a metric.
+    With class imbalance, a model that ignores the rare classes still has a high accuracy. "auto"
+    then selects macro F1 instead.
 
     Args:
-        wanted: The setting.
-        parts: Task and data. Without a validation set there is the loss of training batches only.
+        wanted: The setting `task.best`.
         is_open: Callbacks may add metrics, so the name is checked after the first evaluation.
 
     Raises:
@@ -116,10 +112,10 @@ def choose_best_metric(
 
 
 def _spread(reader: Reader, label: str) -> float:
-    """Samples of the largest class for each one of the smallest that has any."""
+    """Return the size ratio of the largest class to the smallest nonempty class."""
     try:
         counts = count_class_samples([reader], label)
     except DataError:
-        return 1.0  # evaluations refuse such labels, and say where they are
+        return 1.0  # the evaluation reports invalid labels with their location
     known = counts[counts > 0]
     return float(known.max() / known.min()) if len(known) else 1.0

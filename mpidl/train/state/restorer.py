@@ -1,4 +1,4 @@
-"""Takes up a run from its checkpoints, or from snapshots in memory."""
+"""Restores a run from a checkpoint or from in-memory snapshots."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from mpidl.train.state.position import Position
 
 
 class Restorer:
-    """Fills a run from what was saved of it. Its methods are collective.
+    """Load a saved run, and check that it matches the current settings. All methods are collective.
 
     Args:
-        config: The configuration of the run that goes on.
-        arrays: Where the arrays of the run are.
+        config: The configuration of the resumed run.
+        arrays: The parameter and optimizer arrays to fill.
     """
 
     def __init__(
@@ -50,17 +50,17 @@ class Restorer:
         self.folder = files.folder
 
     def _open_nodes(self) -> NodeStore | None:
-        """Where a crashed job has left states, if it has kept any."""
+        """Return the store of node-memory snapshots, or None if the run keeps none."""
         chosen = self.config.checkpoint
         if not chosen.memory_steps:
             return None
         return NodeStore(Path(self.config.train.output), self.context, chosen.local)
 
     def exists(self) -> bool:
-        """Whether there is anything that a job can go on from by itself.
+        """Return whether there is a checkpoint or snapshot to resume from, and count this attempt.
 
         Raises:
-            CheckpointError: The last jobs all did, and came no further.
+            CheckpointError: Too many consecutive jobs have resumed without making progress.
         """
         nodes = self._open_nodes()
         in_memory = -1 if nodes is None else nodes.newest()
@@ -73,58 +73,64 @@ class Restorer:
         return self.context.on_root(newest, f"looking into {self.folder}", int) >= 0
 
     def load(self, file: Path | None = None) -> tuple[list[ckpt.Snapshot], Path | None]:
-        """The newest state that the stores have: the nodes, if they have a later one, then files.
+        """Load the newest saved state, from node memory or from a checkpoint file.
 
         Args:
-            file: A checkpoint in place of these.
+            file: A checkpoint to load instead of the newest state.
 
         Returns:
-            What this rank has of it, for `fill`, and the checkpoint; None: it was in memory.
+            This rank's snapshots for `fill`, and the checkpoint path (None for node memory).
         """
         asked = partial(self.gate.require, "resume")
         self.context.on_root(asked, "asking the policy")
         nodes = self._open_nodes() if file is None else None
-        if nodes is not None and (held := self._load_nodes(nodes)):
-            return held, None
-        held = self.files.load(file)
-        meta = held[0].meta
-        self._check(meta, set(held[0].datasets), str(self.files.saved))
+        if nodes is not None and (snapshots := self._load_nodes(nodes)):
+            return snapshots, None
+        snapshots = self.files.load(file)
+        meta = snapshots[0].meta
+        self._check(meta, set(snapshots[0].datasets), str(self.files.saved))
         if self.files.go_on(meta.step, former=bool(meta.numbers)) and self.private:
             logger.info(
                 f"epsilon does not count the steps after step {meta.step} that were taken "
                 "before: delete the *.superseded checkpoints, or keep them as secret as the data"
             )
-        return held, file or self.files.saved
+        return snapshots, file or self.files.saved
 
     def _load_nodes(self, nodes: NodeStore) -> list[ckpt.Snapshot]:
-        """What a crashed job has left on its nodes, if it is later than any checkpoint."""
+        """Return the snapshots of a crashed job, if they are newer than every checkpoint."""
 
         def step_in_files() -> int:
             return max(self.files.newest_here(), ckpt.bad_in_memory(self.folder))
 
-        held = nodes.load(self.context.on_root(step_in_files, f"looking into {self.folder}", int))
-        if held:
-            step = held[0].meta.step
-            self._check(held[0].meta, set(held[0].datasets), f"the state of step {step} in memory")
+        snapshots = nodes.load(
+            self.context.on_root(step_in_files, f"looking into {self.folder}", int)
+        )
+        if snapshots:
+            step = snapshots[0].meta.step
+            self._check(
+                snapshots[0].meta, set(snapshots[0].datasets), f"the state of step {step} in memory"
+            )
             note = partial(ckpt.note_restart, self.folder / ckpt.name_in_memory(step))
             self.context.on_root(note, f"writing into {self.folder}")
-        return held
+        return snapshots
 
-    def fill(self, held: Sequence[ckpt.Snapshot], file: Path | None) -> tuple[Position, RunState]:
-        """Fill model and optimizer from the snapshots of all ranks.
+    def fill(
+        self, snapshots: Sequence[ckpt.Snapshot], file: Path | None
+    ) -> tuple[Position, RunState]:
+        """Fill the model and the optimizer from the snapshots of all ranks.
 
         Args:
-            held: What this rank has of them; at least one.
-            file: The checkpoint that they come from; None: the memory of ranks or nodes.
+            snapshots: This rank's snapshots; at least one.
+            file: The checkpoint that they were read from; None for in-memory snapshots.
 
         Returns:
-            Where the run goes on, and its state.
+            The position at which the run resumes, and the run state.
         """
-        meta = held[0].meta
-        state = self.arrays.fill(held)
+        meta = snapshots[0].meta
+        state = self.arrays.fill(snapshots)
         origin = file or "memory"
         logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
-        self._say_reordered(meta)
+        self._log_reordering(meta)
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best = self.context.on_root(find_best, "reading best.h5", float | None)
         at = Position(meta.step, best, highest=best)
@@ -162,9 +168,9 @@ class Restorer:
         return self.context.on_root(differs, "comparing the validation set", bool)
 
     def _best_score(self, known: float | None, *, in_memory: bool) -> float | None:
-        """The best so far by the metric that chooses now: a run may have gone by another before.
+        """Return the best score so far under the current `task.best`, which may have changed.
 
-        A state in memory may be older than best.h5, which was on its way to the disk.
+        An in-memory snapshot can predate a best.h5 that was still being written.
         """
         before, now = (ckpt.read_best_score(self.folder, how) for how in (None, self.task.score))
         if before != now:
@@ -172,7 +178,7 @@ class Restorer:
         scores = (known, now if in_memory else None)
         return max((score for score in scores if score is not None), default=None)
 
-    def _say_reordered(self, meta: ckpt.Meta) -> None:
+    def _log_reordering(self, meta: ckpt.Meta) -> None:
         before, now = meta.config.get("data", {}), msgspec.to_builtins(self.config.data)
         changed = [
             f"data.{key}"
@@ -188,7 +194,7 @@ class Restorer:
             )
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
-        """Refuse a checkpoint of another run. Every rank comes to the same result."""
+        """Reject a checkpoint of a different run. All ranks reach the same result."""
         if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
             what = "other parameters are frozen than in the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
@@ -205,7 +211,8 @@ class Restorer:
             if is_same_model and inputs.normalized_as(self.task.spec) == self.task.spec:
                 what = "data.train has other samples than those that this run has begun with"
                 remedy = (
-                    "keep data.train; to go on with new data, begin a run in another train.output "
+                    "keep data.train; to continue with new data, start a run in another "
+                    "train.output "
                     f'with model.weights = "{self.config.train.output}"'
                 )
             raise CheckpointError(what, file=where, remedy=remedy, agreed=True)

@@ -1,4 +1,4 @@
-"""Keeps a run in its output folder: reserves the folder, writes checkpoints, resumes from them."""
+"""Prepares the output directory of a run, writes its checkpoints, and resumes from them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.file import has_lost_lock, verify_lock
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, say_dropped
+from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
@@ -45,47 +45,14 @@ from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
 
 
-def begin_run(
-    config: Config, context: Context, prepare: Callable[[], None], best: str, samples: int
-) -> None:
-    """Write config.json: states in memory from before it belong to another course. Collective.
-
-    Args:
-        prepare: Called before, on rank 0.
-        best: The metric that chooses the best checkpoint.
-        samples: Length of the training data, which `mpidl top` cannot ask a custom dataset for.
-    """
-    output = Path(config.train.output)
-    former = NodeStore(output, context, config.checkpoint.local)
-
-    def begin() -> None:
-        verify_lock(output / "config.json")  # loading weights or a checkpoint can take long
-        prepare()
-        about: dict[str, str | int] = {"version": mpidl.__version__, "best": best}
-        about |= {"samples": samples} if "train" in config.data.custom_splits else {}
-        tree = config.to_tree() | {WRITER: about}
-        text = msgspec.json.format(msgspec.json.encode(tree), indent=2)
-        write_file(output / "config.json", text + b"\n")
-        _keep_code(config, output / "code")
-
-    context.on_root(begin, f"preparing {output}")
-    former.clear()
-
-
-def _keep_code(config: Config, folder: Path) -> None:
-    """Copy the files with code of the user's own: checkpoints only name them."""
-    for code in config.list_code():
-        write_copies(code, folder)
-
-
 def prepare_folder(output: Path, overwrite: bool) -> None:
-    """Make the output folder ready for a new run. On one rank.
+    """Prepare the output directory for a new run. Not collective.
 
     Args:
-        overwrite: Delete what an earlier run has left there.
+        overwrite: Delete the files of an earlier run.
 
     Raises:
-        ConfigError: It has checkpoints of an earlier run.
+        ConfigError: The directory has checkpoints of an earlier run, and `overwrite` is False.
     """
     folder = output / "checkpoints"
     existing = ckpt.list_checkpoints(folder)
@@ -120,10 +87,10 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
 
 
 class Saver:
-    """Saves a run, and takes it up again. All ranks make one; its methods are collective.
+    """Save and restore a run. Every rank creates one, and all methods are collective.
 
     Args:
-        average: What else has a state, besides the parts.
+        average: The running epoch averages, which checkpoints include.
     """
 
     def __init__(
@@ -179,7 +146,7 @@ class Saver:
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
     def is_current(self, position: Position) -> bool:
-        """Whether the newest checkpoint has all of this."""
+        """Return whether the newest checkpoint has this step and its evaluation."""
         return self._current == (position.step, position.evaluated)
 
     def check_protection(self) -> None:
@@ -200,47 +167,50 @@ class Saver:
 
     # --- a new run ---
     def prepare_folder(self, overwrite: bool) -> None:
-        """Make the output folder ready for a new run.
-
-        Args:
-            overwrite: Delete what an earlier run has left there.
-
-        Raises:
-            ConfigError: It has checkpoints of an earlier run.
-        """
+        """Prepare the output directory for a new run; see the function `prepare_folder`."""
         self.files.frozen.start()
         self._constants.start(again=True)
-        prepare = partial(prepare_folder, self.output, overwrite)
-        begin_run(
-            self.config, self.context, prepare, self.restorer.task.best, len(self._parts.data.train)
-        )
+        self._begin_run(partial(prepare_folder, self.output, overwrite))
+
+    def _begin_run(self, prepare: Callable[[], None]) -> None:
+        """Call `prepare` on rank 0, then write config.json and copy the user's code files."""
+        config, output = self.config, self.output
+        # The snapshots in node memory are keyed by the mtime of config.json, so locate them first.
+        stale_snapshots = NodeStore(output, self.context, config.checkpoint.local)
+
+        def begin() -> None:
+            verify_lock(output / "config.json")  # loading weights or a checkpoint can take long
+            prepare()
+            about: dict[str, Any] = {"version": mpidl.__version__, "best": self._parts.task.best}
+            if "train" in config.data.custom_splits:  # `mpidl top` cannot open a custom dataset
+                about["samples"] = len(self._parts.data.train)
+            text = msgspec.json.encode(config.to_tree() | {WRITER: about})
+            write_file(output / "config.json", msgspec.json.format(text, indent=2) + b"\n")
+            for code in config.list_code():
+                write_copies(code, output / "code")
+
+        self.context.on_root(begin, f"preparing {output}")
+        stale_snapshots.clear()
 
     # --- resuming ---
     def restore(self, file: Path | None = None) -> tuple[Position, RunState]:
-        """Fill model and optimizer from the newest state that is kept.
+        """Fill the model and the optimizer from the newest saved state.
 
         Args:
-            file: A checkpoint in place of that.
+            file: A checkpoint to load instead of the newest state.
 
         Returns:
             Where the run resumes, and the state for `load_state`.
         """
-        held, origin = self.restorer.load(file)
-        at, state = self.restore_snapshots(held, origin)
+        snapshots, origin = self.restorer.load(file)
+        at, state = self.restore_snapshots(snapshots, origin)
         if origin is not None:
             self._current = (at.step, at.evaluated)
-            complete = partial(self._complete_best, at)
-            begin_run(
-                self.config,
-                self.context,
-                complete,
-                self.restorer.task.best,
-                len(self._parts.data.train),
-            )
+            self._begin_run(partial(self._complete_best, at))
         return at, state
 
     def _complete_best(self, at: Position) -> None:
-        """Name the best checkpoint so, where a job ended just before it did."""
+        """Link best.h5 to the resumed checkpoint if the previous job ended just before that."""
         last, saved = at.last, self.files.saved
         if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
             return
@@ -265,32 +235,32 @@ class Saver:
         return best_loss is not None and loss < best_loss
 
     def restore_snapshots(
-        self, held: Sequence[ckpt.Snapshot], file: Path | None = None
+        self, snapshots: Sequence[ckpt.Snapshot], file: Path | None = None
     ) -> tuple[Position, RunState]:
-        """Fill model and optimizer from the snapshots of all ranks.
+        """Fill the model and the optimizer from the snapshots of all ranks.
 
         Args:
-            held: What this rank has of them; at least one (see `PartnerStore.load`).
-            file: The checkpoint that they come from; None: they were in memory.
+            snapshots: This rank's snapshots; at least one (see `PartnerStore.load`).
+            file: The checkpoint that they were read from; None for in-memory snapshots.
 
         Returns:
-            As of `restore`.
+            The position at which the run resumes, and the state for `load_state`.
         """
-        at, state = self.restorer.fill(held, file)
-        self._origins = held[0].meta.origins
+        at, state = self.restorer.fill(snapshots, file)
+        self._origins = snapshots[0].meta.origins
         self._constants.start(again=True)
-        self.files.frozen.resume(held[0].meta)
+        self.files.frozen.resume(snapshots[0].meta)
         return at, state
 
-    def load_weights(self, held: Sequence[ckpt.Snapshot]) -> None:
+    def load_weights(self, snapshots: Sequence[ckpt.Snapshot]) -> None:
         """Fill the model and the optimizer from snapshots, to evaluate them."""
-        load_python_state(self.model, self.arrays.fill(held))
+        load_python_state(self.model, self.arrays.fill(snapshots))
 
     # --- saving ---
     def state(self) -> RunState:
-        """All that a resumed run needs besides the buffers, to be equal bit for bit.
+        """Return the state, apart from the flat buffers, that a bitwise identical resume needs.
 
-        Asked for before `synchronize` (see `Strategy.state`).
+        Call it before the ranks synchronize (see `Strategy.state`).
         """
         state = collect_state(self.stateful)
         if self.arrays.division is not None:
@@ -302,14 +272,14 @@ class Saver:
         for name, part in self.stateful.items():
             section = state.take_section(name)
             part.load_state(section)
-            say_dropped(section.names(), "the run has other buckets or settings now")
+            log_dropped(section.names(), "the run has other buckets or settings now")
 
     def select(self, position: Position, steps: int, state: RunState) -> ckpt.Snapshot:
-        """What this rank saves of the run as it is now; the next step changes it. Collective.
+        """Return this rank's part of a checkpoint, as views that the next step invalidates.
 
         Args:
-            steps: The steps of one epoch.
-            state: What `state` has returned before the strategy synchronized.
+            steps: Number of steps per epoch.
+            state: The result of `state` from before the ranks synchronized.
 
         Raises:
             NumericsError: A parameter is not finite; on all ranks.
@@ -317,55 +287,57 @@ class Saver:
         meta = self._meta(position, steps)
         if self.context.is_root:
             guarantee = self.private.guarantee(position.step) if self.private else None
-            meta = replace_fields(meta, origins=self._all_origins(), privacy=guarantee)
+            new = () if self._origins[-1:] == (self.origin,) else (self.origin,)
+            meta = replace_fields(meta, origins=(*self._origins, *new), privacy=guarantee)
         state = self._parts.step.shared.complete(state)
         self.add_callbacks(state, False)
         return self.arrays.select(meta, state)
 
     def select_replica(self, position: Position, steps: int) -> tuple[ckpt.Snapshot, RunState]:
-        """All of the run as this rank has it after the loss of others, which are not asked.
+        """Snapshot this rank's full replica after a rank failure, without communication.
 
         Returns:
-            What any rank could go on from, and the state, which has what is this rank's own.
+            A snapshot that any rank can resume from, and the run state with its per-rank entries.
         """
         state, to_host = self.state(), self.model.ops.to_host
         self.add_callbacks(state, True)
         state.shared |= {name: array for name, array in state.own.items() if is_python_state(name)}
-        held: dict[str, Any] = self.arrays.collect()  # whole arrays, since this is a replica
-        arrays = {name: to_host(array) for name, array in held.items()}
+        buffers: dict[str, Any] = self.arrays.collect()  # whole arrays, since this is a replica
+        arrays = {name: to_host(array) for name, array in buffers.items()}
         return ckpt.select_replica(self._meta(position, steps), arrays, state), state
 
     def save(self, position: Position, steps: int, state: RunState) -> None:
-        """Write a checkpoint, in the background if the configuration says so.
+        """Write a checkpoint, in the background if `checkpoint.mode` allows it.
 
-        Waits for the one before: there is memory for one copy.
+        Waits for the previous checkpoint first, so that only one copy of the state is in memory.
 
         Args:
-            position: How far the run has come; its best score is updated once the file is there.
-            steps: The steps of one epoch.
-            state: What `state` has returned before the strategy synchronized.
+            position: The progress of the run. Its `best_score` is updated once the file is
+                complete.
+            steps: Number of steps per epoch.
+            state: The result of `state` from before the ranks synchronized.
         """
         self.files.finish()
         started = time.monotonic()
         step, last = position.step, position.last
-        best, there = False, position
+        best, saved_position = False, position
         if last is not None and self._is_eligible(position, steps):
             best = position.is_better(last.score, position.best_score)
             if last.score == position.best_score:
                 best = self.context.on_root(
                     partial(self._wins_tie, last.loss), "reading best.h5", bool
                 )
-            there = replace(position, best_score=last.score) if best else position
-        held = self._hold(self._without_frozen(self.select(there, steps, state)))
+            saved_position = replace(position, best_score=last.score) if best else position
+        snapshot = self._hold(self._without_frozen(self.select(saved_position, steps, state)))
         self._current = (step, position.evaluated)
         record = SavedRecord(step, ckpt.checkpoint_path(self.files.folder, step), best)
 
-        def tell() -> None:
-            position.best_score = there.best_score
+        def on_saved() -> None:
+            position.best_score = saved_position.best_score
             for observer in self._observers:
                 observer.saved(record)
 
-        self.files.save(held, best=best, since=started, then=tell)
+        self.files.save(snapshot, best=best, since=started, then=on_saved)
 
     def _without_frozen(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
         """Return a snapshot that refers to the run's file of frozen weights. Collective."""
@@ -377,7 +349,7 @@ class Saver:
         return self.files.frozen.split(selected, ranges, self.model.ops.to_host)
 
     def _hold(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
-        """A snapshot that can be written: a copy where the run goes on, or is on a device."""
+        """Copy a snapshot to the host if it is on a device or will be written in the background."""
         gib = sum(piece.values.nbytes for piece in selected.pieces) / 2**30
         if self._background and self.files.saved is None and gib > 1:
             logger.info(
@@ -388,8 +360,8 @@ class Saver:
         return selected.copy(self.model.ops.to_host) if copies else selected
 
     @contextmanager
-    def to_the_end(self) -> Iterator[None]:
-        """A run, at the end of which the last checkpoint is complete.
+    def finishing_writes(self) -> Iterator[None]:
+        """Wait for the pending checkpoint after a block, unless it raised on only some ranks.
 
         Also after an error, if all ranks have it.
         """
@@ -408,12 +380,12 @@ class Saver:
         self._ended_in_order()
 
     def _ended_in_order(self) -> None:
-        """No rank was lost: the next start is no further attempt after a crash."""
+        """Reset the crash counter, because this job did not crash."""
         if self.context.is_root and not has_lost_lock(self.output):
             ckpt.forget_attempts(self.files.folder)
 
     def proven(self) -> None:
-        """The run has gone on well from where it was resumed. On any rank, more than once."""
+        """Reset the count of failed restarts after the run has made progress. Not collective."""
         if self.context.is_root and not self._is_proven:
             self._is_proven = True
             ckpt.forget_restarts(self.files.folder)
@@ -439,21 +411,16 @@ class Saver:
 
     @cached_property
     def origin(self) -> JobOrigin:
-        """What this job is made of."""
+        """The code, data and environment of this job."""
         data = self._parts.data
         origin = JobOrigin.of(data.readers, self.model.ops, self.context)
         if self.spec.task == CUSTOM or "train" in data.config.custom_splits:
             return replace_fields(origin, samples=len(data.train))
         return origin
 
-    def _all_origins(self) -> tuple[JobOrigin, ...]:
-        """What the jobs before were made of, and this one unless it is of the same."""
-        before = self._origins
-        return before if before and before[-1] == self.origin else (*before, self.origin)
-
 
 def _describe(config: Config) -> dict[str, Any]:
-    """The configuration as checkpoints have it: 0.2.0 reads them, unless a run uses what is new."""
+    """Return the settings to store, omitting newer defaults so that 0.2.0 can read them."""
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
     tree["train"].pop("callbacks", None)

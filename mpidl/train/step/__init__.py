@@ -1,1 +1,1 @@
-"""One step of training: forward, loss, backward, exchange, update."""
+"""One training step: forward pass, loss, backward pass, gradient all-reduce, update."""

@@ -1,11 +1,10 @@
-"""Sums the gradients of micro-batches in one fixed order: no bit depends on the number of ranks.
+"""Gradient accumulation in a fixed order, so that results do not depend on the number of ranks.
 
-The global batch is cut at fixed places into M micro-batches, M a power of two. The gradient of the
-batch is their sum along one binary tree: ((g0 + g1) + (g2 + g3)) + ... Each rank adds its own part
-of the tree here; the upper part is added by an all-reduce that combines neighbors first
-(mpidl.collectives.algorithms; with two ranks every all-reduce does). So the result is
-the same to the last bit for 1, 2, 4, ... M ranks. Micro-batches also bound the memory for
-activations.
+Floating-point addition is not associative. The global batch is therefore split at fixed positions
+into M micro-batches (M a power of two), and their gradients are always summed along the same binary
+tree: ((g0 + g1) + (g2 + g3)) + ... Each rank sums its own subtree here. The top of the tree is
+summed by an all-reduce that combines neighboring ranks first (`mpidl.collectives.algorithms`; with
+two ranks, every all-reduce does). The result is bitwise identical on 1, 2, 4, ..., M ranks.
 """
 
 from __future__ import annotations
@@ -15,15 +14,18 @@ from mpidl.nn import FlatParameters
 
 
 class TreeSum:
-    """Adds up what is left in `parameters.message` after each micro-batch.
+    """Pairwise sum of the gradients that each micro-batch leaves in `parameters.message`.
+
+    It works like a binary counter and needs log2(count) extra buffers: `_partial[level]` holds the
+    sum of 2**level micro-batches if bit `level` of the number of finished micro-batches is set.
 
     Args:
-        count: Micro-batches of this rank, a power of two or 1.
-        part: Range of the flat buffer that is added up here; None: all of the message.
+        count: Micro-batches per step on this rank. A power of two.
+        part: The range of the flat buffer to sum. If None, the whole message.
 
     Attributes:
-        start: The first element of the flat buffer that is added up.
-        stop: Behind the last one.
+        start: Start of the summed range in the flat buffer.
+        stop: End of the summed range (exclusive).
     """
 
     def __init__(
@@ -39,31 +41,33 @@ class TreeSum:
 
     @property
     def at_last(self) -> bool:
-        """Whether the next leaf is the last one: what it adds is final."""
+        """Whether the current micro-batch is the last one of the step."""
         return self._seen == self._count - 1
 
     def add(self) -> None:
-        """Take the message as the next leaf; after the last one the message holds the sum."""
+        """Add the current micro-batch and advance. After the last, the message holds the sum."""
         self.add_part(self.start, self.start + len(self._message))
         self.advance()
 
     def add_part(self, start: int, stop: int) -> None:
-        """Take elements [start, stop) of the message as those of the next leaf, each once."""
+        """Add elements [start, stop) of the current micro-batch. Add each element only once."""
         start, stop = start - self.start, stop - self.start
-        own = self._message[start:stop]
+        gradients = self._message[start:stop]
         level = 0
-        place = self._seen
-        while place & 1:
-            own += self._partial[level][start:stop]
+        bits = self._seen
+        # Each trailing 1 bit is a finished subtree of the same size: merge it, like a carry.
+        while bits & 1:
+            gradients += self._partial[level][start:stop]
             level += 1
-            place >>= 1
+            bits >>= 1
+        # Park the subtree until its sibling is finished. The final sum stays in the message.
         if not self.at_last:
-            self._partial[level][start:stop] = own
+            self._partial[level][start:stop] = gradients
 
     def advance(self) -> None:
-        """Complete the leaf."""
+        """Move on to the next micro-batch."""
         self._seen = (self._seen + 1) % self._count
 
     def reset(self) -> None:
-        """Forget the leaves of an unfinished step."""
+        """Discard the partial sums of an unfinished step."""
         self._seen = 0

@@ -1,4 +1,4 @@
-"""Steps whose ranks or devices do not wait: results that are read later, ranks that go on alone."""
+"""Steps of asynchronous strategies, and delayed reading of the results of GPU steps."""
 
 from __future__ import annotations
 
@@ -21,42 +21,41 @@ def take_steps(
     report: Report,
     stops: Callable[[], bool],
 ) -> tuple[StepScalars, int]:
-    """Take steps until the budget of the strategy is used up, or this rank is asked to stop.
+    """Run asynchronous steps until the strategy has none left or this rank must stop.
 
     Args:
-        parts: The model, its batches and its learning rate.
-        strategy: Gives out the steps; its `begin_epoch` has been called.
-        first: Finished steps of the run.
-        epochs: How many epochs the run has.
-        report: Told of each step: number of finished steps, scalars, learning rate, samples.
-        stops: Whether this rank is asked to stop.
+        strategy: Hands out the steps. `begin_epoch` must have been called.
+        first: Number of steps that the run has finished.
+        epochs: Total number of epochs of the run.
+        report: Called after each step with (step number, scalars, learning rate, samples).
+        stops: Returns whether this rank has received a stop request.
 
     Returns:
-        The sums over this rank's steps, and how many they were.
+        The scalars summed over this rank's steps, and the number of these steps.
     """
     sums, done = StepScalars(), 0
     batches = parts.feed.endless(first, epochs)
     if strategy.context.rank >= strategy.workers:
-        if phases.current()[0] == "setup":  # is over, for those who limit the time of each phase
+        if phases.current()[0] == "setup":  # end this phase, whose duration the watchdog limits
             phases.enter("read", first + 1)
         phases.enter("reduce", first + 1)
     strategy.serve()
     while not stops() and (ticket := strategy.next_step()) is not None:
         step = first + ticket // strategy.workers
         lr = parts.rate.at(step)
-        own = parts.step.run(batches, lr, step=step)
-        sums.add(own)
+        scalars = parts.step.run(batches, lr, step=step)
+        sums.add(scalars)
         done += 1
-        report(step + 1, own, lr, int(own.count) * strategy.workers)
+        report(step + 1, scalars, lr, int(scalars.count) * strategy.workers)
     return sums, done
 
 
 class PendingSteps:
-    """Reads the scalars of steps, in their order and as late as it may.
+    """A queue of steps whose results have not been read yet.
 
     Args:
-        report: Told of each step: its number from 1, sums over the ranks, learning rate, samples.
-        lag: See `mpidl.train.step.engine.TrainingStep`.
+        report: Called for each step read, with (step number, scalars, learning rate, samples).
+        lag: Number of steps that may stay unread.
     """
 
     def __init__(self, report: Report, lag: int) -> None:
@@ -65,24 +64,24 @@ class PendingSteps:
         self._waiting: deque[tuple[int, Taken, float, int]] = deque()
 
     def add(self, step: int, taken: Taken, lr: float, samples: int) -> StepScalars:
-        """Take up a step.
+        """Append a step, and read all but the last `lag` steps.
 
         Args:
-            step: Its number from 1.
-            samples: How many samples all ranks together had.
+            step: One-based number of the step.
+            samples: Size of its global batch.
 
         Returns:
-            What the ranks have told each other in the steps that are read now.
+            The sum of the scalars of the steps that were read.
         """
         self._waiting.append((step, taken, lr, samples))
         return self.read(self._lag)
 
     def read(self, left: int = 0) -> StepScalars:
-        """Wait for all steps but the last `left`; the sum of what the ranks told each other."""
-        told = StepScalars()
+        """Wait for all but the last `left` steps, and return the sum of their scalars."""
+        total = StepScalars()
         while len(self._waiting) > left:
             step, taken, lr, samples = self._waiting.popleft()
             sums = taken()
             self._report(step, sums, lr, samples)
-            told.add(sums)
-        return told
+            total.add(sums)
+        return total

@@ -1,8 +1,10 @@
-"""Whole steps on a GPU: the host queues passes, exchange and update, and waits for none of them.
+"""Training steps on a GPU without host synchronization.
 
-The scalars of a step are read while the device computes the next one. What the host would decide by
-them (is the loss finite, has a rank failed, by how much are gradients clipped) is decided on the
-device, by the kernel `step_control`. From the second step of a kind on, all of it is one graph.
+The host enqueues the passes, the all-reduce and the update, and reads the scalars of a step while
+the device computes the next one. Decisions that depend on these scalars (is the loss finite, has a
+rank failed, what is the clipping factor) are made on the device by the kernel `step_control`. After
+a failure that kernel sets a `halted` flag, so steps that are already enqueued change nothing. Once
+the same shapes and buffers recur, the whole step is replayed as one CUDA graph.
 """
 
 from __future__ import annotations
@@ -36,16 +38,16 @@ Staged = Sequence[MicroBatch | None]
 
 
 class DeviceStep(TrainingStep):
-    """Takes steps with a strategy that `queues` its exchange.
+    """A `TrainingStep` that is enqueued on the GPU as a whole. See `serves` for the conditions.
 
     Args:
-        strategy: It `queues`.
-        optimizer: On the whole model.
-        observers: Told of passes, of which only the number of samples is known.
+        strategy: A strategy with a stream-ordered all-reduce (`strategy.queues`).
+        optimizer: The optimizer, created for `strategy.shard`.
+        observers: Notified of the passes. Their scalars contain only the sample count.
 
     Attributes:
-        lag: Steps after which the scalars of one are asked for. 0 with a dynamic loss scale: the
-            next step needs to know it.
+        lag: 1 if the next step may be enqueued before this step's scalars are read. 0 with dynamic
+            loss scaling, because the next step needs the new scale.
     """
 
     strategy: SynchronousStrategy
@@ -69,27 +71,28 @@ class DeviceStep(TrainingStep):
         replayed = model.capturable and loss.capturable
         self._captures = options.graphs != "off" and replayed and whole
         self._graphs = GraphCache(model)
-        self._broken: Exception | None = None  # what a step has ended with
-        self._unread = 0  # steps whose scalars have not been asked for
-        self._known = (-1, 0.0, 0)  # updates, loss scale and good steps, as the device has them
+        self._failure: Exception | None = None  # the error that halted the device
+        self._unread = 0  # enqueued steps whose scalars have not been read
+        self._uploaded = (-1, 0.0, 0)  # the device's update count, loss scale and good steps
         assert isinstance(model.ops, DeviceOptimOps)
         self._ops = model.ops
         ops, zeros = model.ops, model.ops.xp.zeros
         self._space = ops.workspace()
-        # what the host tells the device of a step: scalars, rate and largest norm, random keys
-        self._numbers = zeros(SCALARS + 2 + 3 * self.micro_batches, np.float64)
-        self._told = np.zeros(self._numbers.size)
-        self._told_keys = self._told[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
-        self._flags = self._numbers[:SCALARS]
-        self._given = self._numbers[SCALARS : SCALARS + 2]
-        self._keys = self._numbers[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
+        # The per-step inputs: scalars, learning rate, clip norm and random keys. They are uploaded
+        # to a fixed buffer, because kernel arguments would be frozen into the graph.
+        self._inputs = zeros(SCALARS + 2 + 3 * self.micro_batches, np.float64)
+        self._host_inputs = np.zeros(self._inputs.size)
+        self._host_keys = self._host_inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
+        self._flags = self._inputs[:SCALARS]
+        self._lr_and_clip = self._inputs[SCALARS : SCALARS + 2]
+        self._keys = self._inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
         self._squares = zeros(1, np.float64)
-        self._held = zeros(_HELD["size"], np.float64)
+        self._device_state = zeros(_HELD["size"], np.float64)
         self._control = zeros(codes("CONTROL")["size"], np.float64)
-        # the scalars of this rank, their sums, and what is held
+        # The results, read back in one copy: local scalars, summed scalars, device state.
         self._outcome = zeros(2 * SCALARS + _HELD["size"], np.float64)
         self._slots = self._ops.slots([(0, strategy.shard.length)])
-        # scalars of all micro-batches, where the strategy sums the gradients of each
+        # Running sum of the scalars, if the strategy reduces each micro-batch separately.
         dtype = model.parameters.dtype
         self._total = zeros(SCALARS, dtype) if strategy.reduces_micro_batches else None
 
@@ -97,14 +100,16 @@ class DeviceStep(TrainingStep):
     def serves(
         cls, ops: Ops, strategy: AnyStrategy, optimizer: Optimizer, options: StepOptions
     ) -> bool:
-        """Whether steps can be taken like this."""
+        """Return whether a step with these components can run without the host."""
         queues = isinstance(strategy, SynchronousStrategy) and strategy.queues
-        alone = options.queued and options.private is None
-        # norms of tensors that several shards have are summed by the host
-        asks = optimizer.reads_sums or (optimizer.per_tensor and strategy.shard.reduce is not None)
+        is_allowed = options.queued and options.private is None
+        # Per-tensor norms that span several shards are summed on the host.
+        needs_host = optimizer.reads_sums or (
+            optimizer.per_tensor and strategy.shard.reduce is not None
+        )
         # the device computes one bias correction for all parameters
-        asks |= any({"beta1", "beta2"} & group.options.keys() for group in optimizer.groups)
-        return isinstance(ops, DeviceOptimOps) and queues and alone and not asks
+        needs_host |= any({"beta1", "beta2"} & group.options.keys() for group in optimizer.groups)
+        return isinstance(ops, DeviceOptimOps) and queues and is_allowed and not needs_host
 
     def run(
         self,
@@ -114,7 +119,7 @@ class DeviceStep(TrainingStep):
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> StepScalars:
-        """As `TrainingStep.run`: waits for the device."""
+        """Run one step and wait for the device; see `TrainingStep.run`."""
         return self.take(batches, lr, step=step, flags=flags)()
 
     def take(
@@ -125,15 +130,15 @@ class DeviceStep(TrainingStep):
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> Taken:
-        """Queue a step."""
+        """Enqueue a step, and return a function that waits for its result."""
         phases.enter("read", step + 1)
         self._upload_state()
-        own, staged, divisor = self._stage(batches)
+        local, staged, divisor = self._stage(batches)
         if flags is not None:
-            own.stop, own.written, own.due = flags.stop, flags.written, flags.due
-        self._told[: SCALARS + 2] = (*vars(own).values(), lr, self._clip_norm)
-        self._told_keys[...] = [self._key(step, index) for index in range(self.micro_batches)]
-        self._ops.write(self._told, self._numbers)
+            local.stop, local.written, local.due = flags.stop, flags.written, flags.due
+        self._host_inputs[: SCALARS + 2] = (*vars(local).values(), lr, self._clip_norm)
+        self._host_keys[...] = [self._key(step, index) for index in range(self.micro_batches)]
+        self._ops.write(self._host_inputs, self._inputs)
         phases.enter("forward")
         try:
             if staged is None:
@@ -143,6 +148,7 @@ class DeviceStep(TrainingStep):
         except Exception as error:
             self._error = self._error or error
             self._tree.reset()
+            # Still join the all-reduce, with the failure flag set, so that no rank hangs.
             self._ops.write(StepScalars(failed=1.0).row(float), self._flags)
             self._finish_step()
         self._unread += 1
@@ -150,36 +156,36 @@ class DeviceStep(TrainingStep):
 
     # --- before a step ---
     def _upload_state(self) -> None:
-        """Tell the device what a checkpoint or a program has changed since the last step."""
+        """Upload the step count and loss scale if the host changed them, as on a resume."""
         now = (self.optimizer.count, self.scaler.scale, self.scaler.good)
-        if self._unread or now == self._known:
+        if self._unread or now == self._uploaded:
             return
-        held = np.zeros(_HELD["size"])
-        held[[_HELD["updates"], _HELD["scale"], _HELD["good"]]] = now
-        self._broken = None
-        self._ops.write(held, self._held)
-        self._known = now
+        state = np.zeros(_HELD["size"])
+        state[[_HELD["updates"], _HELD["scale"], _HELD["good"]]] = now
+        self._failure = None
+        self._ops.write(state, self._device_state)
+        self._uploaded = now
 
     def _key(self, step: int, index: int) -> tuple[int, int, int]:
-        """What the random masks of a micro-batch are drawn from."""
+        """Return the random number key of a micro-batch, for dropout masks."""
         self.shared.begin(step, index, self.micro_batches)
         return self.model.runtime.key
 
     def _stage(self, batches: Iterator[StepBatch]) -> tuple[StepScalars, Staged | None, int]:
-        """This rank's scalars as far as the host knows them, its samples, and their divisor."""
+        """Read a batch. Return its scalars, micro-batches (None on failure) and global size."""
         try:
             batch = next(batches)
             staged = [self._keep(*given) for given in enumerate(batch.micro_batches)]
         except Exception as error:
-            self._error = self._error or error  # the first is the cause
+            self._error = self._error or error  # keep the first error
             return StepScalars(failed=1.0), None, 1
         return StepScalars(count=batch.count), staged, batch.global_count
 
-    def _keep(self, index: int, given: MicroBatch | None) -> MicroBatch | None:
-        """Micro-batches in memory of their own: the next one comes into that of the one before."""
-        if given is None or self.micro_batches == 1:
-            return given
-        return self._copy(f"x{index}", given[0]), self._copy(f"targets{index}", given[1])
+    def _keep(self, index: int, pair: MicroBatch | None) -> MicroBatch | None:
+        """Copy a micro-batch to a buffer of its own, because the feed reuses its buffer."""
+        if pair is None or self.micro_batches == 1:
+            return pair
+        return self._copy(f"x{index}", pair[0]), self._copy(f"targets{index}", pair[1])
 
     def _copy(self, name: str, array: Any) -> Any:
         if isinstance(array, FieldBatch):
@@ -190,13 +196,14 @@ class DeviceStep(TrainingStep):
 
     # --- the work of a step ---
     def _launch(self, staged: Staged, divisor: int) -> None:
-        """Do the work of a step: the first of a kind by single launches, then as a graph."""
+        """Run the step: eagerly the first time, captured the second time, then as a graph."""
         work = partial(self._work, staged, divisor)
         if not self._captures:
             self._observed(work, staged)
             return
-        places = tuple(None if one is None else tuple(map(located, one)) for one in staged)
-        key = (places, divisor, self.scaler.scale)
+        addresses = tuple(None if pair is None else tuple(map(located, pair)) for pair in staged)
+        # A graph contains buffer addresses, shapes, the divisor and the loss scale.
+        key = (addresses, divisor, self.scaler.scale)
         is_new = key not in self._graphs
         graph = self._graphs.find(key)
         if is_new:
@@ -218,12 +225,12 @@ class DeviceStep(TrainingStep):
         for observer in self.observers:
             observer.pass_started()
         work()
-        count = sum(len(one[1]) for one in staged if one is not None)
+        count = sum(len(pair[1]) for pair in staged if pair is not None)
         for observer in self.observers:
             observer.pass_finished(StepScalars(count=count))
 
     def _work(self, staged: Staged, divisor: int) -> None:
-        """Gradients of all micro-batches, their sum over the ranks, and the update."""
+        """Enqueue the passes of all micro-batches, the all-reduce and the update."""
         parameters, runtime = self.model.parameters, self.model.runtime
         self._tree.reset()
         self.strategy.begin_step()
@@ -231,12 +238,14 @@ class DeviceStep(TrainingStep):
         runtime.sample_weight = self.scaler.scale / max(divisor, 1)
         length = parameters.length
         try:
-            for index, given in enumerate(staged):
+            for index, pair in enumerate(staged):
                 runtime.held_key = self._keys[index]
-                runtime.key = tuple(self._told_keys[index].tolist())
+                runtime.key = tuple(self._host_keys[index].tolist())
                 last = self._tree.at_last
-                result = self._run_pass(given, divisor, self._on_final if last else None)
+                result = self._run_pass(pair, divisor, self._on_final if last else None)
                 self._write_scalars(result, index)
+                # The scalars follow the gradients in the message. In the last micro-batch,
+                # `_on_final` has already added the gradients.
                 self._tree.add_part(length if last else 0, length + 2)
                 self._tree.add_part(length + SCALARS - 1, length + SCALARS)
                 self._tree.advance()
@@ -259,10 +268,10 @@ class DeviceStep(TrainingStep):
                 total[part] = spare
 
     def _unscale(self, start: int, stop: int) -> None:
-        """The update divides by the scale."""
+        """Do nothing: the update kernel divides by the loss scale."""
 
     def _finish_step(self) -> None:
-        """Exchange and update, with the flags that the host has given."""
+        """Enqueue the all-reduce and the update, and collect the results in `_outcome`."""
         parameters, outcome = self.model.parameters, self._outcome
         parameters.spare[2 : SCALARS - 1] = self._flags[2:-1]
         outcome[:SCALARS] = parameters.spare[:SCALARS]
@@ -272,7 +281,7 @@ class DeviceStep(TrainingStep):
             self.dynamic.end_step()
         self.strategy.queue_values()
         outcome[SCALARS : 2 * SCALARS] = parameters.spare[:SCALARS]
-        outcome[2 * SCALARS :] = self._held
+        outcome[2 * SCALARS :] = self._device_state
 
     def _update(self) -> None:
         parameters, optimizer, ops = self.model.parameters, self.optimizer, self._ops
@@ -289,8 +298,8 @@ class DeviceStep(TrainingStep):
         ops.control_step(
             parameters.spare,
             self._squares,
-            self._given,
-            self._held,
+            self._lr_and_clip,
+            self._device_state,
             self._control,
             beta1=beta1,
             beta2=beta2,
@@ -299,14 +308,17 @@ class DeviceStep(TrainingStep):
         if not self.dynamic.is_regular:
             self._update_from_host()
             return
-        if optimizer.per_tensor:  # it looks at the gradients before it steps
+        if optimizer.per_tensor:  # per-tensor norms must see the unscaled, clipped gradients
             factor = self._control[_FACTOR : _FACTOR + 1]
             ops.xp.multiply(gradients, factor, out=gradients)
             factor[...] = 1
         optimizer.step(self._control)
 
     def _update_from_host(self) -> None:
-        """Wait for the control of the step: the device has no step counts for single parameters."""
+        """Update with host synchronization, if some parameters are skipped or unfrozen.
+
+        That needs per-parameter step counts, which exist only on the host.
+        """
         ops = self.model.ops
         with self.strategy.group.during("a step on the device"):
             control = ops.to_host(self._control).tolist()
@@ -315,27 +327,35 @@ class DeviceStep(TrainingStep):
         for gradients in (self.strategy.shard.gradients, self.dynamic.gradients):
             if gradients is not None and control[_FACTOR] != 1:
                 gradients *= gradients.dtype.type(control[_FACTOR])
-        self.optimizer.count = int(ops.to_host(self._held)[_HELD["updates"]]) - 1
+        self.optimizer.count = int(ops.to_host(self._device_state)[_HELD["updates"]]) - 1
         self.dynamic.step(control[_CONTROL["rate"]])
 
     # --- after a step ---
     def _settle(self, read: Callable[[], Any], step: int) -> StepScalars:
-        """Sums over the ranks; raises on all of them what went wrong on any."""
+        """Wait for a step and return its summed scalars, or raise its error on all ranks."""
         with self.strategy.group.during("a step on the device"):
             outcome = read().tolist()
         self._unread -= 1
         sums = StepScalars(*outcome[SCALARS : 2 * SCALARS])
-        held = outcome[2 * SCALARS :]
-        self._known = int(held[_HELD["updates"]]), held[_HELD["scale"]], int(held[_HELD["good"]])
-        self.optimizer.count, self.scaler.scale, self.scaler.good = self._known
-        if not held[_HELD["halted"]]:
+        state = outcome[2 * SCALARS :]
+        self._uploaded = (
+            int(state[_HELD["updates"]]),
+            state[_HELD["scale"]],
+            int(state[_HELD["good"]]),
+        )
+        self.optimizer.count, self.scaler.scale, self.scaler.good = self._uploaded
+        if not state[_HELD["halted"]]:
             return sums
-        self._known = (-1, 0.0, 0)  # whoever goes on after the error does so from here
-        if self._broken is not None:  # a step before, when this one was queued already
-            raise self._broken
+        self._uploaded = (
+            -1,
+            0.0,
+            0,
+        )  # force an upload, which clears `halted`, before the next step
+        if self._failure is not None:  # an earlier step failed after this one was enqueued
+            raise self._failure
         try:
             self._raise_failures(sums, StepScalars(*outcome[:SCALARS]), step)
         except Exception as error:
-            self._broken = error
+            self._failure = error
             raise
         return sums

@@ -1,4 +1,4 @@
-"""One step of training of a model that ranks divide: passes of a stage, in a schedule's order."""
+"""The model-parallel training step: runs this rank's pipeline stages in schedule order."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, Training
 
 
 def check_divisible(config: Config, task: Task) -> None:
-    """Refuse what needs the whole model on one rank.
+    """Reject the features that need the whole model on one rank.
 
     Raises:
-        ConfigError: The run wants it and a pipeline.
+        ConfigError: One of them is combined with `[parallel]`.
     """
     needs = {
         f"the task {task.spec.task!r}": (not task.divisible, "task.name"),
@@ -43,7 +43,7 @@ def check_divisible(config: Config, task: Task) -> None:
     for what, (wanted, where) in needs.items():
         if wanted:
             raise ConfigError(
-                f"{what} needs whole models, but [parallel] divides them",
+                f"{what} needs the whole model on each rank, but [parallel] partitions it",
                 setting=where,
                 remedy=f"remove the section [parallel], or do without {what}",
             )
@@ -51,12 +51,12 @@ def check_divisible(config: Config, task: Task) -> None:
 
 @dataclass
 class _Flight:
-    """A micro-batch between its forward pass in a chunk and its last pass there.
+    """A micro-batch in flight: between its forward pass and its last backward pass in a chunk.
 
     Attributes:
-        gradient: Memory for the gradient of the output; in the last stage the gradient itself.
-        scalars: Loss and counts of the samples, in the last stage.
-        later: What computes the gradients of parameters, where the schedule does so apart.
+        gradient: Receive buffer for the output gradient; in the last stage, the loss gradient.
+        scalars: Loss and sample counts. Only the last stage has them.
+        later: Deferred weight gradient computations, if the schedule splits the backward pass.
     """
 
     backward: ModelBackward
@@ -66,17 +66,18 @@ class _Flight:
 
 
 class DividedStep(TrainingStep):
-    """Takes the steps of one part of a model, together with the ranks that have the others.
+    """Run training steps on this rank's part of a model-parallel model.
 
-    The gradients of micro-batches are summed in the order of `TrainingStep`, so a pipeline computes
-    the same bits as one rank with as many micro-batches.
+    Micro-batch gradients are summed in the same order as in `TrainingStep`, so a pipeline gives
+    bitwise the same result as one rank with the same number of micro-batches.
 
     Args:
-        model: The part of this rank.
-        loss: Compares the outputs of the last stage with targets.
-        strategy: How the ranks combine their work that have the same part; it takes parts.
-        optimizer: On `strategy.shard`.
-        options: See `TrainingStep`; `micro_batches` are those of the replica.
+        model: This rank's part of the model.
+        loss: The loss function, applied to the outputs of the last stage.
+        strategy: Synchronizes gradients among the ranks that hold the same part of the model.
+        optimizer: The optimizer, created for `strategy.shard`.
+        division: The model-parallel layout of the ranks.
+        options: As in `TrainingStep`. `micro_batches` counts those of one model replica.
     """
 
     division: Division
@@ -106,26 +107,22 @@ class DividedStep(TrainingStep):
         place = stages.rank, stages.size, self.micro_batches, len(model.chunks)
         self.plan = plan_passes(division.schedule, *place)
         self.apart = any(action.what == "weights" for action in self.plan)
-        # Strategies that take each micro-batch get it with its last pass
+        # Whether gradients are sent only at the schedule's "exchange" actions.
         self._waits = self.apart and not strategy.reduces_micro_batches
         self._check_passes()
         self._trees = self._make_trees()
         self._kept = most_in_flight(self.plan)
         self._at = 0  # the micro-batch whose gradients are computed
         self._space = model.ops.workspace()
-        model.runtime.seed += division.sequence.rank << 32  # other positions have other masks
+        model.runtime.seed += division.sequence.rank << 32  # different dropout masks per position
 
     @property
     def waits_in_passes(self) -> bool:
-        """Ranks that divide a model wait for each other."""
+        """True, because model-parallel ranks communicate in every pass."""
         return True
 
     def _check_passes(self) -> None:
-        """Refuse schedules that the model or the strategy cannot follow. Collective.
-
-        Raises:
-            ConfigError: On all ranks.
-        """
+        """Check that the model and the strategy support the pipeline schedule. Collective."""
         with self.division.context.fail_together("checking the schedule"):
             check_plan(
                 self.plan,
@@ -136,7 +133,7 @@ class DividedStep(TrainingStep):
             )
 
     def _make_trees(self) -> list[TreeSum]:
-        """Sums of gradients of each chunk, whose micro-batches come in an order of their own."""
+        """Return one accumulator per chunk, because chunks finish micro-batches separately."""
         if len(self.model.chunks) == 1:
             return [self._tree]
         parameters, edges = self.model.parameters, []
@@ -187,7 +184,7 @@ class DividedStep(TrainingStep):
         staged: Iterator[MicroBatch | None],
         samples: dict[int, MicroBatch | None],
     ) -> None:
-        """Get the samples of the next forward pass, and begin to receive their activations."""
+        """Fetch the samples of the next forward pass, and post the receive of its activations."""
         if action is None:
             return
         _, index, chunk = action
@@ -200,32 +197,32 @@ class DividedStep(TrainingStep):
             self.neighbors.expect(shape, dtype, before, ACTIVATIONS, self._number(stage, index))
 
     def _keep(self, given: MicroBatch | None) -> MicroBatch | None:
-        """The next micro-batch comes into the same memory, but later chunks need these targets."""
+        """Copy the targets if later chunks need them, because the feed reuses its buffer."""
         if given is None or len(self._trees) == 1:
             return given
         return given[0], given[1].copy()
 
     def _stage(self, chunk: int) -> tuple[int, int]:
-        """The number of a stage of this rank, and that of the last stage of all."""
+        """Return the pipeline stage of one of this rank's chunks, and the last stage."""
         size = self.stages.size
         return chunk * size + self.stages.rank, size * len(self._trees) - 1
 
     def _number(self, stage: int, micro_batch: int) -> int:
-        """Number of a message to a stage."""
+        """Return the id of the message that carries a micro-batch to a stage."""
         return stage * self.micro_batches + micro_batch
 
     def _forward(self, x: Array, targets: Array, action: Action, divisor: int) -> _Flight:
-        """Hand on the activations of a micro-batch, or compare the last ones with its targets."""
+        """Run a forward pass; send the activations on, or compute the loss in the last stage."""
         _, index, chunk = action
         (stage, last), ranks = self._stage(chunk), self.stages.size
         shape = (len(targets), *self.samples.input_shapes[chunk])
-        held = self._memory("input", action, shape, None if stage else x.dtype)
+        inputs = self._memory("input", action, shape, None if stage else x.dtype)
         if stage:
             number = self._number(stage, index)
-            self.neighbors.take(held, (stage - 1) % ranks, ACTIVATIONS, number)
+            self.neighbors.take(inputs, (stage - 1) % ranks, ACTIVATIONS, number)
         else:  # layers keep their inputs, and the next micro-batch comes into the loader's memory
-            held[...] = self.samples.take_inputs(x)
-        outputs, backward = self.model.forward(held, train=True, chunk=chunk)
+            inputs[...] = self.samples.take_inputs(x)
+        outputs, backward = self.model.forward(inputs, train=True, chunk=chunk)
         gradient = self._memory("gradient", action, outputs.shape)
         if stage < last:
             after, number = (stage + 1) % ranks, self._number(stage, index)
@@ -238,19 +235,19 @@ class DividedStep(TrainingStep):
         return _Flight(backward, gradient, self._scalars(result, len(targets)))
 
     def _scalars(self, result: LossResult, count: int) -> StepScalars:
-        """What this rank adds to the sums over its replica."""
+        """Return this rank's contribution to the scalars of its model replica."""
         division = self.division
         if division.tensor.rank > 0:  # the others have the same samples and outputs
             return StepScalars()
         parts = division.sequence.size
-        own = StepScalars(result.total / parts, float(result.correct) / parts)
-        own.count = count if division.sequence.rank == 0 else 0
+        scalars = StepScalars(result.total / parts, float(result.correct) / parts)
+        scalars.count = count if division.sequence.rank == 0 else 0
         is_plain = result.known_mask is None and result.weight is None
-        own.present = own.count if is_plain else result.present / parts
-        return own
+        scalars.present = scalars.count if is_plain else result.present / parts
+        return scalars
 
     def _backward(self, flight: _Flight | None, action: Action) -> None:
-        """Compute gradients, and hand back those of the activations."""
+        """Run a backward pass, and send the input gradient to the previous stage."""
         if flight is None:
             return
         _, index, chunk = action
@@ -270,7 +267,7 @@ class DividedStep(TrainingStep):
             self.neighbors.send(gradient, (stage - 1) % ranks, GRADIENTS, number)
 
     def _add_gradients(self, flight: _Flight | None, chunk: int) -> None:
-        """Add the parameter gradients of a micro-batch to those before."""
+        """Accumulate the parameter gradients of a micro-batch."""
         parameters, tree = self.model.parameters, self._trees[chunk]
         start, stop = tree.start, tree.stop
         if flight is None:  # a replica without samples
@@ -285,7 +282,7 @@ class DividedStep(TrainingStep):
         tree.advance()
 
     def _exchange(self, chunk: int) -> None:
-        """The gradients of a stage are complete: those leave that have not in the last pass."""
+        """Send the gradients of a finished chunk, unless its last backward pass has done so."""
         self.lending.give_back(chunk, self.scaler.unscale)
         tree = self._trees[chunk]
         if self._waits:
@@ -304,14 +301,14 @@ class DividedStep(TrainingStep):
     def _memory(
         self, name: str, action: Action, shape: tuple[int, ...], dtype: DTypeLike | None = None
     ) -> Array:
-        """Memory for a micro-batch, which is used again once its last pass is done."""
+        """Return a buffer for a micro-batch, which is reused after its last backward pass."""
         wanted = self.model.parameters.compute_dtype if dtype is None else dtype
         place = action.micro_batch % self._kept
         return self._space.get(f"{name}{action.chunk}.{place}", shape, wanted)
 
-    def _own_scalars(self, own: StepScalars) -> StepScalars:
-        """Every rank learns what the last stage has computed, and who has to stop."""
-        row = own.row(self.model.parameters.dtype)
+    def _replica_scalars(self, local: StepScalars) -> StepScalars:
+        """Sum the scalars within the model replica, so that every stage knows loss and flags."""
+        row = local.row(self.model.parameters.dtype)
         all_reduce(row, comm=self.division.replica, name="scalars of the replica")
         return StepScalars(*row.tolist())
 

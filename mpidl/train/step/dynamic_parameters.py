@@ -1,4 +1,8 @@
-"""Makes the ranks agree on what happened to each parameter in a step, and updates accordingly."""
+"""Optimizer steps for parameters that a PyTorch module skips, unfreezes or modifies at run time.
+
+`DynamicParameters` makes the ranks agree on what happened to each parameter in a step, and updates
+the parameters as `torch.optim` would in a single process.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,12 @@ from mpidl.log import logger
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
 from mpidl.optim import EMA, Optimizer, RunState
+from mpidl.own.python_state import list_names
 from mpidl.sync import AnyStrategy
-
-_SHOWN = 5
 
 
 class Inexact(Enum):
-    """A reason for a difference, as the text of its warning."""
+    """A reason why results may differ from single-process PyTorch, as a warning template."""
 
     CONFLICT = (
         "the forward pass changes {} differently on different ranks, so the result depends on the "
@@ -64,21 +67,6 @@ class Inexact(Enum):
         "{} got no gradient in some steps, but the custom optimizer has one step count for all "
         "parameters. If it uses the count, iterate over `spans()` and set `uses_spans = True`"
     )
-
-
-class Warnings:
-    """Prints each warning once for each parameter."""
-
-    def __init__(self) -> None:
-        self._reported: set[tuple[Inexact, str]] = set()
-
-    def warn(self, reason: Inexact, names: Iterable[str]) -> None:
-        """Print a warning that names the parameters for which it is new."""
-        new = sorted(name for name in names if (reason, name) not in self._reported)
-        if new:
-            self._reported.update((reason, name) for name in new)
-            more = f" and {len(new) - _SHOWN} more" if len(new) > _SHOWN else ""
-            logger.warning(reason.value.format(", ".join(new[:_SHOWN]) + more))
 
 
 Reduce = Callable[[NDArray[Any], str], None]  # all-reduces a host array in place with an operation
@@ -200,9 +188,8 @@ class UnfrozenParameters:
         """Resume from what `state` returned."""
         self.optimizers.clear()
         for name, slot in self._parameters.state_slots.items():
-            if slot.start == slot.stop or not (
-                count := state.take_number(f"count:{slot.start}", 0)
-            ):
+            count = slot.start < slot.stop and state.take_number(f"count:{slot.start}", 0)
+            if not count:
                 continue
             optimizer = self._add(name)
             optimizer.count = int(count)
@@ -262,7 +249,7 @@ class DynamicParameters:
         self._groups = [strategy.group] if strategy.group.size > 1 else []
         self._is_prepared = False
         self._rank = strategy.group.rank
-        self._warnings = Warnings()
+        self._reported: set[tuple[Inexact, str]] = set()
         self._deferred = DeferredGradients(parameters) if strategy.has_error_feedback else None
         self._skipped: frozenset[str] = frozenset()
         self._unfrozen_gradients: dict[str, Array] = {}
@@ -351,7 +338,7 @@ class DynamicParameters:
                 shard.gradients[shard.slots[name].start : shard.slots[name].stop] = 0
 
     def step(self, lr: float) -> None:
-        """Update the parameters that got a gradient."""
+        """Update the parameters that received a gradient."""
         optimizer = self._optimizer
         if self.is_regular:
             optimizer.step(lr)
@@ -428,8 +415,12 @@ class DynamicParameters:
         self.gradients = message[: edges[len(parts)]] if parts else None
 
     def _warn(self, reason: Inexact, names: Iterable[str]) -> None:
+        """Log a warning, at most once for each reason and parameter."""
         if names and (self._strategy.group.rank == 0 or not self._strategy.reduces_gradients):
-            self._warnings.warn(reason, names)
+            new = sorted(name for name in names if (reason, name) not in self._reported)
+            self._reported.update((reason, name) for name in new)
+            if new:
+                logger.warning(reason.value.format(list_names(new)))
 
     # --- checkpoints ---
     def state(self) -> RunState:

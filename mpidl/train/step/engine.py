@@ -1,6 +1,15 @@
-"""One step of training, written once: forward, loss, backward, exchange, update.
+"""The training step: forward pass, loss, backward pass, gradient synchronization, update.
 
-`mpidl train`, `mpidl.fleet`, the examples and the benchmarks all take their steps here.
+`TrainingStep` runs the micro-batches of this rank and accumulates their gradients in the flat
+buffer (`accumulation.py`). During the last backward pass it hands each finished range of the buffer
+to the strategy, so communication overlaps with computation. `OptimizerStep` then completes the
+all-reduce and updates the parameters.
+
+A few scalars (loss, sample count, error and stop flags) are summed together with the gradients.
+That is how all ranks learn of an error or a signal on one rank without an extra collective.
+
+Subclasses: `DeviceStep` (GPU, no host synchronization), `DividedStep` (model parallelism),
+`CustomStep` (a module's `training_step`) and `PhasedStep` (a module's own optimizers).
 """
 
 from __future__ import annotations
@@ -32,7 +41,7 @@ if TYPE_CHECKING:
     from mpidl.privacy.steps import GaussianNoise, PrivateSteps
 
 MicroBatch = tuple[Array, Array]  # inputs (n, ...) and targets (n, ...), on the device
-Taken = Callable[[], StepScalars]  # waits for a step; what `TrainingStep.run` returns and raises
+Taken = Callable[[], StepScalars]  # waits for a step, then returns its result or raises
 
 
 @dataclass(frozen=True)
@@ -40,10 +49,10 @@ class StepBatch:
     """This rank's part of a global batch.
 
     Attributes:
-        micro_batches: `StepOptions.micro_batches` of them; None for one without samples. Each
-            is asked for while the device still computes the one before.
-        count: Samples of this rank.
-        global_count: Samples of all ranks.
+        micro_batches: `StepOptions.micro_batches` pairs (inputs, targets); None for an empty
+            micro-batch. The next pair is fetched while the device still computes the previous one.
+        count: Number of samples on this rank.
+        global_count: Number of samples on all ranks.
     """
 
     micro_batches: Iterable[MicroBatch | None]
@@ -52,26 +61,28 @@ class StepBatch:
 
     @classmethod
     def whole(cls, inputs: Array, targets: Array, ranks: int = 1) -> StepBatch:
-        """One micro-batch on each of `ranks` ranks, all of the same size."""
+        """Return a batch of one micro-batch, assuming that all `ranks` have the same size."""
         return cls([(inputs, targets)], len(inputs), len(inputs) * ranks)
 
 
 @dataclass(frozen=True)
 class StepOptions:
-    """How steps are taken.
+    """Options of a `TrainingStep`.
 
     Attributes:
-        micro_batches: How many this rank has in a step, a power of two or 1.
-        clip_norm: Largest norm of all gradients together; 0: no limit.
-        scale_loss: Scale the loss dynamically, for float16.
-        graphs: Capture the passes as a graph of the device; "auto": where no gradients leave
-            during backward. Inputs and targets should then stay in the same memory.
-        through: What samples pass through, where it is not the model alone.
-        private: Clips the gradients of samples, and adds noise to their sum.
-        queued: A device may take whole steps without the host; not where ranks may be lost, or
-            their speed is measured.
-        ahead: It may begin one before anybody has looked at the one before.
-        timed: Wraps the function that takes gradients during backward, to measure its time.
+        micro_batches: Gradient accumulation: micro-batches per step on this rank. A power of two.
+        clip_norm: Maximum global gradient norm. 0 disables gradient clipping.
+        scale_loss: Use dynamic loss scaling, for float16.
+        graphs: Capture the forward and backward pass as a CUDA graph. "auto" does so unless
+            communication overlaps with the backward pass. Inputs and targets should then reuse the
+            same buffers in every step.
+        seed: Seed of random layers such as dropout.
+        through: A wrapper to call instead of the model, such as a rollout or distillation.
+        private: Differential privacy: clips per-sample gradients and adds noise to their sum.
+        queued: Allow whole steps to be enqueued on a GPU without host synchronization. Must be
+            False with fault tolerance, or if the speed of the ranks is measured.
+        ahead: Allow step n + 1 to be enqueued before the results of step n are read on the host.
+        timed: Wraps the callback that sends gradients in the backward pass, to measure its time.
     """
 
     micro_batches: int = 1
@@ -87,14 +98,14 @@ class StepOptions:
 
 
 class OptimizerStep:
-    """What follows the backward pass: the exchange of gradients, and the optimizer's step.
+    """The second half of a step: gradient synchronization, clipping and the parameter update.
 
     Args:
-        optimizer: On `strategy.shard`.
-        clip_norm: See `StepOptions`.
-        scaler: Scales the loss; None: it is not scaled.
-        noise: Added to the sum of the gradients of all ranks.
-        dynamic: Handles unused, unfrozen and changed parameters; None: the model has none.
+        optimizer: The optimizer, created for `strategy.shard`.
+        clip_norm: Maximum global gradient norm. 0 disables gradient clipping.
+        scaler: The loss scaler, or None if the loss is not scaled.
+        noise: Differential privacy noise, added to the all-reduced gradients.
+        dynamic: Handles unused, unfrozen and modified parameters of PyTorch modules, if any.
     """
 
     def __init__(
@@ -115,32 +126,34 @@ class OptimizerStep:
         self.dynamic = dynamic
         strategy.optimizer = optimizer
 
-    def run(self, own: StepScalars, lr: float) -> StepScalars:
-        """Exchange and update.
+    def run(self, local: StepScalars, lr: float) -> StepScalars:
+        """Synchronize the gradients and update the parameters.
 
         Returns:
-            Sums over the ranks, where they meet in this step; else `own`.
+            The scalars summed over the ranks, or this rank's if the strategy does not synchronize
+            in this step.
         """
         phases.enter("reduce")
         strategy = self.strategy
-        if strategy.averages_locally:  # each rank takes the mean over its own targets
-            self._correct(strategy.parameters, own)
+        if strategy.averages_locally:  # each rank takes the mean over its local targets
+            self._correct(strategy.parameters, local)
         if isinstance(strategy, AsynchronousStrategy):
             self._prepare()
             self._clip(strategy.parameters)
             strategy.apply_gradients(lr, (self.dynamic or self.optimizer).step)
-            return own
-        return strategy.step(own, partial(self._update, lr))
+            return local
+        # The strategy completes the all-reduce, and calls `_update` unless a rank has failed.
+        return strategy.step(local, partial(self._update, lr))
 
     @staticmethod
     def _correct(gradients: Parameters, scalars: StepScalars) -> None:
-        """Samples count by the share of their targets that is there."""
+        """Rescale the gradients from a mean over all targets to one over non-ignored targets."""
         if (factor := scalars.correction) != 1:
-            held = gradients.gradients
-            held *= held.dtype.type(factor)
+            values = gradients.gradients
+            values *= values.dtype.type(factor)
 
     def _update(self, lr: float) -> None:
-        """The optimizer's step, unless 16-bit gradients have overflowed."""
+        """Clip the gradients and run the optimizer. Skip both after a float16 overflow."""
         phases.enter("update")
         shard, extra = self.strategy.shard, self._prepare()
         if not self.strategy.averages_locally:
@@ -167,21 +180,27 @@ class OptimizerStep:
 
 
 class TrainingStep:
-    """Takes the steps of a model with a loss, an optimizer and a strategy.
+    """Run training steps for a model, a loss, an optimizer and a synchronization strategy.
 
     Args:
-        strategy: How the ranks combine their work; `strategy.start()` has been or will be called.
-        optimizer: On `strategy.shard`.
+        model: The model. Its gradients are written to its flat buffer.
+        loss: The loss function.
+        strategy: Synchronizes the gradients. Call `strategy.start()` before the first step.
+        optimizer: The optimizer, created for `strategy.shard`.
+        context: The data-parallel ranks.
+        options: Gradient accumulation, clipping, loss scaling and other options.
+        observers: Notified before and after the forward and backward passes of each step.
 
     Attributes:
-        scaler: Scales the loss, for float16.
-        shared: What layers share across ranks besides gradients.
-        dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or change.
-        lag: Steps that may be taken before the scalars of one are asked for.
-        division: This rank's place among those that divide the model; None: it has all of it.
-        terms: The sum and the count of each further term of the last step; of a custom step only.
-        stateful: Further parts of the step that checkpoints hold, by name.
-        probe: Warns of an inexact loss before the first step of a run. Collective.
+        scaler: The loss scaler, for float16.
+        shared: Batch norm statistics and other layer state that is synchronized across ranks.
+        dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or modify.
+        lag: Number of further steps that may be enqueued before the result of a step is read.
+        division: The model-parallel layout, or None if this rank has the whole model.
+        terms: (sum, count) of each named term of the last step. Only custom steps have terms.
+        stateful: Additional components to save in checkpoints, by name.
+        probe: Called before the first step to warn if the loss depends on the micro-batch split.
+            Collective.
     """
 
     lag = 0
@@ -221,9 +240,10 @@ class TrainingStep:
             dynamic=self.dynamic if self.dynamic.active else None,
         )
         self._passes = self._make_passes(options)
+        # Some strategies (ZeRO-2 and ZeRO-3) reduce every micro-batch, so nothing accumulates here.
         leaves = 1 if strategy.reduces_micro_batches else options.micro_batches
         self._tree = TreeSum(model.parameters, leaves)
-        self._error: Exception | None = None  # of this rank, until the ranks meet
+        self._error: Exception | None = None  # this rank's error, kept until all ranks know of it
         send = strategy.on_gradients_ready
         self._send = send if options.timed is None else options.timed(send)
 
@@ -241,20 +261,20 @@ class TrainingStep:
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> StepScalars:
-        """Take one step: with the other ranks together, or alone if the strategy is asynchronous.
+        """Run one step. Collective, unless the strategy is asynchronous.
 
         Args:
-            batches: The next one is taken. An error in making it counts as one of the step.
-            step: Number of the step in the run, from 0: random layers depend on it.
-            flags: What this rank tells the others besides the scalars of its passes: `stop`,
-                `written`, `due`.
+            batches: Iterator from which one batch is taken. An error in it fails the step.
+            lr: The learning rate.
+            step: Zero-based index of the step in the run. It seeds random layers.
+            flags: This rank's `stop`, `written` and `due` flags, to be summed over the ranks.
 
         Returns:
-            Sums over the ranks that have met in this step; an asynchronous rank's own scalars.
+            The scalars summed over the ranks; this rank's own with an asynchronous strategy.
 
         Raises:
-            MpidlError: Something went wrong on any rank; on all ranks together, but for
-                asynchronous strategies.
+            MpidlError: The step failed on some rank. Raised on all ranks, unless the strategy is
+                asynchronous or the other ranks are blocked in a pass (`waits_in_passes`).
             NumericsError: The loss is not finite.
         """
         try:
@@ -269,18 +289,23 @@ class TrainingStep:
         if isinstance(self.strategy, AsynchronousStrategy):
             return self._finish.run(self._compute(batches, step), lr)
         try:
-            own = self._compute(batches, step)
+            local = self._compute(batches, step)
         except Exception as error:
             if self.waits_in_passes:
-                raise  # the other ranks wait in the middle of a pass, and not for our scalars
-            self._error = self._error or error  # the first is the cause
+                # The other ranks are blocked inside a pass and would never receive our flag.
+                explained = explain_memory(error, self.model, len(self.optimizer.state))
+                if explained is None or explained is error:
+                    raise
+                raise explained from error
+            # Join the all-reduce with a failure flag, so that no rank hangs and all of them raise.
+            self._error = self._error or error
             self._tree.reset()
-            own = StepScalars(failed=1.0)
+            local = StepScalars(failed=1.0)
         if flags is not None:
-            own.stop, own.written, own.due = flags.stop, flags.written, flags.due
-        own = self._own_scalars(own)
-        sums = self._finish.run(own, lr)
-        self._raise_failures(sums, own, step)
+            local.stop, local.written, local.due = flags.stop, flags.written, flags.due
+        local = self._replica_scalars(local)
+        sums = self._finish.run(local, lr)
+        self._raise_failures(sums, local, step)
         return sums
 
     def take(
@@ -291,10 +316,10 @@ class TrainingStep:
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> Taken:
-        """As `run`, but what it returns and raises comes when the result is called.
+        """Start a step like `run`, and return a function that waits for its result or error.
 
-        That must be done for each step, in their order, and before anything else looks at the
-        model or the optimizer.
+        Call these functions once for each step, in order, and before reading the model or the
+        optimizer.
         """
         sums = self.run(batches, lr, step=step, flags=flags)
         return lambda: sums
@@ -305,21 +330,22 @@ class TrainingStep:
 
     @property
     def waits_in_passes(self) -> bool:
-        """Whether ranks wait for each other in the middle of a pass."""
-        return self.model.parameters.gathers_in_passes
+        """Whether the passes contain collectives, as with ZeRO-3 or synchronized batch norm."""
+        has_synchronized_layers = self.model.needs_collective and self.context.size > 1
+        return self.model.parameters.gathers_in_passes or has_synchronized_layers
 
-    def _own_scalars(self, own: StepScalars) -> StepScalars:
-        """The scalars that this rank brings to the exchange with the others."""
-        return own
+    def _replica_scalars(self, local: StepScalars) -> StepScalars:
+        """Return the scalars that this rank contributes to the data-parallel sum."""
+        return local
 
     def synchronize(self, step: int) -> StepScalars:
-        """Give all ranks the same parameters and state, after `step` steps. Collective.
+        """Make parameters and layer state identical on all ranks, after `step` steps. Collective.
 
         Returns:
-            What has failed or asked to stop since the ranks last met.
+            The summed flags, such as stop requests, since the ranks last synchronized.
 
         Raises:
-            MpidlError: What has failed, on all ranks together.
+            MpidlError: A step has failed on some rank since then; on all ranks.
         """
         self.shared.synchronize()
         sums = self.strategy.synchronize()
@@ -327,20 +353,22 @@ class TrainingStep:
         return sums
 
     def _compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
-        """Leave the sum of this rank's gradients in the flat buffer; returns its scalars."""
+        """Read a batch, accumulate its gradients in the flat buffer, and return its scalars."""
         phases.enter("read", step + 1)
         batch = next(batches)
         for observer in self.observers:
             observer.pass_started()
-        own = self._run_passes(batch, step)
+        local = self._run_passes(batch, step)
         for observer in self.observers:
-            observer.pass_finished(own)
-        if self.strategy.averages_locally and not math.isfinite(own.loss):
-            raise self._not_finite(step)  # no sum over the ranks would show it to all of them
-        return own
+            observer.pass_finished(local)
+        if self.strategy.averages_locally and not math.isfinite(local.loss):
+            raise self._not_finite(step)  # no all-reduce would reveal it to the other ranks
+        return local
 
     def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         parameters = self.model.parameters
+        # Each micro-batch is divided by the size of the global batch, so the plain sum over micro-
+        # batches and ranks is the mean gradient, even if their sizes differ.
         divisor = batch.count if self.strategy.averages_locally else batch.global_count
         self.loss.gradient_scale = self.scaler.scale
         self.model.runtime.sample_weight = self.scaler.scale / max(divisor, 1)
@@ -349,18 +377,18 @@ class TrainingStep:
         current = next(staged)
         for index in range(self.micro_batches):
             self.shared.begin(step, index, self.micro_batches)
-            last = self._tree.at_last  # only then are gradients final
+            last = self._tree.at_last  # gradients can be sent only in the last backward pass
             result = self._run_pass(current, divisor, self._on_final if last else None)
             if not last:
                 self._unscale(0, parameters.length)
             count = len(current[1]) if current is not None else 0
-            # before the result is read, which waits for the device
+            # Stage the next micro-batch now, because reading `result` waits for the device.
             current = next(staged) if index + 1 < self.micro_batches else None
-            own = StepScalars(count=count)
+            scalars = StepScalars(count=count)
             if result is not None:
-                own.loss, own.correct = result.total, float(result.correct)
-                own.present = result.present
-            leaves.append(own)
+                scalars.loss, scalars.correct = result.total, float(result.correct)
+                scalars.present = result.present
+            leaves.append(scalars)
             if not last:
                 self._tree.add_part(0, parameters.length)
             self._tree.advance()
@@ -369,7 +397,7 @@ class TrainingStep:
     def _run_pass(
         self, micro_batch: MicroBatch | None, divisor: int, ready: GradientsReady | None
     ) -> LossResult | PassSums | None:
-        """Gradients of one micro-batch; zeros where it has no samples."""
+        """Compute the gradients of one micro-batch; zeros if it is empty."""
         if micro_batch is not None:
             return self._passes.run(*micro_batch, divisor, ready)
         self.model.parameters.gradients[...] = 0
@@ -378,7 +406,7 @@ class TrainingStep:
         return None
 
     def _on_final(self, start: int, stop: int) -> None:
-        """Gradients [start, stop) of the last micro-batch are computed."""
+        """Finish and send gradients [start, stop), during the last micro-batch's backward pass."""
         self._unscale(start, stop)
         if self.micro_batches > 1:
             self._add_leaf(start, stop)
@@ -389,24 +417,26 @@ class TrainingStep:
         self._tree.add_part(start, stop)
 
     def _complete(self, start: int, stop: int) -> None:
-        """Add what other ranks have computed for the same samples, if there are any."""
+        """Add partial gradients of model-parallel ranks. `DividedStep` overrides this."""
 
     def _unscale(self, start: int, stop: int) -> None:
         if self.scaler.scale != 1:
             self.scaler.unscale(*self.model.parameters.storage.gradient_range(start, stop))
 
-    def _raise_failures(self, sums: StepScalars, own: StepScalars, step: int) -> None:
-        """Where the ranks have met: raise on all of them what went wrong on any."""
+    def _raise_failures(self, sums: StepScalars, local: StepScalars, step: int) -> None:
+        """Raise on all ranks if the summed scalars show an error or a non-finite loss."""
         if sums.failed:
             error = explain_memory(self._error, self.model, len(self.optimizer.state))
             self.context.raise_on_all(error, f"training step {step + 1}")
         if not math.isfinite(sums.loss) and not self.strategy.averages_locally:
-            broken = None if math.isfinite(own.loss) else self._not_finite(step)
-            self.context.raise_on_all(broken, "training")
-            raise self._not_finite(step, agreed=True)  # finite losses whose sum is not
+            local_error = None if math.isfinite(local.loss) else self._not_finite(step)
+            self.context.raise_on_all(local_error, "training")
+            raise self._not_finite(
+                step, agreed=True
+            )  # the local losses are finite, their sum is not
 
     def _not_finite(self, step: int, *, agreed: bool = False) -> NumericsError:
-        """Names what can be known: the first parameter that is not finite."""
+        """Return the error for a non-finite loss, naming the first non-finite parameter."""
         parameters = self.model.parameters
         name = parameters.first_nonfinite(parameters.values)
         what = f"the loss is not finite at step {step + 1}"

@@ -1,4 +1,4 @@
-"""What to do when the memory of a GPU is full: names the batch that would fit."""
+"""Turns an out-of-memory error into an error that suggests a batch size."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ USABLE = 0.9  # of the memory: the rest is taken by the driver, libraries and ga
 
 
 def fitting_samples(model: Model, states: int, memory: int) -> int:
-    """How many samples a GPU can take at once in training, about.
+    """Estimate how many samples fit into a GPU in one training pass.
 
     Args:
-        states: Number of buffers of the optimizer.
-        memory: The memory of the GPU, in bytes.
+        states: Number of optimizer state buffers.
+        memory: GPU memory in bytes.
     """
     totals, parameters = sum_rows(list(summarize(model))), model.parameters
     share = parameters.compute_dtype.itemsize / parameters.dtype.itemsize
@@ -25,10 +25,10 @@ def fitting_samples(model: Model, states: int, memory: int) -> int:
 
 
 def explain_memory(error: Exception | None, model: Model, states: int) -> Exception | None:
-    """An error that says what fits, where `error` is a full memory; else `error` itself.
+    """Return an error with advice if `error` is an out-of-memory error, else `error` itself.
 
     Args:
-        states: Number of buffers of the optimizer.
+        states: Number of optimizer state buffers.
     """
     # PyTorch has an error of its own
     full = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
@@ -41,7 +41,7 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
             f"out of memory: parameters, gradients and optimizer take {fixed:.3g} GiB on each "
             "rank, and activations need more",
             remedy=MessageText(
-                "choose a smaller model where that is much, or let ranks divide it "
+                "if that is most of the memory, choose a smaller model or shard it "
                 "(sync.strategy = 'zero'); else lower ",
                 SettingName("train.global_batch"),
                 " or data.window_bytes",
@@ -52,14 +52,14 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
     if not count:
         return BackendError(
             f"the model with its gradients and optimizer does not fit the GPU's {size} ({error})",
-            remedy="divide it: sync.strategy = 'zero', or a section [parallel]",
+            remedy="shard it: sync.strategy = 'zero', or a section [parallel]",
         )
     return BackendError(
         f"the {size} of the GPU are full; about {count} samples at once fit ({error})",
         remedy=MessageText(
             "raise train.micro_batches or lower ",
             SettingName("train.global_batch"),
-            f", until each rank takes {count} samples at once or fewer; 16 bits "
-            "(train.precision) need half of the memory",
+            f", until each rank takes {count} samples at once or fewer; mixed precision "
+            "(train.precision) halves the memory for activations",
         ),
     )

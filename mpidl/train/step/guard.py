@@ -53,9 +53,7 @@ class ReplicaGuard:
 
     def _tensors(self) -> dict[str, Array]:
         parameters = self._step.model.parameters
-        names = (
-            [*parameters.slots] if parameters.values.size else []
-        )  # ZeRO stage 3 has no replicas
+        names = [*parameters.slots] if parameters.values.size else []  # none with ZeRO stage 3
         names += self._step.dynamic.unfrozen.optimizers
         return {name: parameters.value(name) for name in names}
 

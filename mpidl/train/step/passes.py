@@ -1,7 +1,7 @@
-"""Forward, loss and backward of one micro-batch.
+"""The forward pass, loss and backward pass of one micro-batch.
 
-On a GPU they are captured as one graph where the model and the strategy allow it; on a CPU the
-calls of the first pass over some memory are recorded, and made again.
+On a GPU they are captured as a CUDA graph if the model and the strategy allow it. On a CPU the
+kernel calls are recorded once and replayed in the same way.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ class GraphCache(dict[Hashable, CapturedGraph | None]):
 
 @dataclass(frozen=True)
 class _Recorded:
-    """The calls of a pass.
+    """The recorded kernel calls of a forward and backward pass on the CPU.
 
     Attributes:
-        repeat: Makes them again.
-        result: Lies in memory that every repetition overwrites.
-        storage: Where the parameters were.
-        activations: The memory of the pass, likewise.
-        arrays: Inputs and targets, which the calls read.
+        repeat: Replays the calls.
+        result: The loss result, in memory that every replay overwrites.
+        storage: The parameter storage at the time of recording.
+        activations: The activation memory that the calls use.
+        arrays: The inputs and targets that the calls read.
     """
 
     repeat: Callable[[], None]
@@ -81,21 +81,21 @@ class _Recorded:
 
 
 def located(array: Any) -> tuple[int, tuple[int, ...]]:
-    """What a graph knows of an array: address and shape."""
+    """Return the device address and shape of an array, on which a CUDA graph depends."""
     return array.data.ptr, array.shape
 
 
 class TrainingPasses:
-    """Runs the passes.
+    """Run the forward and backward pass of a micro-batch, eagerly or by replay.
 
-    Launching a small model's hundred kernels one by one takes longer than they run; a graph is one
-    launch, and a recording one loop. Their gradients become final all at once, so nothing of them
-    can leave during backward.
+    For a small model, launching the kernels one by one takes longer than running them. A replay
+    avoids that overhead, but finishes all gradients at once, so communication cannot overlap with
+    the backward pass.
 
     Args:
-        model: Its gradients are written to its flat buffer.
-        graphs: Capture or record the passes where the backend and all layers of the model can.
-        through: What samples pass through, where it is not the model alone; no graphs then.
+        model: The model. Its gradients are written to its flat buffer.
+        graphs: Capture or record the passes if the backend and all layers support it.
+        through: A wrapper to call instead of the model. It disables graphs.
     """
 
     def __init__(
@@ -104,27 +104,27 @@ class TrainingPasses:
         self.model = model
         self.through = through or model
         self.loss = loss
-        # a strategy that partitions gradients has them elsewhere in each pass
+        # Sharded gradients are written to different buffers in each pass.
         whole = model.parameters.gradients.size == model.parameters.length
         graphs &= self.through is model and not model.needs_collective and whole
         self.graphs = graphs and model.ops.captures and model.capturable and loss.capturable
         self.records = graphs and model.ops.records and model.recordable and loss.recordable
         self._captured = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
-        self._last: weakref.ref[Array] | None = None  # the inputs of the last pass that was not
+        self._last: weakref.ref[Array] | None = None  # inputs of the last unrecorded pass
 
     def run(self, x: Array, targets: Array, count: int, ready: GradientsReady | None) -> LossResult:
         """Compute the gradients of one micro-batch, divided by `count`.
 
         Args:
-            x: Inputs (n, ...). Each place in memory takes a graph of its own, so inputs of one
-                shape should always be in the same one, and so should targets.
-            targets: (n, ...).
-            count: Samples that the gradient is a mean over.
-            ready: Called when gradients are final.
+            x: Inputs of shape (n, ...). Each buffer address needs its own graph, so reuse the
+                buffers of inputs and targets.
+            targets: Targets of shape (n, ...).
+            count: Number of samples that the gradient is averaged over.
+            ready: Called with each range of the flat buffer whose gradients are finished.
 
         Returns:
-            The result, valid until the next run.
+            The loss result, valid until the next call.
         """
         if self.records:
             result = self._repeat(x, targets, count)
@@ -147,15 +147,15 @@ class TrainingPasses:
         return result
 
     def _repeat(self, x: Array, targets: Array, count: int) -> LossResult:
-        """Record passes over memory that comes again, as that of a loader does."""
+        """Replay the recorded pass for these buffers; record one once a buffer is reused."""
         key = (id(x), id(targets), count, self.loss.gradient_scale)
-        held = self._recorded.get(key)
-        if held is not None and held.storage is self.model.parameters.storage:
+        recorded = self._recorded.get(key)
+        if recorded is not None and recorded.storage is self.model.parameters.storage:
             self.model.runtime.rng_key(self.model.ops)
-            held.activations.uses += 1
+            recorded.activations.uses += 1
             phases.enter("forward")
-            held.repeat()
-            return held.result
+            recorded.repeat()
+            return recorded.result
         if self._last is None or self._last() is not x or not self._reads(x, targets):
             self._last = weakref.ref(x)
             return self._eager(x, targets, count, None)
@@ -168,7 +168,7 @@ class TrainingPasses:
         return results[0]
 
     def _reads(self, x: Array, targets: Array) -> bool:
-        """Whether a pass reads these arrays themselves, and no copies in another dtype."""
+        """Return whether a pass reads these arrays directly, without a converted copy."""
         dtype = self.model.parameters.compute_dtype
         wanted = (x, dtype), (targets, self.loss.target_dtype(dtype))
         return all(array.dtype == kind and array.flags.c_contiguous for array, kind in wanted)

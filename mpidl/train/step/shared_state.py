@@ -1,4 +1,4 @@
-"""What the layers of a model share across ranks besides gradients: statistics and random masks."""
+"""Layer state that is synchronized across ranks: batch norm statistics and random keys."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from mpidl.nn import Model
 from mpidl.optim import RunState
 
 STATISTICS = "statistics"
-RANGES = "ranges"  # of the statistics that are saved, if frozen parameters lie among them
+RANGES = "ranges"  # of the statistics that are saved, if they include frozen parameters
 
 
 class SharedState:
-    """Keeps `model.runtime` and the running statistics of batch norms.
+    """Manage `model.runtime` and the running statistics of batch norm layers.
 
-    Sums the batch statistics of synchronized layers over the ranks, and averages the running
-    statistics of the others.
+    Synchronized layers all-reduce their batch statistics in each pass. The running statistics of
+    the other layers are averaged in `synchronize`.
 
     Attributes:
-        python: The state of PyTorch modules and of a user's loss.
+        python: The Python state of PyTorch modules and of a custom loss.
     """
 
     def __init__(self, model: Model, context: Context, seed: int) -> None:
@@ -46,12 +46,12 @@ class SharedState:
         return self._has_local_statistics or (self.python.is_active and self.context.size > 1)
 
     def begin(self, step: int, index: int, count: int) -> None:
-        """Before a pass.
+        """Set the step and micro-batch that seed the random layers of the next pass.
 
         Args:
-            step: The number of the step in the run, from 0.
-            index: The number of the micro-batch among those of this rank.
-            count: Micro-batches of this rank in a step.
+            step: Zero-based index of the step in the run.
+            index: Index of the micro-batch on this rank.
+            count: Micro-batches per step on this rank.
         """
         self.model.runtime.step = step
         self.model.runtime.micro_batch = self.context.rank * count + index
@@ -109,12 +109,12 @@ class SharedState:
         self.python.load_state(state)
 
     def synchronize(self) -> None:
-        """Before state is used or saved: average the running statistics that differ. Collective."""
+        """Average the running statistics over the ranks before they are used. Collective."""
         if self.group is not None and self._has_local_statistics:
             all_reduce(self._statistics, comm=self.group, op="mean", name="running statistics")
         self.python.synchronize()
 
     @property
     def _statistics(self) -> Array:
-        """The state of the layers that training changes."""
+        """The part of the layer state that training changes."""
         return self.model.parameters.statistics

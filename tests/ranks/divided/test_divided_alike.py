@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.assembly.build import say_small_statistics
+from mpidl.assembly.build import note_small_batch_norm
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import Group, all_reduce
 from mpidl.compression import COMPRESSORS, CompressionChoice
@@ -109,7 +109,7 @@ def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     notes: list[str] = []
     model: Any = SimpleNamespace(walk=lambda: layers)
     with route_messages(notes.append):
-        say_small_statistics(train, model, 4, context)
+        note_small_batch_norm(train, model, 4, context)
     assert len(notes) == 1 and " 2 samples" in notes[0]
 
 

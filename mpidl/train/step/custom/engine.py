@@ -1,4 +1,10 @@
-"""The phases of a custom step. A separate module, because it imports PyTorch."""
+"""The training step of a module that defines `training_step`.
+
+If the loss has one term, each backward pass divides it by the global batch size, and the summed
+gradient is corrected for the true count afterwards. Micro-batches can then run one after another. A
+loss with several terms, or `step.gather`, needs the forward results of all micro-batches first, so
+their autograd graphs are kept until then.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +51,7 @@ class Roots:
 
     @classmethod
     def of_loss(cls, micro_pass: MicroPass | None, factors: Sequence[float]) -> Roots:
-        """Return the terms of a loss, where `factors` multiply their sums."""
+        """Return the roots for the terms of a loss, each weighted by its entry in `factors`."""
         roots = cls()
         for term, factor in zip(micro_pass.terms.loss if micro_pass else (), factors, strict=False):
             if getattr(term.value, "requires_grad", False):
@@ -121,10 +127,10 @@ class _Skipped(BaseException):
 
 
 class CustomStep(TrainingStep):
-    """Takes the steps of a model that `build_step_model` has built.
+    """Run training steps for a model from `build_step_model`.
 
     Attributes:
-        position: What `step.current()` returns of the whole run.
+        position: The fields of `step.current()` that are constant throughout the run.
         phase: Index of the optimizer that the next `run` computes gradients for.
         may_skip: Whether `training_step` may return no loss for a whole global batch.
         reuses_batch: Whether the caller passes the same batch to `run` several times.
@@ -172,8 +178,9 @@ class CustomStep(TrainingStep):
 
     @property
     def waits_in_passes(self) -> bool:
-        """Whether other ranks wait in a pass, and cannot be told of a failure."""
-        return super().waits_in_passes or (self._shares_norms and not self._is_reported)
+        """Whether other ranks may be blocked in a pass without knowing of a failure."""
+        is_unaware = self._shares_norms and not self._is_reported
+        return self.model.parameters.gathers_in_passes or is_unaware
 
     def _run(
         self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
@@ -199,7 +206,7 @@ class CustomStep(TrainingStep):
         except Exception as error:
             if isinstance(error, MpidlError) and error.agreed:
                 self._is_reported = True
-            elif exchange.is_expected and not super().waits_in_passes:
+            elif exchange.is_expected and not self.model.parameters.gathers_in_passes:
                 exchange.fail()
                 self._is_reported = exchange.is_shared
             raise
@@ -369,7 +376,7 @@ def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> St
 
 
 class PhasedCustomStep(PhasedStep, CustomStep):
-    """Takes the steps of a module with `training_step` and `configure_optimizers`."""
+    """Run training steps for a module with `training_step` and `configure_optimizers`."""
 
     def _copies(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
         return iter(batch.micro_batches)  # `reuses_batch` gives the module copies

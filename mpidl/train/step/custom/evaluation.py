@@ -1,11 +1,11 @@
-"""Builds the parts of a run that are particular to a custom step."""
+"""Evaluates a module's `validation_step` during a run, with a dry run before training."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 from mpidl.assembly.custom.batches import BatchSource, select_fields
 from mpidl.assembly.custom.build import step_layer
@@ -26,7 +26,7 @@ class StepEvaluator(Evaluator):
 
     Args:
         reader: The dataset as it was opened.
-        source: Makes its batches.
+        source: Collates the batches of the dataset.
         needed: The names of the terms that the run depends on, by the setting that names each.
     """
 
@@ -57,7 +57,7 @@ class StepEvaluator(Evaluator):
         )
 
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
-        """Evaluate a few samples, or all if these do not suffice; see `Evaluator`."""
+        """Return the metric names from a few samples, or from all if these do not suffice."""
         with self._ranks.fail_together("saving the state of the module"):
             restore = step_layer(self.inputs.model).save_state()
         names = _names_of(self._evaluate(step, is_trial=True))
@@ -117,7 +117,7 @@ def open_step_evaluator(
         with data.context.fail_together(f"checking the {split} data"):
             select_fields(config.data, reader, where)
             source = BatchSource(config, reader)
-        role = "test" if evaluators else "validation"
+        role: Literal["validation", "test"] = "test" if evaluators else "validation"
         plan = EvaluationPlan(
             train.global_batch, train.micro_batches, replace(position, split=role)
         )
