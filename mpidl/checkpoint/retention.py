@@ -165,7 +165,7 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
         if newest_damaged:
             lost = step_in_name(newest_damaged) - loaded.meta.step
             logger.status(
-                f"WARNING: {lost} step(s) are lost: the newest intact checkpoint is that of step "
+                f"WARNING: {lost} step(s) are lost: the newest intact checkpoint is from step "
                 f"{loaded.meta.step}"
             )
         return path, loaded

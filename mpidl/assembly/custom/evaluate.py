@@ -32,7 +32,7 @@ from mpidl.task import Evaluation, Task
 
 @dataclass(frozen=True)
 class EvaluationPlan:
-    """How an evaluation is run.
+    """The batch sizes and the step context of an evaluation.
 
     Attributes:
         global_batch: The setting of the run; `step.gather` spans this many samples.

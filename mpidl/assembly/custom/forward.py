@@ -104,7 +104,7 @@ class BatchPeers:
         return self._context is not None
 
     def agree(self, state: tuple[int, int] | None, where: str) -> tuple[int, int]:
-        """Compare the event and the number of loss terms with those of the other ranks.
+        """Check that all ranks have reached the same event with the same number of loss terms.
 
         Args:
             state: None on a rank without samples, which follows the others.

@@ -1,4 +1,4 @@
-"""Maps the parameter and optimizer arrays of a rank to and from those of a checkpoint.
+"""Maps a rank's parameter and optimizer arrays to and from the arrays of a checkpoint.
 
 A checkpoint holds flat arrays over the whole model and does not depend on the parallel layout.
 Ranks with any layout find their elements by the offsets of the parameters.

@@ -167,7 +167,7 @@ class Recovery:
 
     def __str__(self) -> str:
         return (
-            f"lost {self.lost}: going on with {self.ranks} rank(s) after {self.seconds:.2f} s, "
+            f"lost {self.lost}: continuing with {self.ranks} rank(s) after {self.seconds:.2f} s, "
             f"step {self.step} is done"
         )
 

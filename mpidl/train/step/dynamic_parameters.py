@@ -113,7 +113,7 @@ class DeferredGradients:
         self._sums: dict[str, Array] = {}
 
     def exchange(self, skipped: Set[str]) -> None:
-        """Store the reduced gradients of skipped parameters, and release those of the others."""
+        """Store the gradients of skipped parameters, and add stored ones to all the others."""
         parameters, xp = self._parameters, self._parameters.ops.xp
         for name in self._sums.keys() - skipped:
             parameters.gradient(name)[...] += self._sums.pop(name)
@@ -357,7 +357,7 @@ class DynamicParameters:
         self.gradients, self._unfrozen_gradients = None, {}
 
     def _agree(self, usage: ParameterUsage) -> list[str]:
-        """Replace the lists in `usage` with those of all ranks together. Collective.
+        """Replace the lists in `usage` with their combination over all ranks. Collective.
 
         Returns:
             The parameters for which any rank has an extra gradient.

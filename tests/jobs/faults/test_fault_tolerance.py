@@ -60,7 +60,7 @@ def test_a_spare_takes_the_place_of_rank_0_and_changes_no_bit(
         require("torch")
     lost = train(3, run_folder, *SPARE, *settings, faults="kill:0@reduce=10")
     assert lost.status == 0 and lost.result["ranks"] == 2, lost.err
-    assert "lost rank 0" in lost.err and has_line(lost.err, "going on", "2 rank")
+    assert "lost rank 0" in lost.err and has_line(lost.err, "continuing", "2 rank")
     records = read_metrics(run_folder / "run" / "metrics.jsonl")
     assert [one["step"] for one in records if one["kind"] == "step"] == list(range(1, 22))
     found = parameters(run_folder)

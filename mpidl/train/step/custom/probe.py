@@ -24,7 +24,7 @@ TOLERANCE = 1e-3  # relative; 50 times as much with mixed precision
 
 
 class SplitProbe:
-    """Compares the loss of a few training samples with that of their two parts, in eval mode.
+    """Compare the loss of a small batch with the combined loss of its two parts, in eval mode.
 
     A step that gathers, draws random numbers or fails cannot be judged, and gets no warning.
     """

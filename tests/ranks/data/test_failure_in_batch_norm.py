@@ -1,0 +1,38 @@
+"""An error on one rank while the others would wait for it in a synchronized batch norm."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+pytest.importorskip("torch")
+
+from mpidl.data import Loader
+from mpidl.data.prepare.writer import WriteOptions, write_dataset
+from mpidl.data.sources.source import source_from_arrays
+from mpidl.errors import DataError
+from tests.custom_runs import settings, start
+from tests.raising import raises
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
+
+
+def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(context, tmp_path, monkeypatch):
+    monkeypatch.chdir(context.bcast_object(str(tmp_path), str))
+    images = np.random.default_rng(0).random((32, 3, 4, 2), np.float32)
+    source = source_from_arrays({"x": images, "y": np.arange(32) % 3}, "images")
+    write_dataset(source, Path("data"), WriteOptions(shards=2), context, lambda count: None)
+    trainer = start(settings("run", model="Convolution", data={"train": "data"}), context)
+    assert trainer.parts.step.waits_in_passes
+    read_epoch = Loader.epoch
+
+    def fail_after_one_batch(loader, epoch, first_step):
+        yield next(read_epoch(loader, epoch, first_step))
+        raise DataError("bad block")
+
+    if context.rank == 1:
+        monkeypatch.setattr(Loader, "epoch", fail_after_one_batch)
+    with raises(DataError, match="bad block") as caught:
+        trainer.run()
+    trainer.close()
+    assert caught.value.agreed and trainer.at.step == 1
