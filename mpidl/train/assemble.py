@@ -398,7 +398,7 @@ def _prepare_privacy(
     for source in [name for name, is_used in pretrained.items() if is_used]:
         logger.info(f"epsilon does not cover what {source} has learned from its data")
     if any(map(is_cut, reader.fields.values())):
-        logger.info("epsilon applies per sample, but one time step may be part of many samples")
+        logger.info("epsilon applies per sample, but a step of the series may be in many samples")
     train, samples = config.train, len(reader)
     steps = train.epochs * -(-samples // train.global_batch)
     steps = min(steps, train.max_steps or steps)
