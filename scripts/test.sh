@@ -96,7 +96,7 @@ start_sections() {  # start_sections NAME
         ;;
     fresh)
         MPIDL_TEST_POOL=0 section "jobs without the rank pool" \
-            tests --tier=both --timeout=400 tests/jobs -k 'test_train or serial'
+            tests --tier=both --timeout=400 tests/jobs/training/test_train.py
         ;;
     mpis)
         # Every release that clusters have is on PyPI: MPIS="mpich@4.1.3 ..." chooses
@@ -140,6 +140,8 @@ list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reaso
 [ $# != 0 ] || { sed -n '2s/^# /usage: /p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 # Before any section starts, so that all of them find the same packages
 [[ " $* " != *" peer "* ]] || scripts/setup.sh peers
+# Jobs write no bytecode, so each rank would compile the modules that no test has imported yet
+python -m compileall -q -j 0 -x '/test_' mpidl tests >/dev/null
 check_libraries
 for name in "$@"; do start_sections "$name"; done
 wait

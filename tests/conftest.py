@@ -36,6 +36,8 @@ hypothesis.settings.load_profile("mpidl")
 # Hypothesis would parse every imported module of the project for constants to draw. That is slow,
 # and makes a test's inputs depend on which tests ran before it. There is no setting for it.
 providers._get_local_constants = providers.Constants
+if os.environ.get("MPIDL_TEST_POOL") != "0":  # `make test-fresh` has no shortcuts
+    os.fsync = os.fstat  # no test outlives a power cut; this still rejects a closed descriptor
 
 
 @pytest.hookimpl(wrapper=True)

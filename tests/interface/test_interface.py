@@ -66,15 +66,14 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
 @pytest.mark.full
 def test_changes_of_the_interface_are_noticed(tmp_path: Path) -> None:
     """Of arguments, flags, settings, defaults, routes, exit statuses and variables."""
-    shutil.copytree(
-        ROOT / "mpidl", tmp_path / "mpidl", ignore=shutil.ignore_patterns("_kernels", "*.pyc")
-    )
+    shutil.copytree(ROOT / "mpidl", tmp_path / "mpidl", ignore=shutil.ignore_patterns("_kernels"))
     (tmp_path / "kernels").symlink_to(ROOT / "kernels")
     for file, old, new in CHANGES:
         path = tmp_path / "mpidl" / file
         text = path.read_text()
         assert old in text, f"{file} has no {old!r} any more: change this test"
         path.write_text(text.replace(old, new))
+        shutil.rmtree(path.parent / "__pycache__", ignore_errors=True)
     done = subprocess.run(
         [sys.executable, "-m", "tests.interface"],
         env={**os.environ, "PYTHONPATH": f"{tmp_path}:{ROOT}"},

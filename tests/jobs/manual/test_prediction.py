@@ -8,6 +8,7 @@ import shutil
 import h5py
 import numpy as np
 import pandas as pd
+import pytest
 from PIL import Image
 
 from tests.jobs.manual import inputs
@@ -35,6 +36,7 @@ def test_overview_and_text_generation(terminal, book, overview, shown):
     assert terminal.prepare("evaluate small.h5")["accuracy"] > 0.9
 
 
+@pytest.mark.full
 @checks(PAGE, outputs="top_k:5", metrics="--label truth", watch="--watch")
 def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     folder, scans = terminal.folder, inputs.vectors(12, classes=6, seed=1)

@@ -25,6 +25,7 @@ assert len(replicas) == 2 and len(set(replicas)) == 1
 """
 
 
+@pytest.mark.full
 @checks(PAGE, fit='model="mlp", epochs=5', launch="trees.py")
 def test_fit_on_two_ranks(terminal, fit, launch):
     terminal.save("trees.py", fit, "assert list(run.predict(x[:3])) == list(y[:3])")

@@ -35,6 +35,7 @@ def test_resume(terminal, keepalive, commands):
     assert last_step(terminal.folder / "runs/mine") == 40
 
 
+@pytest.mark.full
 @checks(PAGE, shown="is locked")
 def test_second_job_is_rejected(terminal, shown):
     inputs.prepare_run(terminal, epochs=100_000)

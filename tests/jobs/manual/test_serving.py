@@ -47,6 +47,7 @@ def test_clients(terminal, serve, rest, grpc, load, shown, query):
     assert (terminal.folder / "load.png").is_file()
 
 
+@pytest.mark.full
 @checks(PAGE, requests="models/trees")
 def test_table_columns(terminal, requests):
     table = inputs.plants(90)[["height", "species"]].assign(soil=["clay", "sand"] * 45)
@@ -60,6 +61,7 @@ def test_table_columns(terminal, requests):
     assert [tensor["shape"] for tensor in json.loads(output[end:])["outputs"]][:2] == [[2], [2, 3]]
 
 
+@pytest.mark.full
 @checks(PAGE, requests="generate_stream")
 def test_text_generation(terminal, requests):
     inputs.train_gpt(terminal, "gpt")
@@ -70,6 +72,7 @@ def test_text_generation(terminal, requests):
     assert re.search(r'data: .*"done": ?true', output)
 
 
+@pytest.mark.full
 @checks(PAGE, serve="--identity server", keys="mpidl keys show", models="[server]")
 @checks(PAGE, security="[security]", outliers="outlier_share")
 def test_access_control(terminal, serve, keys, models, security, outliers):
@@ -112,6 +115,7 @@ def test_batch_job(terminal, slurm, job, tunnel, on_node):
     assert "label,probability_0" in terminal.run(on_node)
 
 
+@pytest.mark.full
 @checks(PAGE, job="--channel")
 def test_requests_as_files(terminal, slurm, job):
     make_clone(terminal)

@@ -112,7 +112,7 @@ def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path:
 
 
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1 to all"])
-@pytest.mark.quick("kill -9 of one rank")
+@pytest.mark.full
 def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: str) -> None:
     run, data, out = str(trained / "run"), str(trained / "many"), tmp_path / "p.h5"
     command = ("predict", run, data, "--json", "--metrics", "--out")

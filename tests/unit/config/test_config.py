@@ -18,6 +18,11 @@ from mpidl.registry import Choice, Selection
 from tests.paths import ROOT
 
 MINIMAL = '[data]\ntrain = "x"\n'
+EXAMPLES = [
+    # Its code imports transformers and PEFT, which takes seconds
+    pytest.param(path, marks=[pytest.mark.full] if path.parent.name == "lora" else [])
+    for path in sorted((ROOT / "examples").glob("*/*.toml"))
+]
 
 
 def config(tmp_path: Path, text: str, *overrides: str) -> Config:
@@ -131,7 +136,7 @@ def test_a_url_with_a_secret_is_refused_without_showing_it(
     config(tmp_path, MINIMAL, "data.train=ssh://bob@host:22/a:b@c")
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "examples").glob("*/*.toml")), ids=str)
+@pytest.mark.parametrize("path", EXAMPLES, ids=str)
 def test_the_configurations_that_are_shipped_are_valid(path: Path) -> None:
     assert load_config(path).data.train
 
@@ -309,7 +314,7 @@ def config_file(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "examples").glob("*/*.toml")), ids=str)
+@pytest.mark.parametrize("path", EXAMPLES, ids=str)
 def test_the_configurations_that_are_shipped_have_no_idle_settings(path: Path) -> None:
     found: list[str] = []
     load_config(path, note=found.append)

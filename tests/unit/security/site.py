@@ -115,8 +115,11 @@ def retired_keys(folder: Path) -> dict[str, Any]:
 
 def make_site(folder: Path, patch: pytest.MonkeyPatch, name: str = "cluster.example.org") -> Site:
     from mpidl.security.authority import authority
+    from mpidl.security.identity import keystore
     from mpidl.security.identity.names import RULES, check_name
 
+    patch.setattr(keystore, "SCRYPT_COST", 1 << 4)  # each key file records its parameters
+    patch.setattr(keystore, "SCRYPT_PARALLEL", 1)
     site = Site(folder / "all", None)
     site.use(patch)
     site.folder.mkdir(mode=0o700)
