@@ -20,7 +20,7 @@ from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import META, Meta, NotAdmitted, PartChecksum, compute_digest
 from mpidl.checkpoint.file.reader import (
     check_digest,
-    check_kind,
+    check_trainable,
     damaged,
     open_array,
     open_checkpoint,
@@ -172,7 +172,7 @@ def _read_head(path: Path) -> _Head:
     """Read the metadata and dataset sizes, and check that checksums cover all data."""
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
-        check_kind(file, meta, path)
+        check_trainable(file, meta, path)
         arrays = {name: open_array(file, name, path) for name in file if name != META}
         datasets = {name: Dataset(item.size, item.dtype.str) for name, item in arrays.items()}
     covered = dict.fromkeys(datasets, 0)

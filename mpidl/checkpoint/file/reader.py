@@ -72,7 +72,7 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
     """
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
-        check_kind(file, meta, path, allow_quantized=inference)
+        check_trainable(file, meta, path, allow_quantized=inference)
         per_rank = {f"{OWN}{name}" for name in meta.own}
         datasets = {name: open_array(file, name, path) for name in file if name != META}
         buffers = {
@@ -97,7 +97,7 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
         raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
 
 
-def check_kind(file: Any, meta: Meta, path: Path, *, allow_quantized: bool = False) -> None:
+def check_trainable(file: Any, meta: Meta, path: Path, *, allow_quantized: bool = False) -> None:
     """Reject a quantized model or a file of frozen weights in place of a checkpoint."""
     if meta.quantized is not None and not allow_quantized:
         what = "is a quantized model, which only predicts and cannot be trained"
