@@ -46,8 +46,7 @@ from mpidl.checkpoint.retention import (
     set_aside_later,
     step_in_name,
 )
-from mpidl.checkpoint.snapshot.selection import Scattered, select, select_replica
-from mpidl.checkpoint.snapshot.snapshot import Snapshot
+from mpidl.checkpoint.snapshot.pieces import Scattered, Snapshot, select, select_replica
 from mpidl.checkpoint.stores.partner import PartnerStore
 from mpidl.former import provide_former_names
 

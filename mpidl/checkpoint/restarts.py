@@ -6,14 +6,51 @@ same step. A checkpoint with valid checksums can also contain the state that cau
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint
+from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step_in_name
+from mpidl.environment import SAVED
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files import write_file
 from mpidl.log import logger
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A checkpoint that a script has saved after `step` steps."""
+
+    step: int
+    path: Path
+
+    @property
+    def place(self) -> Path:
+        """The path that identifies the run: the directory of numbered files, else the file."""
+        return self.path.parent if step_in_name(self.path) >= 0 else self.path
+
+
+def note_saved(path: Path, step: int) -> None:
+    """Record a completed checkpoint, unless a later one of the same run is recorded."""
+    if not SAVED.value:
+        return
+    noted, new = read_saved(Path(SAVED.value)), Saved(step, path.absolute())
+    if noted is None or noted.place != new.place or noted.step < new.step:
+        with suppress(OSError):  # the checkpoint is there all the same
+            write_file(SAVED.value, f"{new.step} {new.path}\n".encode())
+
+
+def read_saved(file: Path) -> Saved | None:
+    """Return the checkpoint recorded in a file, or None if there is none."""
+    try:
+        match = re.fullmatch(r"(\d{1,18}) (\S.*)", file.read_text(errors="replace").strip())
+    except OSError:
+        return None
+    return Saved(int(match[1]), Path(match[2])) if match else None
+
 
 MOST_JOBS = 5  # jobs in a row
 ATTEMPTS = "attempts.json"

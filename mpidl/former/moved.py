@@ -55,7 +55,10 @@ mpidl.backend.tables.segment mpidl.backend.layer_table
 mpidl.backend.tables.sequence mpidl.backend.layer_table
 mpidl.checkpoint.code mpidl.checkpoint.origin
 mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
+mpidl.checkpoint.progress mpidl.checkpoint.restarts
 mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
+mpidl.checkpoint.snapshot.selection mpidl.checkpoint.snapshot.pieces
+mpidl.checkpoint.snapshot.snapshot mpidl.checkpoint.snapshot.pieces
 mpidl.checkpoint.stores.complete mpidl.checkpoint.stores.partner
 mpidl.cli.completion mpidl.cli.main
 mpidl.cli.plan_machine mpidl.cli.plan

@@ -20,10 +20,17 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
 from mpidl.log import logger
+from mpidl.own.execution import (
+    PrivatePackage,
+    execute_file,
+    execute_module,
+    extend_search_path,
+    find_module,
+    private_names,
+    public_name,
+)
 from mpidl.own.imports import INIT, Folders, ImportedFile, find_imports
-from mpidl.own.isolation import PrivatePackage, private_names, public_name
 from mpidl.own.local import is_installed
-from mpidl.own.modules import execute_file, execute_module, extend_search_path, find_module
 
 SUFFIX = ".py"
 Guard = Callable[[Path], AbstractContextManager[None]]
@@ -142,7 +149,7 @@ def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = 
         name: "file.py:name", relative to the working directory, or "package.module:name".
         setting: Setting that error messages name.
         guard: A block in which a file may be read.
-        import_packages: See `mpidl.own.modules.find_module`.
+        import_packages: See `mpidl.own.execution.find_module`.
 
     Raises:
         ConfigError: There is no such file.

@@ -113,9 +113,9 @@ def _records(folder: Path) -> Target:
     return Target([msgspec.json.encode(made)], read)
 
 
-@target("latest checkpoint of a script", "mpidl.checkpoint.progress")
+@target("latest checkpoint of a script", "mpidl.checkpoint.restarts")
 def _saved(folder: Path) -> Target:
-    from mpidl.checkpoint.progress import read_saved
+    from mpidl.checkpoint.restarts import read_saved
 
     return Target(
         [b"42 /home/me/checkpoints/step-00000042.h5\n"], by_file(folder / "a", read_saved)

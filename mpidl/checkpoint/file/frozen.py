@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from mpidl.checkpoint.file.format import SUFFIX, FrozenFile, PartChecksum, StateSpan
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.errors import CheckpointError
 
 FROZEN = "frozen"

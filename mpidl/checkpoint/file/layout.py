@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 import mpidl
 from mpidl.checkpoint.file.format import META, Meta, PartChecksum, compute_digest
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset
 from mpidl.collectives.schedule import segments
 from mpidl.data.storage import hdf5
 from mpidl.files import reserve

@@ -29,7 +29,7 @@ from mpidl.checkpoint.file.reader import (
     read_part,
 )
 from mpidl.checkpoint.retention import list_checkpoints, newest_intact
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset, Snapshot
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError

@@ -32,7 +32,7 @@ from mpidl.checkpoint.file.format import (
     StateSpan,
     compute_digest,
 )
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.collectives.schedule import segments
 from mpidl.comm import transport
 from mpidl.comm.context import Context

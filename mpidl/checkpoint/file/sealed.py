@@ -14,7 +14,7 @@ import numpy as np
 
 from mpidl.checkpoint.file.format import PartChecksum, compute_digest
 from mpidl.checkpoint.file.layout import add_meta, create, cut_blocks
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Snapshot
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.files import sync

@@ -20,10 +20,9 @@ from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import add_metadata, lay_out, write_pieces
 from mpidl.checkpoint.lock.file import RunLockError, verify_lock
-from mpidl.checkpoint.progress import note_saved
+from mpidl.checkpoint.restarts import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
-from mpidl.checkpoint.snapshot.selection import select
-from mpidl.checkpoint.snapshot.snapshot import Snapshot
+from mpidl.checkpoint.snapshot.pieces import Snapshot, select
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError, MpidlError, SecurityError
 from mpidl.files import partial_path, publish

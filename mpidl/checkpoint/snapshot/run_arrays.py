@@ -15,13 +15,14 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array
 from mpidl.checkpoint.file.format import AVERAGE, OWN, SHARED, Meta
-from mpidl.checkpoint.snapshot.selection import Scattered, select
-from mpidl.checkpoint.snapshot.snapshot import (
+from mpidl.checkpoint.snapshot.pieces import (
     ArrayPiece,
     Dataset,
+    Scattered,
     SlabPiece,
     Snapshot,
     distribute_pieces,
+    select,
 )
 from mpidl.collectives import all_gather
 from mpidl.collectives.schedule import block_range, segments

@@ -28,7 +28,7 @@ from mpidl.checkpoint.retention import (
     set_aside_later,
     step_in_name,
 )
-from mpidl.checkpoint.snapshot.snapshot import Dataset, Snapshot
+from mpidl.checkpoint.snapshot.pieces import Dataset, Snapshot
 from mpidl.checkpoint.stores.node_memory import local_disk
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig

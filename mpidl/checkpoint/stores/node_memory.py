@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 
 from mpidl.checkpoint.file.reader import damaged
-from mpidl.checkpoint.snapshot.snapshot import Contents, Snapshot
+from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, find_holders, load_complete
 from mpidl.collectives.shared import FOLDER
 from mpidl.comm import objects

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.checkpoint.snapshot.snapshot import Contents, Snapshot
+from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.errors import CheckpointError

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Snapshot, distribute_pieces
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot, distribute_pieces
 from mpidl.comm.context import Context
 from mpidl.distributed import values as plain
 from mpidl.errors import UNDECODABLE, CheckpointError

@@ -11,7 +11,7 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file import layout as blocks
-from mpidl.checkpoint.snapshot import selection
+from mpidl.checkpoint.snapshot import pieces as selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from tests.ranks.state.test_resume import STOP, folder, train  # noqa: F401

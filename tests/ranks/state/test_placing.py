@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot, distribute_pieces
 from mpidl.checkpoint.snapshot.run_arrays import Placement
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset, Snapshot, distribute_pieces
 from mpidl.models import build_layers
 from mpidl.nn import Model
 from mpidl.parallel.ranks import Division

@@ -15,8 +15,8 @@ from mpidl.checkpoint.file import layout as blocks
 from mpidl.checkpoint.file.loader import load_newest, load_snapshot
 from mpidl.checkpoint.file.writer import begin_writing
 from mpidl.checkpoint.retention import checkpoint_path
-from mpidl.checkpoint.snapshot import snapshot
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece, Dataset, Snapshot, distribute_pieces
+from mpidl.checkpoint.snapshot import pieces as snapshot
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot, distribute_pieces
 from mpidl.checkpoint.stores import partner
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey
 from mpidl.collectives.schedule import block_range

@@ -14,7 +14,8 @@ import mpidl
 from mpidl.config import ModelConfig
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.options import Place
-from mpidl.own import allowed, isolation
+from mpidl.own import allowed
+from mpidl.own import execution as isolation
 from mpidl.own.allowed import find_code, guarded, offer_copies
 from mpidl.own.copies import write_copies
 from tests.raising import raises

@@ -16,7 +16,7 @@ import pytest
 
 from mpidl.checkpoint.file.layout import write_pieces
 from mpidl.checkpoint.restarts import read_restarts
-from mpidl.checkpoint.snapshot.snapshot import ArrayPiece
+from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.checkpoint.stores.node_memory import agree_on_folder
 from mpidl.config import build_config
 from mpidl.errors import ConfigError, UnreadableError
