@@ -2,6 +2,9 @@
 
 Batch scripts restart a run after a crash (mpidl/cluster/train.sh), and some crashes recur at the
 same step. A checkpoint with valid checksums can also contain the state that causes the crash.
+
+For a Python script, `note_saved` records the latest checkpoint in the file `MPIDL_SAVED`. Its batch
+script (mpidl/cluster/program.sh) restarts it only if that file shows progress.
 """
 
 from __future__ import annotations

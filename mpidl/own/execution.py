@@ -1,7 +1,8 @@
-"""Executes a file and the user's files that it imports in a private package.
+"""Finds user modules without executing them, and executes exactly the content that was checked.
 
-Two models can then import different files of the same name in one process, and what runs is the
-content that was checked, even if an import happens long after the files were edited.
+A file and the user's files that it imports can run in a private package. Two models can then import
+different files of the same name in one process, and a late import still runs the checked content,
+even if the file has been edited since.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Partitions the state of a run among the ranks, so that each element is saved exactly once."""
+"""Snapshots: the in-memory form of a checkpoint, of which each rank holds some pieces.
+
+`select` partitions the state of a run among the ranks, so that each element is saved exactly once.
+`distribute_pieces` restores a run from the snapshots of all ranks, whether they come from a file or
+from memory. No rank needs the whole state.
+"""
 
 from __future__ import annotations
 
