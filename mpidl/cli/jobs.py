@@ -103,6 +103,6 @@ def describe(status: Status) -> str:
         f"{known if status.folder else f'a script without checkpoints; log: {status.log}'}"
     ]
     lines += [f"{'':<10} reason: {status.reason} (log: {status.log})"] if status.reason else []
-    lines += [f"{'':<10} job {status.later} went on from there"] if status.later else []
+    lines += [f"{'':<10} job {status.later} resumed it"] if status.later else []
     lines += [f"{'':<10} -> mpidl jobs {status.job} --continue"] if status.stopped else []
     return "\n".join(lines)

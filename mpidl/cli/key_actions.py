@@ -172,9 +172,7 @@ def revoke(args: RevokeKeys) -> Result:
         serials |= {certificate.serial_number for certificate in opened.issued(args.name)}
     with writing(opened.site):
         number = opened.revoke(serials, args.list_days)
-    line = (
-        f"{len(serials)} revoked; list number {number}: bring {opened.site / 'revoked.crl'} to all"
-    )
+    line = f"{len(serials)} revoked; list number {number}: distribute {opened.site / 'revoked.crl'}"
     return {"revoked": [f"{serial:040x}" for serial in sorted(serials)], "number": number} | {
         "lines": [line]
     }
@@ -223,7 +221,9 @@ def rotate(args: RotateKeys) -> Result:
         chains = enrolment.rotate(opened, folder, asked)
         number = opened.revoke(before, args.list_days) if args.revoke else None
     result = _issued(chains, folder) | {"revoked": number}
-    result["lines"] += [f"  all before are revoked: list number {number}"] if args.revoke else []
+    result["lines"] += (
+        [f"  the earlier certificates are revoked: list number {number}"] if args.revoke else []
+    )
     return result
 
 
@@ -249,7 +249,7 @@ def renew_root(args: RenewRoot) -> Result:
     if args.end_former:
         with writing(opened.site):
             number = authority.end_former(opened, args.list_days)
-        line = f"the former root is revoked: bring {opened.site} to all (list number {number})"
+        line = f"the previous root is revoked: distribute {opened.site} (list number {number})"
         return {"number": number, "lines": [line]}
     policy = policy_file()
     if signature_file(policy).exists():
@@ -262,9 +262,9 @@ def renew_root(args: RenewRoot) -> Result:
     return {
         "root": fingerprint(renewed.root),
         "lines": [
-            f"bring {renewed.site} to all; SHA-256 of the new root: {fingerprint(renewed.root)}",
+            f"distribute {renewed.site}; SHA-256 of the new root: {fingerprint(renewed.root)}",
             "certificates of the former root are valid until 'mpidl keys renew-root --end-former':",
-            "  before that, let everybody have new ones ('mpidl keys rotate')",
+            "  reissue all certificates before then ('mpidl keys rotate')",
         ],
     }
 

@@ -301,7 +301,7 @@ def _print_calculation(work: Work, step: Step) -> None:
         f"\ncalculation for {step.ranks} ranks: {compute:g} ms of compute on average, with a "
         f"spread of {100 * work.spread:.2g} %,\n"
         f"  are {slowest:.2f} ms on the slowest rank, for which all wait;\n"
-        f"  {step.buckets} bucket(s) of {step.bucket_bytes / 1e6:.1f} MB leave {start};\n"
+        f"  {step.buckets} bucket(s) of {step.bucket_bytes / 1e6:.1f} MB are sent {start};\n"
         f"  each takes {1e3 * step.bucket_seconds:.2f} ms ({step.algorithm}), "
         f"all of them {1e3 * step.communication:.2f} ms, "
         f"of which {1e3 * step.exposed:.2f} ms are exposed;\n"

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from mpidl.nn import Layer
     from mpidl.task import Task
 
-Shape = tuple[int, ...]
 LOGITS = "cross_entropy"  # the only loss that supports logits sharded over ranks
 
 
@@ -71,7 +70,7 @@ def _find_model(config: Config, task: Task) -> Callable[[], list[Layer]]:
     """Return a factory for the model's layers, with an output size that fits the task."""
     model, shape = config.model, task.input_shape
     options = asdict(model.options)
-    output: Shape = ()
+    output: tuple[int, ...] = ()
     for outputs in task.output_sizes:
         output = declare_layers(model.chosen(shape, outputs, **options), shape)[1][-1]
         if task.fits(output):

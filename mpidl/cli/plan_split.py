@@ -87,13 +87,13 @@ def _print_ways(ways: list[MeshPlan], possible: list[MeshPlan], rows: int) -> No
         step = f"{1e3 * way.seconds:>7.1f} ms {100 * way.bubble:>4.0f}%"
         print(f"{sizes}  {step}  {memory:>10}  {sent or 'nothing'}")
     if len(possible) > rows:
-        print(f"{len(possible) - rows} slower way(s) are not shown: see --rows")
+        print(f"{len(possible) - rows} slower layout(s) are not shown: see --rows")
     for reason, count in Counter(way.refused for way in ways if way.refused).most_common(rows):
         print(f"{count} impossible: {reason}")
     if possible:
         _print_best(ways, possible[0])
     else:
-        print("no way is possible: use more ranks, a smaller batch or recomputation of activations")
+        print("no layout fits: use more ranks, a smaller batch or activation checkpointing")
 
 
 def size(count: float) -> str:
@@ -109,7 +109,7 @@ def _print_best(ways: list[MeshPlan], best: MeshPlan) -> None:
     """Print the time and memory of the best layout, and its [parallel] settings."""
     parts = ", ".join(f"{1e3 * seconds:.1f} ms {name}" for name, seconds in best.parts.items())
     memory = best.memory
-    print(f"\nthe fastest way that fits: {parts};")
+    print(f"\nthe fastest layout that fits: {parts};")
     print(
         f"  {size(memory.parameters)} of parameters and gradients, {size(memory.state)} of "
         f"optimizer state, {size(memory.activations)} of activations on a rank;"
@@ -124,7 +124,7 @@ def _compare_with_replicas(ways: list[MeshPlan], best: MeshPlan) -> str:
     """Describe the gain of the best layout over pure data parallelism."""
     replicas = next(way for way in ways if way.mesh.model == 1)
     if replicas is best:
-        return "dividing the model would only add messages: it fits on each rank"
+        return "model parallelism would only add communication: the model fits on each rank"
     if replicas.refused:
-        return f"whole models on all ranks are impossible: {replicas.refused}"
-    return f"{replicas.seconds / best.seconds:.2f} times as fast as whole models on all ranks"
+        return f"pure data parallelism is impossible: {replicas.refused}"
+    return f"{replicas.seconds / best.seconds:.2f} times as fast as pure data parallelism"

@@ -93,7 +93,7 @@ class QuantizeCommand(Command, frozen=True):
         if context.is_root and not self.json:
             _print(self.out, scores, speeds, sizes)
             for name, (perplexity, rate) in generation.items():
-                print(f"texts, {name}: perplexity {perplexity:.4g}; {rate:,.0f} tokens/s")
+                print(f"generation, {name}: perplexity {perplexity:.4g}; {rate:,.0f} tokens/s")
         return result
 
 

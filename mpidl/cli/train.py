@@ -251,6 +251,6 @@ def describe_report(report: dict[str, Any]) -> str:
     if "gradient_noise_scale" in report:
         parts.append(
             f"gradient noise scale {report['gradient_noise_scale']:,.0f} samples: larger global "
-            "batches than that bring little"
+            "batches give diminishing returns"
         )
     return "; ".join(parts)

@@ -47,14 +47,14 @@ class WhyCommand(Command, frozen=True):
         job_folders = jobs(run_folder)
         if not 0 <= self.job < len(job_folders):
             raise DataError(
-                f"has records of {len(job_folders)} job(s)",
+                f"has flight records of only {len(job_folders)} job(s)",
                 file=run_folder,
                 remedy="name the folder train.output of a run; its jobs are counted back from 0",
             )
         folder = job_folders[-1 - self.job]
         flights, runs = look(folder)
         if not flights:
-            raise DataError("holds no record of a rank", file=folder)
+            raise DataError("contains no flight records", file=folder)
         verdict = diagnose(flights, runs=runs)
         if not self.json:
             _print(verdict, flights)

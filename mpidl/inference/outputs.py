@@ -6,20 +6,20 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
+from mpidl.inference.inputs.ids import Columns
 from mpidl.registry import Registry
 from mpidl.task.classification import softmax
 
 if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
-Columns = dict[str, NDArray[Any]]
 SETTING = "--output"
 DEFAULT = "predictions"
 

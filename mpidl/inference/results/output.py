@@ -16,10 +16,9 @@ from numpy.typing import NDArray
 from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, partial_path, publish, publish_new, writing
-from mpidl.inference.inputs.ids import KEY, SAMPLE
+from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.storage import SealFor, choose_protection, write_stream
 
-Columns = dict[str, NDArray[Any]]
 HDF5, TABLE = ".h5", ".csv"
 ABOUT = "prediction"  # HDF5 attribute with JSON metadata on the model, data and outputs
 MOST_BYTES = 256 << 20  # size limit of CSV and NPZ output

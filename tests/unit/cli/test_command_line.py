@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.cli import main as command_line
 from mpidl.cli.command import Command
-from mpidl.cli.main import main
+from mpidl.cli.main import main, parse
 from tests.raising import REMEDY
 
 
@@ -153,3 +153,13 @@ def test_what_summary_refuses(args: list[str], capsys: pytest.CaptureFixture[str
     assert main(["summary", "mlp", "--input", "28", *args]) == 1
     err = capsys.readouterr().err
     assert args[0] in err and REMEDY in err
+
+
+def test_standard_aliases_set_the_same_options() -> None:
+    for words, old, new, value in (
+        (["generate", "run", "--prompt", "a"], "--texts", "--num-samples", "3"),
+        (["plan"], "--unlike", "--heterogeneous", "8x250,4x750"),
+    ):
+        command = parse([*words, new, value])[1]
+        assert command == parse([*words, old, value])[1] != parse(words)[1]
+        assert command.DUTY is command.ACCESS
