@@ -56,7 +56,7 @@ class Run:
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, model="mlp", epochs=5, verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> run.classes.tolist()
         ['high', 'low']
         >>> run.evaluate(x, y)["accuracy"]
@@ -388,7 +388,7 @@ def fit(
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> run = mpidl.fit(x, y, model="mlp", epochs=5, verbose=False)
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> run.predict([[1.0], [-1.0]]).tolist()
         ['high', 'low']
     """
@@ -417,9 +417,9 @@ def load(path: Path | str) -> Run:
     Example:
         >>> import mpidl
         >>> x, y = [[-1.0], [1.0]] * 50, ["low", "high"] * 50
-        >>> _ = mpidl.fit(x, y, model="mlp", epochs=5, output="runs/signs", verbose=False)
-        >>> mpidl.load("runs/signs").predict([[1.0]]).tolist()
-        ['high']
+        >>> _ = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, output="runs/signs", verbose=False)
+        >>> mpidl.load("runs/signs").predict([[-1.0]]).tolist()
+        ['low']
     """
     with python_errors(single_rank=True):
         return Run(expand_path(str(path), "path"))

@@ -63,7 +63,8 @@ class Predictor:
     Example:
         >>> import numpy as np
         >>> import mpidl
-        >>> run = mpidl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, epochs=5, verbose=False)
+        >>> x, y = [[-1.0], [1.0]] * 50, [0, 1] * 50
+        >>> run = mpidl.fit(x, y, optim={"lr": 0.1}, epochs=5, verbose=False)
         >>> predictor = mpidl.Predictor(run.path)
         >>> predictor.predict({"features": np.float32([[1.0], [-1.0]])})["label"].tolist()
         [1, 0]

@@ -78,7 +78,7 @@ def test_labels_without_use_are_refused(
 
 @pytest.mark.parametrize(
     ("given", "message"),
-    [(["a", None], "sample 1"), (["a", 1, None], "beside"), ("a", "no samples")],
+    [(["a", None], "sample 1"), (["a", 1, None], "mixes"), ("a", "no samples")],
 )
 def test_what_are_no_labels(given: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):

@@ -100,7 +100,7 @@ def test_every_layer_and_every_task_has_a_converter() -> None:
             checked |= {type(inner) for inner in layer.walk()}
     ours = {kind for kind in CONVERTERS if kind.__module__.startswith("mpidl.")}
     assert checked == ours
-    assert {TASKS[name] for name in TASKS} == set(INPUTS) == set(PREDICTORS)
+    assert {TASKS[name] for name in TASKS if name != "custom"} == set(INPUTS) == set(PREDICTORS)
 
 
 @pytest.mark.parametrize("name", sorted(MODELS))

@@ -32,6 +32,7 @@ def predictor(spec: InputSpec, layers: list[Any], shape: tuple[int, ...]) -> Any
         inputs=Inputs(task, model),
         through=model,
         shape=model.output_shape,
+        reject_custom=lambda action: None,
     )
     found.outputs = lambda arrays, out=None: Predictor.outputs(found, arrays, out)
     found.activations = lambda arrays, layer: Predictor.activations(found, arrays, layer)

@@ -118,7 +118,7 @@ def test_names_that_are_no_unicode(tmp_path: Path) -> None:
     stop: Any = SimpleNamespace(stop_requested=False)
     for _ in range(2):
         (tmp_path / STOP).unlink(missing_ok=True)
-        Watch(job, Inbox(tmp_path, tmp_path, settle=0), tmp_path, ".h5", str).run(stop)
+        Watch(job, Inbox(tmp_path, tmp_path, settle=0), tmp_path, ".h5").run(stop)
     found = {record.file: record.status for record in read_report(tmp_path / REPORT)}
     assert found == {r"m\udcfc.npz": "done", r"bad\udcfc.npz": "failed"}
     assert names(Inbox(tmp_path, tmp_path, settle=0)) == []
