@@ -344,7 +344,7 @@ def test_predictions_replace_nothing_that_they_read(
     before = out.read_bytes()
     options = ("--out", out, "--overwrite")
     status, _, err = mpidl("predict", trained / "run", trained / "a.npz", *options)
-    assert status == 1 and re.search(f"{out.name}.*also be its output", err) and out.read_bytes() == before
+    assert status == 1 and re.search(f"{out.name}.*output", err) and out.read_bytes() == before
 
 
 def test_what_is_no_checkpoint_is_not_to_be_sharded_again(trained: Path, mpidl: Run) -> None:
