@@ -59,7 +59,7 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
     ): "config:OptimConfig: 'name'.* 3.* 2",
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
-    ("environment.py", '"MPIDL_GUARD", "auto"', '"MPIDL_GUARD", "on"'): "env MPIDL_GUARD: is 'on'",
+    ("environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
 }
 
 

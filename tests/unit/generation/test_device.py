@@ -27,7 +27,7 @@ WAYS = (
 HOST = {heads: host_model(heads=heads) for heads in (2, 4)}
 
 
-@pytest.fixture(params=[4, 2], ids=["plain", "tensor cores"])
+@pytest.fixture(params=[4, pytest.param(2, marks=pytest.mark.full)], ids=["plain", "tensor cores"])
 def model(gpu_ops: Any, request: pytest.FixtureRequest) -> Model:
     """One of `HOST` on the GPU; heads of 16 elements fit the tensor cores."""
     heads = request.param

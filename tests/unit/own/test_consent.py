@@ -81,6 +81,7 @@ def forge(model):
     ckpt.save_file(Path("forged.h5"), meta, saved.buffers, mpidl.init())
 
 
+@pytest.mark.quick("{'name': 'other.py:net'}", "{'name': 'mlp', 'code': 'other.py:net'}")
 @pytest.mark.parametrize(
     "model",
     [

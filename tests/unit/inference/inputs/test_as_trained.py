@@ -89,7 +89,10 @@ def normal(*shape):
     return np.random.default_rng(0).normal(size=(len(ROWS), *shape)).astype(np.float32)
 
 
-@pytest.mark.parametrize("model", [MLP, 'name = "resnet"\ndepth = 10\nwidth = 4'])
+@pytest.mark.quick("resnet")
+@pytest.mark.parametrize(
+    "model", [MLP, 'name = "resnet"\ndepth = 10\nwidth = 4'], ids=["mlp", "resnet"]
+)
 def test_photos_are_scaled_as_in_training(run, model):
     image = pytest.importorskip("PIL.Image")
     for number, pixels in enumerate((normal(24, 32, 3)[:16] * 40 + 128).astype(np.uint8)):
