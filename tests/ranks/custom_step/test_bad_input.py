@@ -25,7 +25,7 @@ def fails(train, kind, module="Broken", /, **sections):
         ("nan", NumericsError, "'ratio'"),
         ("raises", MpidlError, 'raise KeyError("unknown species")'),
         pytest.param("exits", MpidlError, "SystemExit", marks=full),
-        pytest.param("none", ConfigError, "step 2", marks=full),
+        pytest.param("none", ConfigError, "training_step, step ", marks=full),
         pytest.param("lengths", ConfigError, "terms", marks=full),
         pytest.param("gathers", ConfigError, "step.gather", marks=full),
         pytest.param("shape", ConfigError, "shape", marks=full),

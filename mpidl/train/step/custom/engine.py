@@ -291,7 +291,7 @@ class CustomStep(TrainingStep):
         if state[1] != 1:
             raise diverged((PassEvent.RETURN, 1), state, micro_pass.step_pass.where)
         if self._exchange.is_expected:
-            self._exchange.agree(state, self._where)
+            self._exchange.agree(state, micro_pass.step_pass.where)
         self._end_forward()
         return micro_pass
 
