@@ -94,10 +94,14 @@ class Hosts:
         """Delay both directions of a host's link."""
         return self._fault("wirefilter", host, "delay", milliseconds, *([jitter] if jitter else []))
 
-    @contextmanager
-    def _fault(self, tool: str, host: int, what: str, *values: int) -> Iterator[None]:
+    def _fault(self, tool: str, host: int, what: str, *values: int) -> AbstractContextManager[None]:
+        """Skip the test at once if the tool is missing; the fault begins when it is entered."""
         if shutil.which(tool) is None:
             pytest.skip(f"{tool} is not installed (nftables, vde2, vde-wirefilter)")
+        return self._healing(host, what, *values)
+
+    @contextmanager
+    def _healing(self, host: int, what: str, *values: int) -> Iterator[None]:
         self.fault(what, host, *values)
         try:
             yield

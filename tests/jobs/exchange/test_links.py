@@ -1,6 +1,6 @@
 """Trainings between hosts whose links are slow to answer, lossy or cut.
 
-`make test` plays the first row, `make test-links` all of them.
+`make test-rest` plays the first row, `make test-links` all of them.
 """
 
 from __future__ import annotations
@@ -109,13 +109,14 @@ def play(row: Row, hosts: Hosts, folder: Path) -> tuple[Job, float]:
     sets = (f"train.epochs={row.epochs}", "sync.watchdog=15", *row.settings)
     options = [word for text in sets for word in ("--set", text)]
     command = ["mpidl", "train", str(folder / "run.toml"), "--json", *options]
+    planned = [fault(hosts) for fault in row.faults]  # may skip, so it comes before the job
     with ExitStack() as faults, ThreadPoolExecutor(1) as pool:
         if row.step:
             job = pool.submit(hosts.run, 2, *command, **KEEPALIVE)
             wait_until(lambda: steps(folder) >= row.step, job.done)
         begun = time.monotonic()
-        for fault in row.faults:
-            faults.enter_context(fault(hosts))
+        for fault in planned:
+            faults.enter_context(fault)
         if not row.step:
             job = pool.submit(hosts.run, 2, *command, **KEEPALIVE)
         if row.seconds:
