@@ -222,7 +222,7 @@ def check_same_parameters(model: Model, other: Model) -> None:
 
 def _parts_refused(name: str, shape: Shape, why: str) -> ConfigError:
     return ConfigError(
-        f"{name!r} cannot be trained on parts of samples, of shape {shape}: {why}",
+        f"{name!r} cannot be trained on patches of shape {shape}: {why}",
         setting="augment.patch",
         remedy="choose a fully convolutional model (unet, resnet18, fno with "
         "model.coordinates = false), or another size",

@@ -266,8 +266,8 @@ class TrainConfig(Section, frozen=True):
         global_batch: Global batch size: samples per optimizer step, summed over all ranks.
         micro_batches: Gradient accumulation: the global batch is split into this many
             micro-batches, counted over all ranks. Must be a power of two. More micro-batches need
-            less activation memory. Results are bitwise identical for all rank counts that divide
-            it.
+            less activation memory. With the allreduce strategy, results are bitwise identical for
+            all rank counts that divide it.
         precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
             stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
             and uses loss scaling.

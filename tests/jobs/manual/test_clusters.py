@@ -21,9 +21,11 @@ SCRIPT = "import sys; print('arguments:', sys.argv[1:])"
 IDENTICAL_NODES = """
 import sys
 if "mpidl.cluster.probe.job" in sys.orig_argv:
-    from mpidl.cluster.probe import measure
-    measure.gflops = lambda: 123.0
-    measure._one_way = lambda context, other, nbytes, leads: 1e-6 + nbytes / 1e10
+    import runpy
+    from mpidl.cluster.probe import job
+    job.gflops = lambda: 123.0
+    job._one_way = lambda context, other, nbytes, leads: 1e-6 + nbytes / 1e10
+    runpy._run_module_as_main = lambda *_: job.main(*sys.argv[1:])  # not a fresh copy of it
 """
 
 

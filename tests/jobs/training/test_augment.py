@@ -74,4 +74,4 @@ def test_what_does_not_fit_is_refused_on_all_ranks(run_folder: Path) -> None:
     job = mpidl(2, "train", str(config), "--set", "augment.crop.padding=10")
     assert job.status != 0 and has_line(job.err, "augment.crop", "10 pixels")
     job = mpidl(2, "train", str(config), "--set", "augment.patch.size=[4,4]")
-    assert job.status != 0 and "patches" in job.err
+    assert job.status != 0 and "augment.patch" in job.err

@@ -72,7 +72,7 @@ def test_a_bar_on_a_terminal(terminal: int) -> None:
     progress.say("a message")
     progress.close()
     shown = ""
-    while "a message" not in shown:  # a terminal passes on what it gets bit by bit
+    while "a message" not in shown or "100%" not in shown:  # a terminal delivers it in pieces
         shown += os.read(terminal, 10_000).decode()
     assert "sharding: 100%" in shown
 

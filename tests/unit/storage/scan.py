@@ -52,6 +52,7 @@ class Scanner:
         expected = any(fnmatch(path.name, name) or fnmatch(path, name) for name in PLAIN)
         # The ranks of a prediction fill a plain HDF5 container with encrypted chunks
         expected |= b"sealed header" in content
+        expected |= ".partial.parts" in str(path)  # encrypted chunks of ragged predictions
         if any(secret in content for secret in self._secrets) or (content and not expected):
             self._leaks.append(str(path.relative_to(self.root)))
 
