@@ -138,13 +138,13 @@ class _FormerPackage:
 
 
 class _FormerModules:
-    """Fallback import hook for deprecated module paths; see `mpidl.former.modules`."""
+    """Fallback import hook for deprecated module paths; see `mpidl.compat.modules`."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
         if not name.startswith("mpidl.") or name.startswith("mpidl._"):
             return None
-        from mpidl.former.modules import find_module
+        from mpidl.compat.modules import find_module
 
         return find_module(name)
 

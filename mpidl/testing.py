@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Ops
-from mpidl.former import with_former_arguments
+from mpidl.compat import with_former_arguments
 from mpidl.nn import Layer, Model
 
 Vector = NDArray[np.float64]

@@ -7,7 +7,7 @@
 | | cluster.toml; mpidl.environment |
 | docs/reference/formats.md | the importers of raw data |
 | docs/reference/models.md | mpidl.task.metrics; what the observers of a run are told |
-| docs/reference/compatibility.md | mpidl.migrations, mpidl.former |
+| docs/reference/compatibility.md | mpidl.migrations, mpidl.compat |
 | docs/evidence/performance.md | scripts/published.py |
 | docs/architecture.md | the docstrings of the packages |
 | kernels/README.md | mpidl.backend.table |
@@ -39,12 +39,12 @@ from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.cluster.script import sample_script
+from mpidl.compat.rows import Call
+from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.config import Config
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import STATUSES
-from mpidl.former.rows import Call
-from mpidl.former.tables import CALLS, NAMES, names_of
 from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
 from mpidl.registry import Choice, Selection

@@ -4,7 +4,7 @@
 function that others import by its name; one that is always called with its module before it, as in
 `envelope.parse(text)`, is named by both. Not counted are
 
-- what earlier releases had under these names: `mpidl.former`, `mpidl.migrations`, `former.py`;
+- what earlier releases had under these names: `mpidl.compat`, `mpidl.migrations`, `former.py`;
 - functions of `mpidl.backend`: a kernel is called alike in its contract, versions and examples;
 - names that are public in several packages (`tests.interface`), as `mpidl.collectives` and
   `mpidl.distributed` have `all_reduce`: programs use them.

@@ -28,23 +28,23 @@ from mpidl.api.settings import (
     split_callbacks,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
-from mpidl.assembly.custom.build import is_custom
-from mpidl.assembly.datasets import DatasetObject, check_supported, open_reader, open_split
-from mpidl.assembly.own_model import is_module
 from mpidl.comm.context import Context, init
+from mpidl.compat import provide_former_names
 from mpidl.config import Config, TrainConfig
 from mpidl.config.inputs import make_relative
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
-from mpidl.former import provide_former_names
 from mpidl.log import logger
+from mpidl.modeling.custom.build import is_custom
+from mpidl.modeling.datasets import DatasetObject, check_supported, open_reader, open_split
+from mpidl.modeling.own_model import is_module
 from mpidl.options import Place
-from mpidl.own.code import is_code
 from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security
 from mpidl.task.spec import CUSTOM
 from mpidl.train.feed.custom_data import compare_ranks, describe_training
+from mpidl.usercode.code import is_code
 
 
 def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:

@@ -14,12 +14,6 @@ from typing import Any
 import numpy as np
 
 from mpidl.api.settings import WHERE
-from mpidl.assembly.build import build_for_data
-from mpidl.assembly.custom.batches import BatchSource
-from mpidl.assembly.custom.build import build_step_model, is_custom
-from mpidl.assembly.datasets import open_reader, open_split
-from mpidl.assembly.inputs import choose_task
-from mpidl.assembly.samples import read_first_inputs
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm.context import single_rank
 from mpidl.config import Config
@@ -28,6 +22,12 @@ from mpidl.data.admission import open_signed
 from mpidl.data.custom.dataset import user_code_error
 from mpidl.data.custom.names import find_object
 from mpidl.log import logger, route_messages
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.custom.batches import BatchSource
+from mpidl.modeling.custom.build import build_step_model, is_custom
+from mpidl.modeling.datasets import open_reader, open_split
+from mpidl.modeling.inputs import choose_task
+from mpidl.modeling.samples import read_first_inputs
 from mpidl.models.weights.formats import Tensors
 from mpidl.models.weights.module import find_module_source
 from mpidl.models.weights.safetensors import save_module_tensors

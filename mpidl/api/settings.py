@@ -12,7 +12,6 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from msgspec.structs import asdict
 
-from mpidl.assembly.own_model import is_module, name_model
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, OptimConfig, build_config
 from mpidl.config.inputs import EXPANDED, WRITER
@@ -21,13 +20,14 @@ from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
+from mpidl.modeling.own_model import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
-from mpidl.own.code import is_code
-from mpidl.own.signature import parameters_of
 from mpidl.paths import expand_settings
 from mpidl.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
+from mpidl.usercode.code import is_code
+from mpidl.usercode.signature import parameters_of
 
 Tree = dict[str, Any]
 WHERE = "mpidl.fit"

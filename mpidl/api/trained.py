@@ -15,7 +15,6 @@ from mpidl.api.inputs.arrays import FEATURES, Features, read_features
 from mpidl.api.inputs.datasets import open_object
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, read_labels, typed
 from mpidl.api.inputs.samples import Pair, check_complete, take_column
-from mpidl.assembly.evaluate import pass_size
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays
@@ -30,6 +29,7 @@ from mpidl.inference.inputs.samples import (
     open_samples,
 )
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.evaluate import pass_size
 from mpidl.task import FieldSpec, InputSpec
 
 

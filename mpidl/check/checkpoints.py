@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.evaluate import CheckedReader
 from mpidl.check.causes import Cause
 from mpidl.check.compare import ROUNDING, compare_exactly, compare_tensors
 from mpidl.check.findings import CheckResult, Difference
@@ -23,6 +22,7 @@ from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.task import Task
 from mpidl.task.custom import CustomTask
@@ -158,7 +158,7 @@ def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
 
 def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
     """Take the terms of an evaluation of the first held-out samples as the outputs."""
-    from mpidl.assembly.custom.evaluate import evaluate_steps
+    from mpidl.modeling.custom.evaluate import evaluate_steps
 
     trainer = trial.trainer
     if trainer.parts.evaluator is None:

@@ -31,11 +31,11 @@ from mpidl.check.trials import (
 )
 from mpidl.errors import MpidlError
 from mpidl.nn import Dropout
-from mpidl.own.code import is_code
 from mpidl.task import AUTO
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 from mpidl.train.optimization.module_optimizers import PhasedStep
+from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.check.pytorch.custom import PlainSteps

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.assembly.build import fill_model
 from mpidl.check.steps import StepCapture, StepInput, TakenStep, Tensors, split_flat
 from mpidl.comm import phases
 from mpidl.comm.context import Context
@@ -22,12 +21,13 @@ from mpidl.config.load import build_config
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.log import current_writer
-from mpidl.own.allowed import agreed
+from mpidl.modeling.build import fill_model
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.step.engine import StepBatch
 from mpidl.train.trainer import Trainer
+from mpidl.usercode.allowed import agreed
 
 
 @contextmanager

@@ -48,7 +48,7 @@ from mpidl.checkpoint.retention import (
 )
 from mpidl.checkpoint.snapshot.pieces import Scattered, Snapshot, select, select_replica
 from mpidl.checkpoint.stores.partner import PartnerStore
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 
 __all__ = [
     "BEST",

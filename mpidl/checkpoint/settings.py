@@ -8,13 +8,13 @@ from typing import Any
 from mpidl.checkpoint.file.format import Meta
 from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
-from mpidl.own.allowed import distrust, offer_copies
+from mpidl.usercode.allowed import distrust, offer_copies
 
 
 def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
     """Return the settings tree of a checkpoint, with the inputs at their current locations.
 
-    Code that the tree names runs only with the user's consent, see `mpidl.own.allowed`.
+    Code that the tree names runs only with the user's consent, see `mpidl.usercode.allowed`.
     """
     run = run_directory(checkpoint)
     offer_copies(run / "code")

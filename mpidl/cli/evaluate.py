@@ -68,8 +68,8 @@ def _evaluate(
     args: EvaluateCommand, context: Context, predictor: Predictor, ranks: Context
 ) -> dict[str, Any]:
     """Evaluate the model, splitting the data over the data-parallel context `ranks`."""
-    from mpidl.assembly.evaluate import evaluate
     from mpidl.inference.inputs.datasets import DataChoice
+    from mpidl.modeling.evaluate import evaluate
 
     task = args.audit
     task.add_file("model.loaded", predictor.path)

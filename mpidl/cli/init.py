@@ -115,10 +115,10 @@ def _check_arguments(args: InitCommand) -> None:
 
 def _write_custom(args: InitCommand) -> JsonObject:
     """Write the configuration of a module with `training_step`."""
-    from mpidl.assembly.custom.build import build_step_model, is_custom, step_layer
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
     from mpidl.config.suggest import suggest_custom, write_toml
+    from mpidl.modeling.custom.build import build_step_model, is_custom, step_layer
 
     data, ranks = _name_data(args), args.ranks or 2
     config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
@@ -147,8 +147,8 @@ def _write_custom(args: InitCommand) -> JsonObject:
 
 def _count_samples(config: Config) -> int:
     """Return the length of the training data, or 0 if its class needs arguments."""
-    from mpidl.assembly.datasets import open_split
     from mpidl.data.schema.manifest import load_manifest
+    from mpidl.modeling.datasets import open_split
 
     if "train" not in config.data.custom_splits:
         return sum(load_manifest(folder).samples for folder in config.data.folders)
@@ -245,11 +245,11 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     Raises:
         MpidlError: The settings do not match the data.
     """
-    from mpidl.assembly.build import build_for_data
-    from mpidl.assembly.inputs import Inputs, choose_task
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
     from mpidl.data.schema.manifest import load_manifest
+    from mpidl.modeling.build import build_for_data
+    from mpidl.modeling.inputs import Inputs, choose_task
     from mpidl.train.feed.augmentation import augment
 
     config = build_config(tomllib.loads(text), where, note=notes.append)

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from mpidl.assembly.custom.build import is_custom
-from mpidl.assembly.inputs import choose_task
 from mpidl.config import Config, build_config
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
+from mpidl.modeling.custom.build import is_custom
+from mpidl.modeling.inputs import choose_task
 from mpidl.nn.model import declare_layers
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES, check_plan

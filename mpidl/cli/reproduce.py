@@ -116,8 +116,8 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     from mpidl.config import build_config
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
-    from mpidl.own.allowed import distrust
     from mpidl.paths import expand_settings
+    from mpidl.usercode.allowed import distrust
 
     chosen = provenance.chosen
     tree = distrust(chosen.configuration)

@@ -9,11 +9,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from mpidl.assembly.build import build_for_data
-from mpidl.assembly.custom.build import build_step_model, is_custom
-from mpidl.assembly.custom.settings import check_settings, check_standard
-from mpidl.assembly.datasets import check_supported, open_collate, open_reader, open_split
-from mpidl.assembly.inputs import choose_task
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
@@ -24,6 +19,11 @@ from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.custom.build import build_step_model, is_custom
+from mpidl.modeling.custom.settings import check_settings, check_standard
+from mpidl.modeling.datasets import check_supported, open_collate, open_reader, open_split
+from mpidl.modeling.inputs import choose_task
 from mpidl.task import regrid
 
 FLOAT = 4  # bytes: parameters and optimizer state stay float32

@@ -19,7 +19,7 @@ from mpidl.collectives.api import (
     send,
 )
 from mpidl.collectives.group import Group, get_group
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 
 __all__ = [
     "Group",

@@ -36,8 +36,8 @@ from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.journal import signature
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import array_module, host_view, is_device
+from mpidl.compat import with_former_arguments
 from mpidl.errors import CollectiveError
-from mpidl.former import with_former_arguments
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -23,9 +23,9 @@ from mpidl.comm.binding import Cores
 from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS
+from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL
 from mpidl.errors import LOST, ConfigError, MpidlError, SecurityError, wrap
-from mpidl.former import with_former_names
 from mpidl.log import logger, print_traceback
 
 if TYPE_CHECKING:

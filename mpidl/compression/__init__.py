@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Place, Section
 from mpidl.registry import Choice, Registry

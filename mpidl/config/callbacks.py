@@ -8,8 +8,8 @@ from typing import Any, Literal
 from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, Rate, Section
-from mpidl.own.allowed import find_code
-from mpidl.own.code import Code, is_code
+from mpidl.usercode.allowed import find_code
+from mpidl.usercode.code import Code, is_code
 
 CALLBACKS = "train.callbacks"
 _codes: dict[tuple[str, str], Code] = {}  # by name and checksum: what was checked is what runs

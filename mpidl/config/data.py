@@ -12,8 +12,8 @@ from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dat
 from mpidl.data.storage.locations import has_secret
 from mpidl.errors import ConfigError
 from mpidl.options import Place, Positive, Rate, Section
-from mpidl.own.allowed import DATA_CODE_KEYS, find_code, is_agreed
-from mpidl.own.code import Code
+from mpidl.usercode.allowed import DATA_CODE_KEYS, find_code, is_agreed
+from mpidl.usercode.code import Code
 
 Split = Literal["validation", "test"]
 MAX_WORKERS = 1024

@@ -38,14 +38,14 @@ from mpidl.fault import FaultConfig
 from mpidl.files import read_toml
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.options import Place, Section
-from mpidl.own.allowed import agreed, distrust, guarded
-from mpidl.own.code import Code
 from mpidl.parallel.section import ParallelConfig
 from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
 from mpidl.sync import AsynchronousStrategy, RunInfo
 from mpidl.task import AUTO, check_loss
+from mpidl.usercode.allowed import agreed, distrust, guarded
+from mpidl.usercode.code import Code
 
 Note = Callable[[str], None]
 DIGITS = "0123456789"

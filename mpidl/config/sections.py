@@ -28,11 +28,11 @@ from mpidl.options import (
     Share,
     check_keys,
 )
-from mpidl.own.code import is_code
-from mpidl.own.registry import OpenChoice
 from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
 from mpidl.task import AUTO, TaskConfig
+from mpidl.usercode.code import is_code
+from mpidl.usercode.registry import OpenChoice
 
 MOST_EMPTY = 1024  # limit on micro-batches if some of them would be empty
 MOST_LAYERS = 100_000  # even tiny layers take time to build

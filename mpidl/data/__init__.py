@@ -1,11 +1,11 @@
 """Sharded datasets: reading, sampling and loading. The subpackages import and write them."""
 
+from mpidl.compat import with_former_names
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard
 from mpidl.data.storage.reader import Reader
-from mpidl.former import with_former_names
 
 __all__ = ["Batch", "Field", "LaneSampler", "Loader", "Manifest", "Reader", "Shard"]
 

@@ -12,12 +12,12 @@ from mpidl.collectives import Group, checks
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.transport import array_module
+from mpidl.compat import with_former_arguments
 from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
 from mpidl.errors import CollectiveError
-from mpidl.former import with_former_arguments
 
 
 def all_reduce(

@@ -16,6 +16,7 @@ same order. To run a complete step in one call, use `mpidl.train.step.engine.Tra
 guides in `docs/how-to/loops` also cover in situ training.
 """
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import STOPPED
 from mpidl.fleet.optimizer import DistributedOptimizer, distributed_optimizer
 from mpidl.fleet.ranks import (
@@ -32,7 +33,6 @@ from mpidl.fleet.ranks import (
 )
 from mpidl.fleet.saving import Resumed
 from mpidl.fleet.stopping import should_stop
-from mpidl.former import provide_former_names
 
 __all__ = [
     "STOPPED",

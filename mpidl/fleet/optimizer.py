@@ -9,16 +9,16 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.assembly.build import build_strategy
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import objects
+from mpidl.compat import with_former_arguments, with_former_names
 from mpidl.errors import ConfigError
 from mpidl.fleet import ranks
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
-from mpidl.former import with_former_arguments, with_former_names
 from mpidl.log import logger
+from mpidl.modeling.build import build_strategy
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy

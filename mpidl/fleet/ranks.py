@@ -11,11 +11,11 @@ from mpidl.collectives import watchdog
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
 from mpidl.comm.context import Context
+from mpidl.compat import with_former_names
+from mpidl.compat.names import warn
+from mpidl.compat.tables import GIVEN
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
-from mpidl.former import with_former_names
-from mpidl.former.names import warn
-from mpidl.former.tables import GIVEN
 from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place

@@ -14,8 +14,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.inputs import choose_task
-from mpidl.assembly.python_state import modules_of
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
@@ -29,6 +27,8 @@ from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.distributed import values as plain
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.log import logger, route_messages
+from mpidl.modeling.inputs import choose_task
+from mpidl.modeling.python_state import modules_of
 from mpidl.models.defaults import shorten
 from mpidl.nn import LOSSES, Loss, Model
 from mpidl.optim import OPTIMIZERS, Optimizer, RunState, Stateful

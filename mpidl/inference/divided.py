@@ -13,9 +13,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data
-from mpidl.assembly.inputs import Inputs
-from mpidl.assembly.model_parallel import DividedForward, find_local_rows
 from mpidl.backend import Array, create_ops
 from mpidl.checkpoint.file.format import AVERAGE
 from mpidl.checkpoint.settings import read_stored_config
@@ -29,6 +26,9 @@ from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
 from mpidl.inference.predict import Predictor, read_trained_spec
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.model_parallel import DividedForward, find_local_rows
 from mpidl.models.custom import as_stored
 from mpidl.parallel.ranks import Division
 

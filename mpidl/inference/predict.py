@@ -13,10 +13,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data, build_loss, check_same_parameters
-from mpidl.assembly.custom.build import build_step_model
-from mpidl.assembly.inputs import Inputs
-from mpidl.assembly.python_state import load_python_state, python_state_of
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config
@@ -28,13 +24,17 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError
 from mpidl.generation.engine import MakeDecoder
 from mpidl.inference.quantization import quantized
+from mpidl.modeling.build import build_for_data, build_loss, check_same_parameters
+from mpidl.modeling.custom.build import build_step_model
+from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.models.custom import as_stored
 from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import RunState
-from mpidl.own.code import is_code
 from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
 from mpidl.task.spec import CUSTOM
+from mpidl.usercode.code import is_code
 
 
 class Predictor:

@@ -7,13 +7,13 @@ from typing import Any, Literal, Protocol, cast
 
 from msgspec.structs import asdict
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import ConfigError, nearest
-from mpidl.former import provide_former_names
 from mpidl.nn import Layer
 from mpidl.nn.model import DescribedLayers, Description
 from mpidl.nn.specs import Shape
 from mpidl.options import Place
-from mpidl.own.registry import OpenRegistry
+from mpidl.usercode.registry import OpenRegistry
 
 # How samples (a, b) are read: as gray images (h, w), or as series (t, c); "any": unchanged
 Samples = Literal["image", "series", "any"]

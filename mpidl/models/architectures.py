@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from mpidl.compat import with_former_arguments
 from mpidl.errors import ShapeError
-from mpidl.former import with_former_arguments
 from mpidl.models import model
 from mpidl.nn import (
     Activation,

@@ -26,8 +26,8 @@ from mpidl.nn import Layer
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.lightning.classes import defines
-from mpidl.own.code import Code, explain
-from mpidl.own.signature import CustomOptions, make_options, parameters_of
+from mpidl.usercode.code import Code, explain
+from mpidl.usercode.signature import CustomOptions, make_options, parameters_of
 
 GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of classes or channels"}
 TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every model")

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.nn.layer import Backward, Layer, Runtime
 from mpidl.nn.losses import LOSSES, Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 
 from mpidl.backend import Array, Ops, Workspace
+from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ConfigError, ShapeError
-from mpidl.former import with_former_names
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.specs import Shape as Shape

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops
+from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ShapeError
-from mpidl.former import with_former_names
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.layer import ActivationPool, Backward, Layer, Runtime, Shape, number_layers
 from mpidl.nn.layers.containers import FieldBatch, fuse

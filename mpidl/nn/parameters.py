@@ -19,9 +19,9 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
+from mpidl.compat import with_former_names
+from mpidl.compat.names import warn
 from mpidl.errors import ConfigError
-from mpidl.former import with_former_names
-from mpidl.former.names import warn
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, layers_of
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.former import with_former_names
+from mpidl.compat import with_former_names
 
 Initializer = Callable[[np.random.Generator, tuple[int, ...], int], NDArray[Any]]
 

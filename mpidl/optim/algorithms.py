@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from mpidl.backend import Array, Ops, StepRate, rate_of
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.optim.optimizer import Optimizer, Parameters, sum_over_tensors
 from mpidl.options import Fraction, Rate, Section
 

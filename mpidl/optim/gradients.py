@@ -8,7 +8,7 @@ import numpy as np
 
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
-from mpidl.former import with_former_names
+from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters
 from mpidl.optim.optimizer import (
     Parameters,

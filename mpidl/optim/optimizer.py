@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops, StepRate
 from mpidl.backend.contract.optim import scale_rate
-from mpidl.former import with_former_names
+from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.options import NotNegativeNumber, Place, Section
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from mpidl.collectives.algorithms import ALL_GATHER, exchange_pairs
+from mpidl.compat import provide_former_names
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.former import provide_former_names
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.neighbors import WIRES
 from mpidl.parallel.pipeline.schedule import SCHEDULES

@@ -22,14 +22,14 @@ from mpidl.config.load import WRITER
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import MpidlError
 from mpidl.options import full_names
-from mpidl.own.allowed import distrust
-from mpidl.own.code import is_code
 from mpidl.report import BASE
 from mpidl.report.advice import Advice, advise
 from mpidl.report.charts import draw_bars, draw_comparison, draw_run
 from mpidl.report.facts import PARTS, STEP, Rank, RunFacts, differences, newest_speed, total_seconds
 from mpidl.storage import write_output
 from mpidl.task import format_metric
+from mpidl.usercode.allowed import distrust
+from mpidl.usercode.code import is_code
 
 # Settings whose value determines which other settings exist
 CHOICES = ("optim.name", "sync.strategy", "loss.name", "task.name")

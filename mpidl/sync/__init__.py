@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.registry import Registry, export_lazily
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, mean_and_largest
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy

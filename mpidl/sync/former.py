@@ -1,4 +1,4 @@
-"""Adapters for the deprecated strategy API (see `mpidl.former`)."""
+"""Adapters for the deprecated strategy API (see `mpidl.compat`)."""
 
 from __future__ import annotations
 

@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 
 from mpidl.collectives import Group
 from mpidl.comm.context import Context, init
-from mpidl.former.names import FormerVariable, warn
-from mpidl.former.rows import Name
+from mpidl.compat.names import FormerVariable, warn
+from mpidl.compat.rows import Name
 from mpidl.nn import FlatParameters
 from mpidl.options import Section
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy

@@ -18,9 +18,9 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
+from mpidl.compat import provide_former_names, with_former_names
+from mpidl.compat.rows import find
 from mpidl.errors import ConfigError
-from mpidl.former import provide_former_names, with_former_names
-from mpidl.former.rows import find
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Section

@@ -1,6 +1,6 @@
 """Training tasks, such as classification and regression, with their targets and metrics."""
 
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.task.base import Scored, Task, TaskData, regrid
 from mpidl.task.choice import AUTO, TASKS, TaskConfig, check_loss
 from mpidl.task.metrics import (

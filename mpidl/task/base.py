@@ -17,11 +17,11 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.errors import ConfigError
-from mpidl.former import provide_former_names
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.options import Section

@@ -11,11 +11,11 @@ from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError
 from mpidl.nn import LOSSES
 from mpidl.options import OneOf
-from mpidl.own.code import is_code
 from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
 from mpidl.task.spec import InputSpec
+from mpidl.usercode.code import is_code
 
 AUTO = "auto"
 

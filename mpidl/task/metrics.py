@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays
-from mpidl.former import provide_former_names
 from mpidl.nn import LossResult
 
 Sums = NDArray[np.float64]

@@ -15,10 +15,6 @@ import numpy as np
 import torch
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data
-from mpidl.assembly.inputs import choose_task
-from mpidl.assembly.own_model import name_model
-from mpidl.assembly.python_state import python_state_of
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm import context as job
 from mpidl.config import Config, build_config
@@ -26,6 +22,10 @@ from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.inputs import choose_task
+from mpidl.modeling.own_model import name_model
+from mpidl.modeling.python_state import python_state_of
 from mpidl.models.defaults import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
@@ -35,11 +35,11 @@ from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.attributes import sandbox
 from mpidl.nn.verify.compare import Batch, real_probes
 from mpidl.optim import RunState
-from mpidl.own.allowed import agreed, find_code
-from mpidl.own.code import is_code, read_code
-from mpidl.own.copies import write_copies
 from mpidl.storage import current_operation
 from mpidl.task import Task
+from mpidl.usercode.allowed import agreed, find_code
+from mpidl.usercode.code import is_code, read_code
+from mpidl.usercode.copies import write_copies
 
 WHERE = "mpidl.torch.save_model"
 INPUTS, TARGETS = "x", "y"  # default field names

@@ -8,24 +8,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from mpidl.assembly.build import (
-    build_chosen_loss,
-    build_for_data,
-    build_strategy,
-    check_same_activations,
-    check_same_model,
-    note_small_batch_norm,
-    shard_modules,
-    try_loss,
-)
-from mpidl.assembly.custom_loss import (
-    describe_split,
-    loss_of_model,
-    parameter_layers,
-    read_trial_samples,
-    reject_conflicts,
-)
-from mpidl.assembly.inputs import Inputs, choose_task
 from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
@@ -36,11 +18,27 @@ from mpidl.data.loading.training import Draw, build_sampler
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
+from mpidl.modeling.build import (
+    build_chosen_loss,
+    build_for_data,
+    build_strategy,
+    check_same_activations,
+    check_same_model,
+    note_small_batch_norm,
+    shard_modules,
+    try_loss,
+)
+from mpidl.modeling.custom_loss import (
+    describe_split,
+    loss_of_model,
+    parameter_layers,
+    read_trial_samples,
+    reject_conflicts,
+)
+from mpidl.modeling.inputs import Inputs, choose_task
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Forward, Loss, Model
 from mpidl.optim import Optimizer
-from mpidl.own.code import is_code
-from mpidl.own.python_state import list_names
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
@@ -56,6 +54,8 @@ from mpidl.train.optimization.build import (
     find_configuring_layer,
 )
 from mpidl.train.step.engine import StepOptions, TrainingStep
+from mpidl.usercode.code import is_code
+from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division
@@ -218,7 +218,7 @@ def _build_standard(
 
 def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evaluator | None]:
     """Build the step and the evaluator of a module with `training_step`. Collective."""
-    from mpidl.assembly.custom.batches import BatchSource
+    from mpidl.modeling.custom.batches import BatchSource
     from mpidl.train.optimization.module_optimizers import GradientRecorder
     from mpidl.train.step.custom.engine import CustomStep, PhasedCustomStep
     from mpidl.train.step.custom.evaluation import describe_run, open_step_evaluator
@@ -276,7 +276,7 @@ def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     has_step, custom = False, None
     if is_code(config.model.name) or config.task.name == CUSTOM:
         with shard_modules(config, context), context.fail_together("setting up the model"):
-            from mpidl.assembly.custom.build import is_custom
+            from mpidl.modeling.custom.build import is_custom
 
             has_step = is_custom(config)
     if config.data.custom_splits or config.data.source:
@@ -297,9 +297,9 @@ def _build_model(
     sharding = nullcontext() if loss else shard_modules(config, context)
     with sharding, context.fail_together("setting up the model"):
         if has_step:
-            from mpidl.assembly.custom.batches import select_fields
-            from mpidl.assembly.custom.build import build_step_model
-            from mpidl.assembly.custom.settings import check_settings
+            from mpidl.modeling.custom.batches import select_fields
+            from mpidl.modeling.custom.build import build_step_model
+            from mpidl.modeling.custom.settings import check_settings
             from mpidl.task.custom import SPEC
 
             check_settings(config)
@@ -321,7 +321,7 @@ def _build_model(
     is_custom_data = config.data.custom_splits or config.data.source
     if division is None or config.augment.entries or is_custom_data:
         return task, Inputs(task, model), run
-    from mpidl.assembly.model_parallel import RankSamples, find_local_rows
+    from mpidl.modeling.model_parallel import RankSamples, find_local_rows
 
     rows = find_local_rows(task, RankSamples(model, division))
     if rows is not None:  # with sequence parallelism, each rank reads only its rows
@@ -358,11 +358,11 @@ def _build_standard_model(
     part = None if division is None else division.divide
     model = build_for_data(config.model, task, ops, config.train.precision, part, loss)
     if is_code(config.model.name) or config.data.collate or config.data.ragged != "pad":
-        from mpidl.assembly.custom.settings import check_standard
+        from mpidl.modeling.custom.settings import check_standard
 
         check_standard(config, model)
     if "torch" in sys.modules:  # otherwise no layer can come from a module
-        from mpidl.assembly.samples import verify_conversion
+        from mpidl.modeling.samples import verify_conversion
 
         verify_conversion(reader, task, model)
     say_remarks(model)

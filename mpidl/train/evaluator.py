@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from mpidl.assembly.evaluate import evaluate
-from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.config import ModelConfig
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ShapeError
+from mpidl.modeling.evaluate import evaluate
+from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
 from mpidl.task import Evaluation, Task, regrid
 from mpidl.train.feed.data_sets import DataSets
@@ -60,7 +60,7 @@ class Evaluator:
         if self._division is None:
             return None
         apart = self.inputs.rows is not None
-        from mpidl.assembly.model_parallel import DividedForward
+        from mpidl.modeling.model_parallel import DividedForward
 
         return DividedForward(self.inputs.model, self._division, apart=apart)
 

@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from mpidl.assembly.build import fill_model
-from mpidl.assembly.evaluate import EpochAverage, step_metrics
 from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm import phases
 from mpidl.comm.context import Context, init
+from mpidl.compat import provide_former_names
 from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
-from mpidl.former import provide_former_names
 from mpidl.log import Writer, logger, route_messages
+from mpidl.modeling.build import fill_model
+from mpidl.modeling.evaluate import EpochAverage, step_metrics
 from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security

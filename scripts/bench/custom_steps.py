@@ -29,9 +29,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import swa_utils
 from torch.utils.data import DataLoader, DistributedSampler
 
-from mpidl.assembly.custom.build import step_layer
 from mpidl.comm.context import Context, init
 from mpidl.config import Config, load_config
+from mpidl.modeling.custom.build import step_layer
 from mpidl.observe.table import markdown_table
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer

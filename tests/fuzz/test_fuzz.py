@@ -33,7 +33,7 @@ INSIDE = {
     "mpidl.data.custom.workers": "what a child process of our own has written",
     "mpidl.train.feed.custom_data": "a file of the same user's run, with types",
     "mpidl.observe.trackers.follow": "what its parent process has written",
-    "mpidl.assembly.evaluate": "typed JSON in the checksummed state of a checkpoint",
+    "mpidl.modeling.evaluate": "typed JSON in the checksummed state of a checkpoint",
     "mpidl.doctor.probe": "what a child process of our own has written",
     "mpidl.inference.results.output": "the version in metadata, which `store` has compared",
     "mpidl.inference.results.store": "metadata in an HDF5 file, compared with what is expected",

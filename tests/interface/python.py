@@ -14,8 +14,8 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
-from mpidl.former.names import FormerAttribute
-from mpidl.former.rows import Call, Value, find
+from mpidl.compat.names import FormerAttribute
+from mpidl.compat.rows import Call, Value, find
 from tests.interface.facts import Facts, Interface, look_up, text_of
 from tests.paths import ROOT
 
@@ -62,7 +62,7 @@ def signature(thing: Any) -> Signature | None:
 
 
 def former_signature(thing: Any) -> Signature | None:
-    """The parameters that a function or class also takes, see `mpidl.former`."""
+    """The parameters that a function or class also takes, see `mpidl.compat`."""
     function = getattr(thing, "__init__", None) if isinstance(thing, type) else thing
     row = getattr(function, "former", None)
     if not isinstance(row, Call):

@@ -15,7 +15,7 @@ from tests.interface import lists
 from tests.paths import ROOT
 
 HINT = (
-    "give it back, or let the former name work and warn (mpidl/former); "
+    "give it back, or let the former name work and warn (mpidl/compat); "
     "python -m tests.interface shows this list"
 )
 

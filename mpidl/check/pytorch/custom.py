@@ -14,7 +14,6 @@ import numpy as np
 import torch
 
 from mpidl import step
-from mpidl.assembly.custom.batches import BatchSource, field_collator
 from mpidl.check.causes import Cause, Randomness
 from mpidl.check.pytorch.probes import without_batch_statistics
 from mpidl.check.pytorch.randomness import ConstantRandomness, watch_randomness
@@ -22,6 +21,7 @@ from mpidl.check.pytorch.reference import Objective, PlainTraining
 from mpidl.check.trials import read_batches
 from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
+from mpidl.modeling.custom.batches import BatchSource, field_collator
 from mpidl.nn.torch.step.layer import TRAINING, call_step
 from mpidl.nn.torch.step.terms import count_targets, map_leaves, move_batch
 from mpidl.train.assemble import Parts

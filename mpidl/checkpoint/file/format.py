@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import EMA, RunState
-from mpidl.own.code import is_code
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
+from mpidl.usercode.code import is_code
 
 VERSION = 5  # earlier ones: see mpidl.migrations
 BUILT_IN_VERSION = 4  # written for models and losses without custom code

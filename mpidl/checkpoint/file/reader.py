@@ -44,8 +44,8 @@ from mpidl.models.defaults import add_former_defaults
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.specs import ALIGNMENT
 from mpidl.optim import EMA, RunState
-from mpidl.own.allowed import distrust
 from mpidl.storage import signature_path
+from mpidl.usercode.allowed import distrust
 
 READ_BYTES = 64 << 20  # chunk size for data that is verified but not kept
 Score = Callable[[float, Mapping[str, float]], float]

@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from mpidl.checkpoint.snapshot.pieces import Contents, Snapshot
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
+from mpidl.compat import with_former_names
 from mpidl.errors import CheckpointError
-from mpidl.former import with_former_names
 from mpidl.log import logger
 
 T = TypeVar("T")

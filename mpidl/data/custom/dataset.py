@@ -26,8 +26,8 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.nn.torch.tracking.failures import describe_failure
-from mpidl.own.allowed import find_code
-from mpidl.own.code import Code
+from mpidl.usercode.allowed import find_code
+from mpidl.usercode.code import Code
 
 Collate = Callable[[list[Any]], Any]
 SampleIndices = Sequence[int] | Indices

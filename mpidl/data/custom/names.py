@@ -12,7 +12,7 @@ from typing import Any
 
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError
-from mpidl.own.code import SUFFIX
+from mpidl.usercode.code import SUFFIX
 
 MAX_DIGITS = 15
 

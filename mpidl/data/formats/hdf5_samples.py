@@ -40,7 +40,7 @@ from mpidl.data.sources.source import (
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
-from mpidl.own.python_state import list_names
+from mpidl.usercode.python_state import list_names
 
 SamplePer = Literal["row", "file", "group"]
 SUFFIXES = (".h5", ".hdf5", ".hdf")

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.comm.journal import Span
+from mpidl.compat import with_former_names
 from mpidl.data.loading.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, sample_numbers
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
@@ -25,7 +26,6 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
 from mpidl.errors import DataError
-from mpidl.former import with_former_names
 from mpidl.log import logger
 
 AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows

@@ -20,10 +20,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from mpidl.compat import with_former_names
 from mpidl.data.loading.drawing import Drawing, DrawnLanes, Strata, ascending
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError
-from mpidl.former import with_former_names
 from mpidl.messages import MessageText, SettingName
 
 EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks

@@ -31,7 +31,7 @@ from mpidl.data.storage.hdf5 import filters, h5py, kind_of, open_file, stored_dt
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
 from mpidl.messages import MessageText, Option
-from mpidl.own.python_state import list_names
+from mpidl.usercode.python_state import list_names
 
 Variable = TypeVar("Variable")
 # CF attributes that must match for the values of two files to be comparable

@@ -19,12 +19,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
+from mpidl.compat.names import warn
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, describe_field
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan, Role, TrainingData
 from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.ranges import overlaps
 from mpidl.errors import DataError, errno_of, unreadable
-from mpidl.former.names import warn
 from mpidl.options import Section
 from mpidl.registry import NoOptions
 

@@ -23,8 +23,8 @@ from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.files import COPY, read_error
-from mpidl.own.python_state import list_names
 from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
+from mpidl.usercode.python_state import list_names
 
 mpi.preload()  # before h5py, see mpidl.comm.mpi
 import h5py as h5py  # noqa: E402

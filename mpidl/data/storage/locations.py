@@ -10,10 +10,10 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.extras import load_extra
 from mpidl.files import read_error
-from mpidl.former import provide_former_names
 from mpidl.options import SET, NotNegativeNumber, Section
 
 

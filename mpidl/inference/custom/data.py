@@ -7,8 +7,6 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from mpidl.assembly.custom.batches import BatchSource, select_fields
-from mpidl.assembly.custom.evaluate import EvaluationPlan, evaluate_steps
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.storage.reader import Reader
@@ -16,6 +14,8 @@ from mpidl.errors import DataError
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
 from mpidl.inference.inputs.samples import is_dataset
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.custom.batches import BatchSource, select_fields
+from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
 from mpidl.step import StepContext
 from mpidl.task import Evaluation
 

@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 import mpidl
-from mpidl.assembly.custom.batches import BatchSource
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.admission import readers_of
@@ -36,6 +35,7 @@ from mpidl.inference.results.store import (
     PredictionLayout,
 )
 from mpidl.log import logger
+from mpidl.modeling.custom.batches import BatchSource
 
 RESERVED = frozenset({SAMPLE, DONE, SUMS, PLACES, SEALS, HEADER, "", "."})
 

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from mpidl.assembly.custom.batches import BatchSource
-from mpidl.assembly.custom.build import step_layer
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.inference.custom.data import position_of
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.custom.batches import BatchSource
+from mpidl.modeling.custom.build import step_layer
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.step.layer import StepModule
 from mpidl.step import StepContext

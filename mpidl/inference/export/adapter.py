@@ -12,8 +12,8 @@ from mpidl.inference.export.formats import AUTO, EXPORTERS, Exporter
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.models.weights.module import find_submodule
-from mpidl.own.python_state import list_names
 from mpidl.storage import choose_protection
+from mpidl.usercode.python_state import list_names
 
 CONFIG = "adapter_config.json"
 

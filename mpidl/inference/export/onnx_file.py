@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 import mpidl
-from mpidl.assembly.evaluate import CheckedReader
 from mpidl.comm.context import single_rank
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays, Field
@@ -33,6 +32,7 @@ from mpidl.inference.export.verify import verify_program
 from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
+from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn import Model
 from mpidl.nn.verify.compare import count_samples
 from mpidl.storage import write_output

@@ -16,7 +16,7 @@ from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.nn.verify import watch
 from mpidl.nn.verify.attributes import list_causes, sandbox
-from mpidl.own.code import explain
+from mpidl.usercode.code import explain
 
 SAMPLES = 2
 FALLBACK = "or export the weights to a .safetensors file"

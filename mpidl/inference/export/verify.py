@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.inputs import Inputs
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.inference.export.graph import ACTIVITY
 from mpidl.inference.export.tasks import RAW, input_name
 from mpidl.log import logger
+from mpidl.modeling.inputs import Inputs
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Embedding, Model
 from mpidl.nn.frozen import TORCH
@@ -26,8 +26,8 @@ from mpidl.nn.verify.compare import (
     random_probes,
     real_probes,
 )
-from mpidl.own.code import explain
 from mpidl.task import FieldSpec, Task
+from mpidl.usercode.code import explain
 
 HALF_TOLERANCE = 5e-2  # for a model that computes in 16 bits; the ONNX model uses float32
 FALLBACK = "export the weights to a .safetensors file"

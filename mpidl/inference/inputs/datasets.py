@@ -9,8 +9,6 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.assembly.datasets import describe_for, open_reader, open_split
-from mpidl.assembly.evaluate import CheckedReader
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.data import DataConfig
@@ -21,6 +19,8 @@ from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError, DataError
 from mpidl.inference.inputs.ids import Columns, make_ids
 from mpidl.log import logger
+from mpidl.modeling.datasets import describe_for, open_reader, open_split
+from mpidl.modeling.evaluate import CheckedReader
 from mpidl.task import Task
 
 

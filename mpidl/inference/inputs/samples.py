@@ -12,7 +12,6 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.assembly.evaluate import CheckedReader
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.formats import open_source
@@ -31,6 +30,7 @@ from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, mak
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option
+from mpidl.modeling.evaluate import CheckedReader
 from mpidl.storage import content_sha256
 from mpidl.task import FieldSpec, InputSpec, Task
 

@@ -21,7 +21,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 import mpidl
-from mpidl.assembly.evaluate import pass_size
 from mpidl.collectives.api import Window
 from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
@@ -34,6 +33,7 @@ from mpidl.inference.outputs import Columns, Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.store import Notes, PredictionFile, PredictionLayout
+from mpidl.modeling.evaluate import pass_size
 from mpidl.nn import Loss
 from mpidl.task import Evaluation
 

@@ -14,8 +14,6 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.evaluate import evaluate
-from mpidl.assembly.python_state import python_state_of
 from mpidl.comm.context import Context
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
@@ -24,6 +22,8 @@ from mpidl.inference.inputs.samples import SampleSource, is_dataset, open_raw, o
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
+from mpidl.modeling.evaluate import evaluate
+from mpidl.modeling.python_state import python_state_of
 from mpidl.task import Evaluation
 
 ROUNDS = 9  # timing rounds; each round runs every model once

@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.python_state import load_python_state
 from mpidl.backend.contract.int8 import MOST_INPUTS, pack_int8, quantize_columns
 from mpidl.errors import CheckpointError
 from mpidl.inference.quantization.fold import join_convolutions, use_int8
+from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
 
 FEWEST_INPUTS = 9  # smallest fan-in that benefits from int8: a 3x3 convolution on one channel

@@ -10,8 +10,8 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from numpy.typing import NDArray
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.former import provide_former_names
 from mpidl.models.defaults import add_former_defaults
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS

@@ -28,8 +28,8 @@ from mpidl.models.weights.formats import (
 from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.own.python_state import PythonState
 from mpidl.storage import choose_protection, decrypted_path, write_output
+from mpidl.usercode.python_state import PythonState
 
 SUFFIX = ".safetensors"
 MOST_PROBLEMS = 3  # listed in one error

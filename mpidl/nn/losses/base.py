@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops, accumulator
+from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.former import with_former_names
 from mpidl.nn.layer import Runtime
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section

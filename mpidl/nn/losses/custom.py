@@ -14,8 +14,8 @@ from mpidl.backend import Ops
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.extras import load_extra
 from mpidl.nn.losses.base import Loss
-from mpidl.own.code import Code
-from mpidl.own.signature import make_options, parameters_of
+from mpidl.usercode.code import Code
+from mpidl.usercode.signature import make_options, parameters_of
 
 TAKEN = {"name": "a setting of every loss", "code": "a setting of every loss"}
 

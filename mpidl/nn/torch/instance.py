@@ -28,8 +28,8 @@ from mpidl.nn.verify.attributes import (
     sandbox,
     user_attributes,
 )
-from mpidl.own.signature import parameters_of
-from mpidl.own.source import Definitions, Unwritable, is_plain
+from mpidl.usercode.signature import parameters_of
+from mpidl.usercode.source import Definitions, Unwritable, is_plain
 
 MAX_CONSTANT = 1000  # characters
 UTILS = "torch.nn.utils"

@@ -27,7 +27,7 @@ from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, display_name, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
-from mpidl.own.python_state import Export, PythonState, list_names
+from mpidl.usercode.python_state import Export, PythonState, list_names
 
 STREAM = -1  # the last part of the key of random numbers; layers have their number there
 FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)"

@@ -41,7 +41,7 @@ from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.factory import WIDE, named_tensors
 from mpidl.nn.torch.trial import ModuleTrial
-from mpidl.own.python_state import Export, PythonState, list_names
+from mpidl.usercode.python_state import Export, PythonState, list_names
 
 PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
 COMPANY = 2  # dummy samples for a rank without data; batch norm needs more than one

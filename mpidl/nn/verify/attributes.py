@@ -19,7 +19,7 @@ import torch
 
 from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
-from mpidl.own.local import is_installed
+from mpidl.usercode.local import is_installed
 
 HOOKS = {
     "_forward_pre_hooks": "forward pre-hook",

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.own.code import explain
+from mpidl.usercode.code import explain
 
 Batch = Mapping[str, NDArray[Any]]  # inputs by name, (n, ...) each
 Function = Callable[[Batch], Any]

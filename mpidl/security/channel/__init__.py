@@ -1,5 +1,5 @@
 """Encrypted messages between the ranks of a job."""
 
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 
 provide_former_names(__name__)

@@ -1,5 +1,5 @@
 """Identities: names, certificates, private keys, and certificate validation."""
 
-from mpidl.former import provide_submodule_names
+from mpidl.compat import provide_submodule_names
 
 provide_submodule_names(__name__, "identity", "keystore")

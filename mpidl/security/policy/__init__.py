@@ -1,5 +1,5 @@
 """Authorization: the site's access policy, and bearer tokens for clients."""
 
-from mpidl.former import provide_submodule_names
+from mpidl.compat import provide_submodule_names
 
 provide_submodule_names(__name__, "policy")

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import DataError
 from mpidl.files import reading, write_atomically, write_file, writing
-from mpidl.former import provide_former_names
 from mpidl.security.sealing.format import ROOM, decode_header, encode_header
 from mpidl.security.sealing.keys import SealingKey, find_recipient, keyring, rewrapped
 from mpidl.security.sealing.reader import READ_BYTES, SealedFile, open_header

@@ -15,9 +15,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
-from mpidl.former import provide_former_names
 from mpidl.security.signing.envelope import AGAIN
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"

@@ -1,5 +1,5 @@
 """Load generators for benchmarking a server."""
 
-from mpidl.former import provide_submodule_names
+from mpidl.compat import provide_submodule_names
 
 provide_submodule_names(__name__, "measure")

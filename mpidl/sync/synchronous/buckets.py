@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from mpidl.former import provide_former_names
+from mpidl.compat import provide_former_names
 from mpidl.nn import FlatParameters
 from mpidl.nn.specs import ALIGNMENT
 

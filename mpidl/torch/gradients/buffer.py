@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.assembly.build import build_strategy
 from mpidl.backend import create_ops
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
+from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
 

@@ -1,5 +1,5 @@
 """Turns the batches of a loader into micro-batches of model inputs on the device."""
 
-from mpidl.former import provide_submodule_names
+from mpidl.compat import provide_submodule_names
 
 provide_submodule_names(__name__, "batches")

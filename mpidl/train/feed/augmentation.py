@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 
 from mpidl import augment as augmentations  # loads its submodules on first use
-from mpidl.assembly.build import admit_parts
-from mpidl.assembly.inputs import Inputs
 from mpidl.augment import AugmentConfig
 from mpidl.backend import Array, Workspace, accumulator
 from mpidl.backend.contract.augment import Drawn
 from mpidl.config import ModelConfig
 from mpidl.data import Batch
 from mpidl.errors import ConfigError
+from mpidl.modeling.build import admit_parts
+from mpidl.modeling.inputs import Inputs
 from mpidl.train.feed.teacher import Teacher
 from mpidl.train.step.engine import MicroBatch
 

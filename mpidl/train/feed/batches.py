@@ -7,13 +7,13 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.gc_control import COLLECTOR
-from mpidl.own.python_state import PythonState
+from mpidl.modeling.inputs import Inputs
 from mpidl.train.step.engine import MicroBatch, StepBatch
+from mpidl.usercode.python_state import PythonState
 
 if TYPE_CHECKING:
     from mpidl.train.feed.augmentation import AugmentedInputs

@@ -13,7 +13,6 @@ import msgspec
 import numpy as np
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.datasets import check_supported, open_reader, open_split
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.custom.names import find_object
@@ -22,6 +21,7 @@ from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
 from mpidl.errors import DataError
 from mpidl.log import logger
+from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.storage import choose_protection, read_bytes, write_output
 from mpidl.train.feed.data_sets import SOURCE
 

@@ -115,7 +115,7 @@ class DataSets:
             self.held_out[split] = custom = self._custom[split]
             if spec is not None:
                 with context.fail_together(f"reading {custom.dataset.name}"):
-                    from mpidl.assembly.datasets import describe_for
+                    from mpidl.modeling.datasets import describe_for
 
                     describe_for(custom, spec)
             return custom

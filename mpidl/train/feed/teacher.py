@@ -10,9 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_for_data
-from mpidl.assembly.inputs import Inputs, Scale
-from mpidl.assembly.python_state import load_python_state
 from mpidl.backend import Array, Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import read_stored_config
@@ -22,6 +19,9 @@ from mpidl.data import Reader
 from mpidl.data.admission import Admission, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.inputs import Inputs, Scale
+from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.model import ModelBackward

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mpidl.assembly.build import build_optimizer
 from mpidl.comm.context import Context
 from mpidl.config import Config, OptimConfig, TrainConfig
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
+from mpidl.modeling.build import build_optimizer
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import LearningRate, OneCycle, Optimizer, Plateau, RunState, Schedule

@@ -11,7 +11,7 @@ from mpidl.nn import FlatParameters
 from mpidl.nn.frozen import check_patterns, is_selected
 from mpidl.nn.specs import ParameterSpec
 from mpidl.optim import ParameterGroup
-from mpidl.own.python_state import list_names
+from mpidl.usercode.python_state import list_names
 
 SETTING = "optim.groups"
 

@@ -16,12 +16,12 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.log import logger
 from mpidl.optim import Optimizer, RunState
-from mpidl.own.python_state import list_names
 from mpidl.step import EPOCH_MEAN, StepContext, activate
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.task import Evaluation
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.engine import MicroBatch, StepBatch, TrainingStep
+from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.optim import BoundOptimizers, Evaluated, SchedulerConfig

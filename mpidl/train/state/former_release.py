@@ -19,8 +19,8 @@ from mpidl.files import write_value
 from mpidl.log import logger
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
-from mpidl.own.code import is_code
 from mpidl.train.feed.batches import Feed
+from mpidl.usercode.code import is_code
 
 FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
 LAMB_EPS = 1e-8

@@ -16,7 +16,6 @@ from msgspec.structs import replace as replace_fields
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.python_state import SECTION, is_python_state, load_python_state
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.file import has_lost_lock, verify_lock
@@ -31,9 +30,9 @@ from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.files import write_file
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName
+from mpidl.modeling.python_state import SECTION, is_python_state, load_python_state
 from mpidl.models.defaults import shorten
 from mpidl.optim import RunState, Stateful
-from mpidl.own.copies import write_copies
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
 from mpidl.task.spec import CUSTOM
@@ -43,6 +42,7 @@ from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
+from mpidl.usercode.copies import write_copies
 
 
 def prepare_folder(output: Path, overwrite: bool) -> None:

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 from numpy.typing import DTypeLike
 
-from mpidl.assembly.model_parallel import RankSamples
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
 from mpidl.config import Config
 from mpidl.errors import ConfigError
+from mpidl.modeling.model_parallel import RankSamples
 from mpidl.nn import Loss, LossResult, Model, ModelBackward
 from mpidl.optim import Optimizer
 from mpidl.parallel.loss import divide_loss

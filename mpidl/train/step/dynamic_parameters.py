@@ -22,8 +22,8 @@ from mpidl.log import logger
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.usage import ATOL, RTOL, ParameterChange, ParameterUsage, Tracking
 from mpidl.optim import EMA, Optimizer, RunState
-from mpidl.own.python_state import list_names
 from mpidl.sync import AnyStrategy
+from mpidl.usercode.python_state import list_names
 
 
 class Inexact(Enum):

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.assembly.python_state import SECTION, PythonReplicas
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
+from mpidl.modeling.python_state import SECTION, PythonReplicas
 from mpidl.nn import Model
 from mpidl.optim import RunState
 

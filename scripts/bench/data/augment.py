@@ -22,10 +22,10 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.assembly.inputs import Inputs
 from mpidl.augment import AugmentConfig, Pipeline, Samples
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.data import Batch, LaneSampler, Loader, Reader
+from mpidl.modeling.inputs import Inputs
 from mpidl.nn.model import Ends
 from mpidl.options import Place
 from mpidl.task import TASKS, FieldSpec, InputSpec

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from mpidl.assembly.model_parallel import DividedForward
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.comm import mpi
 from mpidl.errors import ConfigError
+from mpidl.modeling.model_parallel import DividedForward
 from mpidl.models import MODELS, build_layers
 from mpidl.nn import CrossEntropy, Model, MSELoss
 from mpidl.optim import LAMB, SGD

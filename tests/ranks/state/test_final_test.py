@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.build import build_loss
-from mpidl.assembly.evaluate import evaluate
 from mpidl.config import build_config
 from mpidl.data import Reader
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.build import build_loss
+from mpidl.modeling.evaluate import evaluate
 from mpidl.sync import STRATEGIES
 from mpidl.train.trainer import Trainer
 from tests.ranks.counts import on_ranks

@@ -12,9 +12,9 @@ MAX_MODULES = 280
 OPTIONAL = (
     "cryptography",
     "torch",
-    "mpidl.assembly.custom",
-    "mpidl.former.modules",
-    "mpidl.former.moved",
+    "mpidl.modeling.custom",
+    "mpidl.compat.modules",
+    "mpidl.compat.moved",
     "mpidl.nn.torch",
     "mpidl.parallel",
     "mpidl.privacy",

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.former.modules import every_module
-from mpidl.former.moved import MOVED_IN_FOURTH
-from mpidl.former.rows import find
+from mpidl.compat.modules import every_module
+from mpidl.compat.moved import MOVED_IN_FOURTH
+from mpidl.compat.rows import find
 from tests.paths import ROOT
 
 

@@ -17,10 +17,10 @@ import pytest
 from mpidl import fleet
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.collectives import send
+from mpidl.compat.names import FormerAttribute
+from mpidl.compat.rows import Call, Name, find
+from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.environment import RANK_VARIABLES
-from mpidl.former.names import FormerAttribute
-from mpidl.former.rows import Call, Name, find
-from mpidl.former.tables import CALLS, NAMES, names_of
 from mpidl.nn import BatchNorm, Conv2D, Dense, Layer, LossResult, Model, ParameterSpec, ReLU
 from mpidl.optim import SGD, Adam, AdamW, Optimizer
 

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpidl.assembly.python_state import PythonReplicas
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.checkpoint.file.format import version_for
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
+from mpidl.modeling.python_state import PythonReplicas
 from mpidl.nn import Model
 from tests.raising import raises
 

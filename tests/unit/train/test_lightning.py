@@ -16,7 +16,7 @@ from mpidl.checkpoint import list_checkpoints
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import read_metrics
-from mpidl.own.code import Code
+from mpidl.usercode.code import Code
 from tests.raising import raises
 from tests.unit.nn.lightning_modules import CLASSIFIER
 from tests.unit.train.observers.test_callbacks import (  # noqa: F401

@@ -12,7 +12,7 @@ from mpidl.config.sections import ModelConfig
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.models import build_layers
 from mpidl.options import Place
-from mpidl.own.allowed import agreed, guarded
+from mpidl.usercode.allowed import agreed, guarded
 from tests.raising import raises
 
 NET = """

@@ -22,8 +22,8 @@ from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.models.weights import save_tensors
 from mpidl.options import Place
-from mpidl.own.allowed import distrust, find_code
 from mpidl.registry import NoOptions
+from mpidl.usercode.allowed import distrust, find_code
 
 NET = """
 from mpidl.nn import Dense, Flatten, {activation}

@@ -14,10 +14,10 @@ import mpidl
 from mpidl.config import ModelConfig
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.options import Place
-from mpidl.own import allowed
-from mpidl.own import execution as isolation
-from mpidl.own.allowed import find_code, guarded, offer_copies
-from mpidl.own.copies import write_copies
+from mpidl.usercode import allowed
+from mpidl.usercode import execution as isolation
+from mpidl.usercode.allowed import find_code, guarded, offer_copies
+from mpidl.usercode.copies import write_copies
 from tests.raising import raises
 
 NET = """

@@ -20,7 +20,7 @@ from mpidl.nn.torch.snapshot import nodes
 from mpidl.nn.torch.snapshot.codec import NodeEncoder
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.known import KnownCode
-from mpidl.own.local import is_user_class
+from mpidl.usercode.local import is_user_class
 
 Key = tuple[str, Any]  # the path of a dict or list, and a key or index in it
 BUFFERS = "._buffers"

@@ -22,7 +22,7 @@ import torch
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import codec, generators
 from mpidl.nn.torch.snapshot.known import KnownCode, attributes_of, is_function_or_class
-from mpidl.own.python_state import Export
+from mpidl.usercode.python_state import Export
 
 Path = tuple[str | int, ...]
 Kind = Literal["value", "stored", "alias", "structure"]

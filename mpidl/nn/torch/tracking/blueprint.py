@@ -28,7 +28,7 @@ from mpidl.nn.torch.tracking.factory import (
     shared_paths,
 )
 from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, try_module
-from mpidl.own.python_state import list_names
+from mpidl.usercode.python_state import list_names
 
 
 class ModuleBlueprint:

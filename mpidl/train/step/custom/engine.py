@@ -16,8 +16,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.assembly.custom.build import step_layer
-from mpidl.assembly.custom.forward import (
+from mpidl.comm import phases
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.modeling.custom.build import step_layer
+from mpidl.modeling.custom.forward import (
     BatchPeers,
     Call,
     ForwardPasses,
@@ -27,9 +30,6 @@ from mpidl.assembly.custom.forward import (
     PeerFailure,
     diverged,
 )
-from mpidl.comm import phases
-from mpidl.comm.context import Context
-from mpidl.errors import ConfigError, MpidlError
 from mpidl.nn import Model
 from mpidl.nn.torch.step.gather import GatheredTensor
 from mpidl.nn.torch.step.layer import TRAINING, StepModule

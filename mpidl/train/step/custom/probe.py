@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.assembly.custom.batches import BatchSource
-from mpidl.assembly.custom.forward import GatherPending
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.log import logger
+from mpidl.modeling.custom.batches import BatchSource
+from mpidl.modeling.custom.forward import GatherPending
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
 from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext

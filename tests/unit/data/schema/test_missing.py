@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.assembly.inputs import choose_task
 from mpidl.config import build_config
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.log import route_notes
+from mpidl.modeling.inputs import choose_task
 from tests.raising import raises
 
 X = np.random.default_rng(0).normal(size=(37, 4)).astype(np.float32)

@@ -17,7 +17,7 @@ from mpidl.data import LaneSampler  # noqa: E402
 from mpidl.data.custom.dataset import CustomDataset  # noqa: E402
 from mpidl.errors import ConfigError, DataError  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
-from mpidl.own.allowed import distrust  # noqa: E402
+from mpidl.usercode.allowed import distrust  # noqa: E402
 from tests import custom_datasets  # noqa: E402
 from tests.custom_runs import FILE, settings, start, train  # noqa: E402
 from tests.raising import raises  # noqa: E402

@@ -212,7 +212,7 @@ def test_a_surviving_rank_keeps_its_state_before_the_first_checkpoint() -> None:
 
 
 def test_stored_settings_cannot_name_callbacks() -> None:
-    from mpidl.own.allowed import distrust
+    from mpidl.usercode.allowed import distrust
 
     tree = {"data": {"train": "data"}, "train": {"callbacks": ["os:abort", "mlflow"], "seed": 1}}
     assert build_config(distrust(tree), "stored").train.callbacks == ()

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.assembly.evaluate import EpochAverage
 from mpidl.log import route_messages
+from mpidl.modeling.evaluate import EpochAverage
 from mpidl.observe.metrics import read_metrics
 from mpidl.sync import StepScalars
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec, Task

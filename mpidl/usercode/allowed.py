@@ -22,8 +22,8 @@ from typing import Any
 
 from mpidl.environment import CODE
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.own.code import SUFFIX, Code, Guard, is_code, read_code, read_file, split_name
-from mpidl.own.copies import is_readable_copy, with_copied_imports
+from mpidl.usercode.code import SUFFIX, Code, Guard, is_code, read_code, read_file, split_name
+from mpidl.usercode.copies import is_readable_copy, with_copied_imports
 
 COPY = "the folder 'code' of the run has a copy; name that folder to allow its imports too"
 NO_CHECKSUM = "none"  # in place of a missing checksum in stored settings; matches no file
@@ -106,7 +106,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
     The parent packages of a module are imported only if the user's own settings name it.
 
     Args:
-        name: See `mpidl.own.code.read_code`.
+        name: See `mpidl.usercode.code.read_code`.
         sha256: The checksum in the settings. Empty if the user names the code now.
         setting: The setting that error messages name.
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from mpidl.former.rows import FOURTH, THIRD, Call, Name, Names, Value, Variable, renamed_in_third
+from mpidl.compat.rows import FOURTH, THIRD, Call, Name, Names, Value, Variable, renamed_in_third
 
 _BACKEND = "mpidl.backend.former"
-_HERE = "mpidl.former.tables"
+_HERE = "mpidl.compat.tables"
 _NN = "mpidl.nn.former"
 _SYNC = "mpidl.sync.former"
 
@@ -241,7 +241,7 @@ CALLS: dict[str, Call] = {
     "mpidl.collectives:send": Call(names={"to": "dest"}),
     "mpidl.data:Batch.__init__": Call(
         "Batch(..., pieces=..., rows=...), which say where the samples are from",
-        by="mpidl.former.tables:make_batch",
+        by="mpidl.compat.tables:make_batch",
     ),
     "mpidl.data:Manifest.field_with_role": Call(names={"meaning": "role"}),
     "mpidl.distributed:send": Call(names={"to": "dest"}),
@@ -302,7 +302,7 @@ CALLS: dict[str, Call] = {
     "mpidl.sync:Strategy.step": Call(names=_SCALARS),
     "mpidl.testing:check_gradients": Call(
         "check_gradients(..., inputs=...), for other random numbers",
-        by="mpidl.former.tables:check_with_seed",
+        by="mpidl.compat.tables:check_with_seed",
     ),
 }
 

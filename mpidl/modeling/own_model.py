@@ -12,8 +12,8 @@ from typing import Any
 
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
-from mpidl.own.source import write_source
 from mpidl.storage import current_operation
+from mpidl.usercode.source import write_source
 
 
 def name_model(model: Any, folder: Path) -> Any:

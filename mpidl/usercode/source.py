@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError
-from mpidl.own.execution import public_name
+from mpidl.usercode.execution import public_name
 
 FUTURE = "from __future__ import annotations"
 MAIN = "__main__", "__mp_main__"  # the second is what `multiprocessing` calls it

@@ -22,8 +22,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from mpidl.own.imports import INIT, Folders, ImportedFile, added_folders
-from mpidl.own.local import is_installed
+from mpidl.usercode.imports import INIT, Folders, ImportedFile, added_folders
+from mpidl.usercode.local import is_installed
 
 
 def find_module(name: str, import_packages: bool) -> Path | None:

@@ -10,9 +10,9 @@ import msgspec
 
 from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, fields_of
-from mpidl.own.allowed import find_code
-from mpidl.own.code import Code, is_code
 from mpidl.registry import Choice, Registry
+from mpidl.usercode.allowed import find_code
+from mpidl.usercode.code import Code, is_code
 
 T = TypeVar("T")
 

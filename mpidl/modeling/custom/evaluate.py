@@ -17,11 +17,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.assembly.custom.batches import BatchSource
-from mpidl.assembly.custom.build import step_layer
-from mpidl.assembly.custom.forward import BatchPeers, Call, ForwardPasses, GatherPending
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, NumericsError
+from mpidl.modeling.custom.batches import BatchSource
+from mpidl.modeling.custom.build import step_layer
+from mpidl.modeling.custom.forward import BatchPeers, Call, ForwardPasses, GatherPending
 from mpidl.nn import Model
 from mpidl.nn.torch.step.gather import EncodedTensor, concatenate, list_tensors
 from mpidl.nn.torch.step.layer import VALIDATION, StepModule

@@ -17,8 +17,8 @@ from mpidl.data.custom.reader import CustomReader, Stack
 from mpidl.data.prepare.custom import FEATURES, LABEL, STEP_REMEDY, PairStacker, first_fields
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError, DataError
-from mpidl.own.code import is_code
 from mpidl.task import InputSpec
+from mpidl.usercode.code import is_code
 
 MAX_SAMPLES = 3_000_000_000  # the sampler multiplies two lengths in int64
 

@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpidl.assembly.datasets import open_collate
 from mpidl.config import Config, DataConfig
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.custom.dataset import SampleIndices
@@ -18,6 +17,7 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
+from mpidl.modeling.datasets import open_collate
 
 
 def field_collator(config: Config, reader: Reader | Mixture) -> FieldCollator:

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import asdict
 
-from mpidl.assembly.build import model_of_layers
 from mpidl.backend import Ops
 from mpidl.config import Config, ModelConfig
 from mpidl.errors import ConfigError
+from mpidl.modeling.build import model_of_layers
 from mpidl.models.custom import OwnModel
 from mpidl.nn import Model
 from mpidl.task import AUTO

@@ -14,9 +14,9 @@ from operator import attrgetter
 from types import FrameType, FunctionType, MethodType
 from typing import Any, TypeVar
 
+from mpidl.compat.rows import THIRD, Call, Name, Value, Variable, find, package_of
+from mpidl.compat.tables import calls_of, names_of
 from mpidl.environment import RANK_VARIABLES
-from mpidl.former.rows import THIRD, Call, Name, Value, Variable, find, package_of
-from mpidl.former.tables import calls_of, names_of
 
 OWN = ("mpidl", "importlib", "_frozen_importlib")  # frames to skip in warnings
 

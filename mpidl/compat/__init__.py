@@ -1,11 +1,11 @@
 """Backward compatibility: deprecated names keep working and warn with their replacement.
 
-Each deprecated name has a row in `mpidl.former.tables`. Its current definition opts in with
+Each deprecated name has a row in `mpidl.compat.tables`. Its current definition opts in with
 `@with_former_names` (classes) or `provide_former_names(__name__)` (modules). Programs that use only
 current names pay one extra stack frame on calls whose arguments have changed.
 """
 
-from mpidl.former.names import (
+from mpidl.compat.names import (
     provide_former_names,
     provide_submodule_names,
     with_former_arguments,

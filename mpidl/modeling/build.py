@@ -16,8 +16,6 @@ from msgspec.structs import asdict
 from numpy.typing import DTypeLike
 
 from mpidl import checkpoint as ckpt
-from mpidl.assembly.custom_loss import load_parameters, parameter_layers
-from mpidl.assembly.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.backend import Ops
 from mpidl.collectives import Group, all_gather
 from mpidl.collectives.schedule import block_range
@@ -27,15 +25,17 @@ from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
+from mpidl.modeling.custom_loss import load_parameters, parameter_layers
+from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.models import Split
 from mpidl.nn import LOSSES, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS
 from mpidl.nn.layer import Shape
 from mpidl.optim import Optimizer, Parameters, RunState
-from mpidl.own.code import is_code
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
+from mpidl.usercode.code import is_code
 
 
 class Divide(Protocol):

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.assembly.inputs import Inputs
 from mpidl.data.loading.validate import check_values
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.modeling.inputs import Inputs
 from mpidl.models.weights.module import find_converted
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch

@@ -18,8 +18,8 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
-from mpidl.own.code import is_code
 from mpidl.task import Task
+from mpidl.usercode.code import is_code
 
 SPLIT_WARNING = (
     "the loss is not a mean over samples, but it is computed for each micro-batch "

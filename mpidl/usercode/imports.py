@@ -21,7 +21,7 @@ from os.path import isdir, isfile
 from pathlib import Path, PurePosixPath
 
 from mpidl.files import reading
-from mpidl.own.local import is_installed
+from mpidl.usercode.local import is_installed
 
 INIT = "__init__.py"
 MAX_PACKAGE_FILES = 1000  # a larger package is a library

@@ -10,10 +10,10 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from mpidl.former.moved import MOVED_IN_FOURTH
-from mpidl.former.names import warn
-from mpidl.former.rows import FOURTH, SECOND, THIRD, find
-from mpidl.former.tables import names_of
+from mpidl.compat.moved import MOVED_IN_FOURTH
+from mpidl.compat.names import warn
+from mpidl.compat.rows import FOURTH, SECOND, THIRD, find
+from mpidl.compat.tables import names_of
 
 Table = tuple[tuple[str, str, str], ...]
 

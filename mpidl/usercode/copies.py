@@ -11,8 +11,8 @@ from itertools import islice
 from pathlib import Path
 
 from mpidl.files import write_file
-from mpidl.own.code import SUFFIX, Code
-from mpidl.own.imports import ImportedFile
+from mpidl.usercode.code import SUFFIX, Code
+from mpidl.usercode.imports import ImportedFile
 
 LARGEST_COPY = 16 << 20  # bytes
 MAX_COPIES = 10_000

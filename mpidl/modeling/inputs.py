@@ -20,12 +20,12 @@ from mpidl.log import logger
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.own.code import is_code
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import channel_shape, normalization
+from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
-    from mpidl.assembly.model_parallel import LocalRows
+    from mpidl.modeling.model_parallel import LocalRows
 
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 

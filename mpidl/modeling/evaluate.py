@@ -10,7 +10,6 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from mpidl.assembly.inputs import Inputs
 from mpidl.comm.context import Context
 from mpidl.comm.objects import smallest
 from mpidl.data.loading.sampler import contiguous_batches
@@ -18,6 +17,7 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.modeling.inputs import Inputs
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime

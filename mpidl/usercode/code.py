@@ -20,7 +20,7 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.extras import EXTRAS, pip_install
 from mpidl.files import reading
 from mpidl.log import logger
-from mpidl.own.execution import (
+from mpidl.usercode.execution import (
     PrivatePackage,
     execute_file,
     execute_module,
@@ -29,8 +29,8 @@ from mpidl.own.execution import (
     private_names,
     public_name,
 )
-from mpidl.own.imports import INIT, Folders, ImportedFile, find_imports
-from mpidl.own.local import is_installed
+from mpidl.usercode.imports import INIT, Folders, ImportedFile, find_imports
+from mpidl.usercode.local import is_installed
 
 SUFFIX = ".py"
 Guard = Callable[[Path], AbstractContextManager[None]]
@@ -149,7 +149,7 @@ def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = 
         name: "file.py:name", relative to the working directory, or "package.module:name".
         setting: Setting that error messages name.
         guard: A block in which a file may be read.
-        import_packages: See `mpidl.own.execution.find_module`.
+        import_packages: See `mpidl.usercode.execution.find_module`.
 
     Raises:
         ConfigError: There is no such file.

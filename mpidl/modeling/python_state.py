@@ -19,8 +19,8 @@ from mpidl.log import logger
 from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
-from mpidl.own.python_state import Export, PythonState, list_names
 from mpidl.sync.consistency import tensor_checksum
+from mpidl.usercode.python_state import Export, PythonState, list_names
 
 
 class ConstantState:
