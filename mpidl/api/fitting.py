@@ -38,7 +38,7 @@ from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.custom.build import is_custom
 from mpidl.modeling.datasets import DatasetObject, check_supported, open_reader, open_split
-from mpidl.modeling.own_model import is_module
+from mpidl.modeling.model_source import is_module
 from mpidl.options import Place
 from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security

@@ -20,7 +20,7 @@ from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
-from mpidl.modeling.own_model import is_module, name_model
+from mpidl.modeling.model_source import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.paths import expand_settings
 from mpidl.synonyms import find_setting, setting_hint

@@ -10,7 +10,7 @@ mpidl.assembly.build mpidl.modeling.build
 mpidl.assembly.divided_forward mpidl.modeling.model_parallel
 mpidl.assembly.evaluate mpidl.modeling.evaluate
 mpidl.assembly.inputs mpidl.modeling.inputs
-mpidl.assembly.own_model mpidl.modeling.own_model
+mpidl.assembly.own_model mpidl.modeling.model_source
 mpidl.assembly.own_rows mpidl.modeling.model_parallel
 mpidl.assembly.rank_samples mpidl.modeling.model_parallel
 mpidl.augment.crop mpidl.augment.transforms

@@ -24,7 +24,7 @@ from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import choose_task
-from mpidl.modeling.own_model import name_model
+from mpidl.modeling.model_source import name_model
 from mpidl.modeling.python_state import python_state_of
 from mpidl.models.defaults import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
