@@ -27,10 +27,10 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
-setup: ## make .venv ready: system and Python packages, parallel h5py, mpidl (idempotent)
+setup: ## create .venv: system and Python packages, parallel h5py, mpidl (idempotent)
 	@scripts/setup.sh
 
-setup-run: ## what `make train` needs of it: fewer packages, and h5py as it comes
+setup-run: ## a smaller setup for `make train`: fewer packages and a prebuilt h5py
 	@scripts/setup.sh run
 
 data: setup-run $(addprefix $(SAMPLE)/, train/manifest.json test/manifest.json) ## shard Fashion-MNIST
@@ -43,10 +43,10 @@ train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
 # The longest sections come first
-test: setup-torch ## every feature once, in about 12 minutes (SEED=N: in a random order)
+test: setup-torch ## the quick tier: every feature once, in about 12 minutes (SEED=N: random order)
 	@scripts/test.sh --tier quick jobs unit mpi slurm style
 
-test-rest: setup-torch ## what test-full adds: matrices, other MPIs, CUDA, aarch64, PyTorch, types
+test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
 	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm data docs
 
 test-full: test ## all tests: make test, then make test-rest
@@ -66,16 +66,16 @@ coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tier
 test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
 	@scripts/test.sh unit
 
-test-mpi: setup-torch ## tests on 1 to 4 ranks and whole jobs, of both tiers
+test-mpi: setup-torch ## tests on 1 to 4 ranks and end-to-end jobs, of both tiers
 	@scripts/test.sh jobs mpi
 
-test-fresh: setup-torch ## whole jobs, each command under a new mpirun (JOBS="-k ..." chooses)
+test-fresh: setup-torch ## end-to-end jobs with a new mpirun for each command (JOBS="-k ..." selects)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
 
 test-slurm: setup ## train through a real SLURM on this machine
 	@scripts/test.sh slurm
 
-test-mpis: setup ## the same jobs under Open MPI 4 and 5, MPICH and Intel MPI
+test-mpis: setup ## run the same jobs under Open MPI 4 and 5, MPICH and Intel MPI
 	@scripts/test.sh mpis
 
 test-time-limit: setup ## three array tasks of 3 minutes under a SLURM time limit of one minute
@@ -83,7 +83,7 @@ test-time-limit: setup ## three array tasks of 3 minutes under a SLURM time limi
 	$(MPI_ENV) MPIDL_TEST_TIME_LIMIT=3 $(PY) -m pytest -q -s -m slurm tests/unit/cluster/test_submit.py \
 	  -k limit
 
-test-links: setup ## trainings between hosts whose links are delayed, lossy or cut (root)
+test-links: setup ## train across simulated hosts with delayed, lossy or cut links (needs root)
 	@scripts/setup.sh links
 	$(MPI_ENV) MPIDL_TEST_LINKS=1 $(PY) -m pytest -q -s tests/jobs/exchange/test_links.py
 
@@ -92,48 +92,48 @@ GPU_PYTHONS := $(VENV)/bin/python $(VENV)/cuda/bin/python python3 python
 GPU_PY = $(or $(shell for python in $(GPU_PYTHONS); do \
            $$python -c 'import cupy' 2>/dev/null && echo $$python && break; done),python3)
 
-test-gpu: ## kernels, layers, optimizers and models on a real GPU, in 8 minutes; without set-up
+test-gpu: ## test kernels, layers, optimizers and models on a real GPU (8 minutes, no setup)
 	@$(GPU_PY) scripts/test_gpu.py
 
-bench-gpu: ## all-reduces, products, steps and kernels on GPUs, beside PyTorch (ARGS=--dry: counts without one)
+bench-gpu: ## benchmark GPU all-reduces, matmuls and steps against PyTorch (ARGS=--dry: no GPU)
 	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)
 
-setup-torch: setup ## install PyTorch, for models that are its modules
+setup-torch: setup ## install PyTorch, to train PyTorch modules
 	@scripts/setup.sh torch
 
 setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning and the trackers for tests
 	@scripts/setup.sh peers
 
-kernel-report: setup ## registers and shared memory of the CUDA kernels, into kernels/README.md
+kernel-report: setup ## write the register and shared memory use of CUDA kernels to kernels/README.md
 	@$(PY) scripts/kernel_report.py
 
 test-arm: setup ## cross-compile the C kernels for aarch64, and compare them with NumPy under qemu
 	@scripts/test.sh arm
 
-test-peer: setup ## compare a whole step with PyTorch
+test-peer: setup ## compare training steps with PyTorch
 	@scripts/test.sh peer
 
-soak: setup ## a server under mixed load for SECONDS=3600: flat memory, no leaked descriptor
+soak: setup ## load-test a server for SECONDS=3600, checking for memory and descriptor leaks
 	env $(MPI_ENV) $(PY) scripts/soak_serve.py --seconds $(or $(SECONDS),3600)
 
-test-faults: setup ## the fault matrix, REPEATS=20 times each row, into docs/how-to/resuming.md
+test-faults: setup ## inject each fault REPEATS=20 times, and update docs/evidence/reliability.md
 	@scripts/setup.sh links
 	env $(MPI_ENV) $(PY) -m tests.jobs.faults.matrix --repeats $(or $(REPEATS),20) --write
 
-test-promise: setup ## open all stored files of earlier releases (WORDS="..." chooses)
+test-promise: setup ## open the stored files of all earlier releases (WORDS="..." selects)
 	env $(MPI_ENV) $(PY) -m tests.promise $(WORDS)
 
-test-starts: setup ## start and end REPEATS=1000 jobs: no process, segment or file is left (root)
+test-starts: setup ## start and end REPEATS=1000 jobs, checking for leftovers (needs root)
 	env $(MPI_ENV) $(PY) -m tests.jobs.faults.starts --repeats $(or $(REPEATS),1000)
 
-fuzz: setup ## parsers of outside bytes, each for SECONDS=600 (NAMES="..." chooses), by atheris
+fuzz: setup ## fuzz each input parser for SECONDS=600 with atheris (NAMES="..." selects)
 	@$(PY) -c 'import atheris' 2>/dev/null || $(PY) -m pip install -qq atheris==3.0.0
 	$(PY) -m tests.fuzz --seconds $(or $(SECONDS),600) $(NAMES)
 
-bench: setup-peers data ## benchmarks beside their peers, into the manual (NAMES="..." chooses)
+bench: setup-peers data ## run the benchmarks and update docs/evidence/performance.md (NAMES="..." selects)
 	@scripts/bench/run.sh $(NAMES)
 
-docs: setup ## build the manual into build/site; fails for links that lead nowhere
+docs: setup ## build the manual into build/site; fails on broken links
 	$(VENV)/bin/properdocs build --strict --quiet
 
 lint: style types docs ## all static checks
@@ -152,11 +152,11 @@ mpi-env:
 
 LOCK := uv pip compile -q --generate-hashes --no-emit-index-url --no-emit-find-links \
   --python-version 3.11 pyproject.toml
-lock: ## renew the lists of locked packages, requirements/*.txt (needs uv)
+lock: ## update the lock files requirements/*.txt (needs uv)
 	$(LOCK) --extra dev -o requirements/dev.txt
 	$(LOCK) --extra run -c requirements/dev.txt -o requirements/run.txt
 
-clean: ## remove what builds and runs have left (keeps .venv)
+clean: ## remove build outputs, runs and caches (keeps .venv)
 	rm -rf build *.egg-info runs $(SAMPLE) .pytest_cache .mypy_cache .ruff_cache .hypothesis \
 	  .import_linter_cache
 	find . -name __pycache__ -not -path './.venv/*' -exec rm -rf {} +

@@ -72,11 +72,21 @@ nav:
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md
       - Compatibility: reference/compatibility.md
+  - Python API reference:
+      - Overview: reference/api.md
+      - Training and prediction: reference/api/training.md
+      - PyTorch loops: reference/api/torch.md
+      - Collectives and custom loops: reference/api/distributed.md
+      - Layers, losses and models: reference/api/nn.md
+      - Optimizers and strategies: reference/api/optim.md
+      - Data, augmentation and tasks: reference/api/data.md
+      - Backends and extension points: reference/api/extending.md
   - Design:
       - The flat buffer: why/flat-buffer.md
       - Collective schedules: why/schedules.md
       - Kernels: why/kernels.md
       - Guarantees: why/promises.md
+      - Decision records: decisions/README.md
   - Measurements:
       - Performance: evidence/performance.md
       - Reliability: evidence/reliability.md

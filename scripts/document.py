@@ -1,4 +1,4 @@
-"""Writes tables of documents from the code: python scripts/document.py [--check]
+"""Generates the tables of the manual from the code: python scripts/document.py [--check]
 
 | page | from |
 | --- | --- |
@@ -6,29 +6,29 @@
 | docs/reference/settings.md | sections and registries of the configuration, of models.toml and of |
 | | cluster.toml; mpidl.environment |
 | docs/reference/formats.md | the importers of raw data |
-| docs/reference/models.md | mpidl.task.metrics; what the observers of a run are told |
-| docs/reference/compatibility.md | mpidl.migrations, mpidl.compat |
+| docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
+| docs/reference/compatibility.md | mpidl.migrations, mpidl.former |
 | docs/evidence/performance.md | scripts/published.py |
-| docs/architecture.md | the docstrings of the packages |
+| docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | kernels/README.md | mpidl.backend.table |
 
-What stands between two markers of a page is replaced. scripts/slurm/train.sbatch is made from the
+The text between two markers of a page is replaced. scripts/slurm/train.sbatch is generated from the
 script of `mpidl submit`.
 """
 
 from __future__ import annotations
 
 import argparse
-import ast
 import re
 import sys
 import textwrap
-import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import api_reference
 import msgspec
 import published
 
@@ -62,7 +62,7 @@ PAGES = (
     REFERENCE / "models.md",
     REFERENCE / "compatibility.md",
     ROOT / "docs" / "evidence" / "performance.md",
-    ROOT / "docs" / "architecture.md",
+    REFERENCE / "api.md",
     ROOT / "kernels" / "README.md",
 )
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
@@ -73,19 +73,24 @@ SHARED = 3  # commands that have an argument in common, so that it is described 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--check", action="store_true", help="only say whether it is up to date")
+    parser.add_argument("--check", action="store_true", help="only check that it is up to date")
     args = parser.parse_args()
-    for page in (*PAGES, SBATCH):
-        text = page.read_text()
-        made = sample_script(SCHEDULERS["slurm"]()) if page == SBATCH else update(text)
-        if args.check and made != text:
+    files = {page: update(page.read_text()) for page in PAGES} | api_reference.pages()
+    files[SBATCH] = sample_script(SCHEDULERS["slurm"]())
+    for page, text in files.items():
+        if args.check and text != page.read_text():
             sys.exit(f"{page} is not up to date: run {sys.argv[0]}")
-        page.write_text(made)
+        page.write_text(text)
 
 
 def update(text: str) -> str:
-    """The page with new tables."""
-    tables = {
+    """Return a page with its tables regenerated."""
+    return BLOCK.sub(lambda match: f"{match[1]}\n{tables()[match[2]]}\n{match[3]}", text)
+
+
+@cache
+def tables() -> dict[str, str]:
+    return {
         "commands": commands(),
         "options": command_options(),
         "statuses": statuses(),
@@ -99,40 +104,41 @@ def update(text: str) -> str:
         "names": names(),
         "formats": formats(),
         "kernels": kernels(),
-        "folders": folders(),
+        "api": api_reference.index(),
         "published": published.table(),
     }
-    return BLOCK.sub(lambda found: f"{found[1]}\n{tables[found[2]]}\n{found[3]}", text)
 
 
 def commands() -> str:
-    """One row for each command."""
+    """Return one row for each command."""
     lines = ["| command | purpose |", "| --- | --- |"]
     lines += [f"| `mpidl {name}` | {escape(text)} |" for name, text in COMMANDS.items()]
     return "\n".join(lines) + "\n"
 
 
 def command_options() -> str:
-    """The arguments of each command and action; those that several share are described once."""
+    """Describe the arguments of each command and action; shared arguments are described once."""
     parsers = list(command_parsers())
-    tables = {title: dict(arguments(parser)) for title, _, parser in parsers}
-    counted = Counter(row for rows in tables.values() for row in rows.items())
+    by_title = {title: dict(arguments(parser)) for title, _, parser in parsers}
+    counted = Counter(row for rows in by_title.values() for row in rows.items())
     shared = {row for row, count in counted.items() if count >= SHARED}
-    found = ["### Shared by several commands\n\n" + argument_table(dict.fromkeys(counted), shared)]
+    entries = [
+        "### Shared by several commands\n\n" + argument_table(dict.fromkeys(counted), shared)
+    ]
     for title, about, _ in parsers:
-        rows = tables[title].items()
+        rows = by_title[title].items()
         text = f"{title}\n\n{wrapped(about)}\n"
-        if own := [row for row in rows if row not in shared]:
-            text += "\n" + argument_table(own)
+        if specific := [row for row in rows if row not in shared]:
+            text += "\n" + argument_table(specific)
         common = [name.split()[0].strip("`,") for name, words in rows if (name, words) in shared]
         if common:
-            text += "\n" + wrapped(f"Also `{'`, `'.join(common)}`.") + "\n"
-        found.append(text)
-    return "\n".join(found)
+            text += "\n" + wrapped(f"Shared arguments: `{'`, `'.join(common)}`.") + "\n"
+        entries.append(text)
+    return "\n".join(entries)
 
 
 def command_parsers() -> Iterator[tuple[str, str, argparse.ArgumentParser]]:
-    """Each command and each of its actions: a heading, what it does, its parser."""
+    """Yield the heading, description and parser of each command and action."""
     for command in COMMANDS:
         kind = load_command(command)
         parser = argparse.ArgumentParser(prog=f"mpidl {command}")
@@ -140,21 +146,21 @@ def command_parsers() -> Iterator[tuple[str, str, argparse.ArgumentParser]]:
         yield f"### mpidl {command}", paragraph(describe_command(kind)), parser
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
-                helps = {one.dest: one.help or "" for one in action._choices_actions}
-                for name, own in action.choices.items():
-                    yield f"#### {parser.prog} {name}", f"{sentence(linked(helps[name]))}", own
+                helps = {item.dest: item.help or "" for item in action._choices_actions}
+                for name, specific in action.choices.items():
+                    yield f"#### {parser.prog} {name}", f"{sentence(linked(helps[name]))}", specific
 
 
 def arguments(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """Each argument of a command line as it is typed, and what it means."""
+    """Yield the syntax and the help text of each argument."""
     skipped = argparse._HelpAction, argparse._SubParsersAction
     for action in parser._actions:
         if isinstance(action, skipped) or action.dest == "json":  # which all have
             continue
-        shown = ", ".join(f"`{one}`" for one in option_names(parser, action))
+        shown = ", ".join(f"`{item}`" for item in option_names(parser, action))
         text = parser._get_formatter()._expand_help(action) if action.help else ""
-        listed = [one for one in action.choices or () if isinstance(one, str)]
-        if any(one not in text for one in listed):
+        listed = [item for item in action.choices or () if isinstance(item, str)]
+        if any(item not in text for item in listed):
             text += f"{text and '; '}one of {', '.join(listed)}"
         yield shown, linked(text)
 
@@ -174,18 +180,18 @@ def sentence(text: str) -> str:
 
 
 def option_names(parser: argparse.ArgumentParser, action: argparse.Action) -> list[str]:
-    """An argument as it is typed: "--seed SEED"."""
+    """Return the syntax of an argument: "--seed SEED"."""
     name = str(action.metavar or action.dest).upper()
     if not action.option_strings:
         return [name]
     if action.nargs == 0 or isinstance(action, argparse.BooleanOptionalAction):
         return list(action.option_strings)
     value = name if action.choices else parser._get_formatter()._format_args(action, name)
-    return [f"{one} {value}" for one in action.option_strings]
+    return [f"{item} {value}" for item in action.option_strings]
 
 
 def statuses() -> str:
-    """One row for each exit status."""
+    """Return one row for each exit status."""
     lines = ["| status | meaning |", "| --- | --- |"]
     return (
         "\n".join([*lines, *(f"| {n} | {escape(text)} |" for n, text in STATUSES.items())]) + "\n"
@@ -193,17 +199,17 @@ def statuses() -> str:
 
 
 def importers() -> str:
-    """One row for each format of raw data."""
+    """Return one row for each format of raw data."""
     lines = ["| format | input | suffixes | options |", "| --- | --- | --- | --- |"]
     for name, importer in IMPORTERS.items():
         suffixes = ", ".join(f"`{suffix}`" for suffix in importer.SUFFIXES)
-        own = ", ".join(f"`--{key.replace('_', '-')}`" for key in importer.Options.keys())
-        lines.append(f"| {name} | {importer.INPUT} | {suffixes} | {own} |".replace("  ", " "))
+        specific = ", ".join(f"`--{key.replace('_', '-')}`" for key in importer.Options.keys())
+        lines.append(f"| {name} | {importer.INPUT} | {suffixes} | {specific} |".replace("  ", " "))
     return "\n".join(lines) + "\n"
 
 
 def metrics() -> str:
-    """One row for each metric."""
+    """Return one row for each metric."""
     lines = ["| metric | meaning | better |", "| --- | --- | --- |"]
     for name, text in MEANINGS.items():
         better = "higher" if is_larger_better(name) else "lower"
@@ -212,7 +218,7 @@ def metrics() -> str:
 
 
 def records() -> str:
-    """What metrics.jsonl has of a step."""
+    """Describe the keys of a step record in metrics.jsonl."""
     lines = ["| key | meaning |", "| --- | --- |"]
     of_step = {key: documented(StepRecord)[key] for key in ("epoch", "loss", "lr")}
     for name, text in {**of_step, **documented(RunTotals)}.items():
@@ -221,12 +227,12 @@ def records() -> str:
 
 
 def settings() -> str:
-    """One table for each section of a configuration."""
+    """Return one table for each section of a configuration."""
     return "\n".join(section(name, kind) for name, kind in Config.keys().items())
 
 
 def serving() -> str:
-    """The sections of models.toml."""
+    """Describe the sections of models.toml."""
     sections = {
         "models.NAME": ModelSettings,
         "server": ServerSettings,
@@ -236,7 +242,7 @@ def serving() -> str:
 
 
 def cluster() -> str:
-    """The sections of cluster.toml."""
+    """Describe the sections of cluster.toml."""
     sections = {"cluster": ClusterConfig, "partitions.NAME": Partition}
     return "\n".join(section(name, kind) for name, kind in sections.items())
 
@@ -258,13 +264,15 @@ def section(name: str, kind: type[Section]) -> str:
 
 
 def selection(name: str, kind: type[Selection]) -> str:
-    """One table of the options of everything that can be chosen."""
-    found = (row for each in kind.REGISTRY for row in rows(kind.REGISTRY.options(each), f"{each}."))
-    return f"### [{name}]\n\n{summary(kind)}\n\n{table(found)}"
+    """Return one table of the options of everything that can be chosen."""
+    entries = (
+        row for each in kind.REGISTRY for row in rows(kind.REGISTRY.options(each), f"{each}.")
+    )
+    return f"### [{name}]\n\n{summary(kind)}\n\n{table(entries)}"
 
 
 def rows(kind: type[Section], prefix: str) -> Iterator[Row]:
-    """One for each setting; those of sections within it too."""
+    """Yield one row for each setting, including nested sections."""
     meanings = documented(kind)
     keys = kind.keys()
     for field in msgspec.structs.fields(kind):
@@ -278,7 +286,7 @@ def rows(kind: type[Section], prefix: str) -> Iterator[Row]:
 
 
 def choice_rows(key: str, kind: type[Section], text: str) -> Iterator[Row]:
-    """Of a choice within a section: its name alone is a short form."""
+    """Yield the rows of a nested section, or of a choice and its options."""
     if not issubclass(kind, Choice):
         yield key, "", text
         yield from rows(kind, f"{key}.")
@@ -311,7 +319,7 @@ def default(field: Any) -> str:
 
 
 def meaning(text: str, kind: Any) -> str:
-    """The description, and the choices where it does not name them all."""
+    """Return the description, plus the choices if it does not name them all."""
     listed = re.findall(r"'([^']+)'", describe(kind)) if "one of" in describe(kind) else []
     missing = [name for name in listed if name not in text]
     return f"{text} {choices(listed)}" if missing else text
@@ -322,23 +330,23 @@ def choices(names: list[str]) -> str:
 
 
 def summary(kind: type[Section]) -> str:
-    """The first paragraph of a docstring."""
+    """Return the first paragraph of a docstring."""
     return paragraph(kind.__doc__)
 
 
 def paragraph(text: str | None) -> str:
-    """The first paragraph of a text, in one line."""
+    """Return the first paragraph of a text as one line."""
     return linked(" ".join((text or "").strip().split("\n\n")[0].split()))
 
 
 def linked(text: str) -> str:
-    """A text with links in place of the pages that it names."""
-    return re.sub(r"docs/([\w-]+)/([\w-]+)\.md", r"[\2](../\1/\2.md)", text)
+    """Replace the paths of manual pages with links."""
+    return re.sub(r"docs/((?:[\w-]+/)*[\w-]+)/([\w-]+)\.md", r"[\2](../\1/\2.md)", text)
 
 
-def table(found: Iterable[Row]) -> str:
+def table(entries: Iterable[Row]) -> str:
     lines = ["| key | default | meaning |", "| --- | --- | --- |"]
-    lines += [f"| `{key}` | {value} | {escape(linked(words))} |" for key, value, words in found]
+    lines += [f"| `{key}` | {value} | {escape(linked(words))} |" for key, value, words in entries]
     return "\n".join(lines) + "\n"
 
 
@@ -349,8 +357,8 @@ def variables() -> str:
 
 
 def names() -> str:
-    """What earlier releases called otherwise, and how it is called now."""
-    lines = ["| before | now | since |", "| --- | --- | --- |"]
+    """Return the table of deprecated names and their replacements."""
+    lines = ["| deprecated | replacement | since |", "| --- | --- | --- |"]
     for place in NAMES:
         owner = place.removeprefix("mpidl.").replace(":", ".")
         for old, row in names_of(place).items():
@@ -362,7 +370,7 @@ def names() -> str:
 
 
 def call_arguments(call: Call) -> Iterator[tuple[str, str]]:
-    """How a function was called, and how it is now."""
+    """Yield the deprecated arguments of a function and their replacements."""
     if call.by:
         yield "(...)", code(call.new)
     else:
@@ -370,7 +378,7 @@ def call_arguments(call: Call) -> Iterator[tuple[str, str]]:
 
 
 def code(text: str) -> str:
-    """What can be written in a program as such; words behind a comma are none."""
+    """Format a leading Python expression as code; text after a comma stays prose."""
     name = re.match(r"[\w.]+(\[\w+\])?[\w.]*(\(.*\))?", text)
     assert name is not None, text
     rest = text[name.end() :]
@@ -378,37 +386,21 @@ def code(text: str) -> str:
 
 
 def formats() -> str:
-    """One row for each version of a format that a release has written."""
+    """Return one row for each version of a format that a release has written."""
     lines = ["| format | files | version | first written by |", "| --- | --- | --- | --- |"]
-    for name, one in FORMATS.items():
-        for version, release in one.versions.items():
-            lines.append(f"| {name} | {one.files} | {version} | {release} |")
+    for name, item in FORMATS.items():
+        for version, release in item.versions.items():
+            lines.append(f"| {name} | {item.files} | {version} | {release} |")
     return "\n".join(lines) + "\n"
 
 
 def kernels() -> str:
-    """One row for each line of the table of kernels."""
+    """Return one row for each line of the table of kernels."""
     lines = ["| kernel | file | backends | arguments |", "| --- | --- | --- | --- |"]
     for name, kernel in KERNELS.items():
         backends = ", ".join(kernel.backends)
         lines.append(f"| {name} | {kernel.family} | {backends} | `{kernel.signature}` |")
     return "\n".join(lines) + "\n"
-
-
-def folders() -> str:
-    """One row for each package, subpackage and module, in the order in which they may import."""
-    linter = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    layers = [name.strip() for row in linter["contracts"][0]["layers"] for name in row.split("|")]
-    lines = ["| folder | what is in it |", "| --- | --- |"]
-    for layer in layers:
-        module = ROOT / "mpidl" / f"{layer}.py"
-        packages = (ROOT / "mpidl" / layer).rglob("__init__.py")
-        for path in [module] if module.is_file() else sorted(packages):
-            docstring = ast.get_docstring(ast.parse(path.read_text()))
-            named = path if path == module else path.parent
-            name = named.relative_to(ROOT / "mpidl")
-            lines.append(f"| `{name}` | {escape(paragraph(docstring))} |")
-    return "\n".join(lines).replace("](../", "](") + "\n"
 
 
 def escape(text: str) -> str:

@@ -1,0 +1,250 @@
+"""Generates the pages of the API reference from signatures and docstrings.
+
+The public names are those of tests/interface/lists/present.txt, plus `EXTRA`. scripts/document.py
+writes the pages.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import importlib.util
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).parent.parent
+FOLDER = ROOT / "docs" / "reference" / "api"
+# Packages that the interface list omits, with their names; None stands for `__all__`
+EXTRA = {
+    "mpidl.step": None,
+    "mpidl.storage": ("Operation", "open_output", "read_bytes", "write_output"),
+    "mpidl.torch": None,
+}
+# File name -> title and packages. The last page also takes all packages that are not listed.
+PAGES = {
+    "training": ("Training and prediction", ("", "config", "step", "storage", "generation")),
+    "torch": ("PyTorch loops", ("torch",)),
+    "distributed": ("Collectives and custom loops", ("distributed", "fleet", "collectives")),
+    "nn": ("Layers, losses and models", ("nn", "models", "testing")),
+    "optim": ("Optimizers and strategies", ("optim", "sync", "compression")),
+    "data": ("Data, augmentation and tasks", ("data", "augment", "task")),
+    "extending": ("Backends and extension points", ("backend",)),
+}
+SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
+LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
+HAS_TORCH = importlib.util.find_spec("torch") is not None
+
+
+@cache
+def public_names(with_torch: bool = HAS_TORCH) -> dict[str, list[str]]:
+    """Return the public names of each package; mpidl.torch only if `with_torch` is set."""
+    listed = (ROOT / "tests" / "interface" / "lists" / "present.txt").read_text()
+    names: dict[str, set[str]] = {}
+    for package, name in re.findall(r"^python ([\w.]+):(\w+)", listed, re.MULTILINE):
+        names.setdefault(package, set()).add(name)
+    for package, extra in EXTRA.items():
+        if package != "mpidl.torch" or with_torch:
+            names.setdefault(package, set()).update(extra or load(package).__all__)
+    return {package: sorted(names[package], key=sort_key) for package in sorted(names)}
+
+
+def sort_key(name: str) -> tuple[str, str]:
+    return name.lower(), name
+
+
+def load(package: str, name: str = "") -> Any:
+    module = importlib.import_module(package)
+    return getattr(module, name) if name else module
+
+
+def packages_of(page: str) -> list[str]:
+    assigned = {key: [f"mpidl.{p}".rstrip(".") for p in value[1]] for key, value in PAGES.items()}
+    packages = assigned[page]
+    if page == list(PAGES)[-1]:
+        packages += [p for p in public_names() if not any(p in row for row in assigned.values())]
+    return packages
+
+
+def index() -> str:
+    """Return the table of pages."""
+    lines = ["| page | packages |", "| --- | --- |"]
+    for page, (title, _) in PAGES.items():
+        packages = ", ".join(f"`{package}`" for package in packages_of(page))
+        lines.append(f"| [{title}](api/{page}.md) | {packages} |")
+    return "\n".join(lines) + "\n"
+
+
+def pages() -> dict[Path, str]:
+    """Return the text of each page. An object with several names is described under the first."""
+    links: dict[int, str] = {}
+    result = {}
+    for page, (title, _) in PAGES.items():
+        if page == "torch" and not HAS_TORCH:
+            continue
+        blocks = [f"# {title}", "<!-- Generated from docstrings by scripts/document.py -->"]
+        for package in packages_of(page):
+            blocks += [f"## `{package}`", *markdown(load(package).__doc__)]
+            for name in public_names()[package]:
+                value, full = load(package, name), f"{package}.{name}"
+                blocks.append(f"### `{full}`")
+                if id(value) in links:
+                    blocks.append(wrap(f"Same as {links[id(value)]}."))
+                    continue
+                blocks += entry(package, name, value)
+                if (
+                    is_definition(value) and page != "torch"
+                ):  # the other pages must not depend on it
+                    links[id(value)] = f"[`{full}`]({page}.md#{full.replace('.', '').lower()})"
+        result[FOLDER / f"{page}.md"] = "\n\n".join(blocks) + "\n"
+    return result
+
+
+def is_definition(value: Any) -> bool:
+    """Return whether a value is a class or function of mpidl, and not a constant or type alias."""
+    is_callable = inspect.isclass(value) or inspect.isroutine(value)
+    return is_callable and str(value.__module__).startswith("mpidl")
+
+
+def entry(package: str, name: str, value: Any) -> Iterator[str]:
+    if inspect.ismodule(value):
+        yield wrap(f"The module `{value.__name__}`. {inspect.getdoc(value)}".split("\n\n")[0])
+    elif isinstance(value, Mapping):
+        keys = ", ".join(f"`{getattr(key, '__name__', key)}`" for key in value)
+        yield wrap(f"A registry with the entries {keys}.")
+    elif not is_definition(value):
+        yield code(assignment(package, name) or f"{name} = {literal(value)}")
+    elif inspect.isclass(value):
+        yield code(signature(f"class {name}", value, returns=False))
+        yield from markdown(value.__doc__)
+        if bases := [base.__name__ for base in value.__bases__ if is_definition(base)]:
+            yield f"Subclass of `{'`, `'.join(bases)}`."
+        yield from members(name, value)
+    else:
+        yield code(signature(name, value))
+        yield from markdown(value.__doc__)
+
+
+def members(owner: str, cls: type[Any]) -> Iterator[str]:
+    """Describe the documented methods and properties that a class adds to its public bases."""
+    public = {name for names in public_names().values() for name in names}
+    bases = [base for base in cls.__mro__[1:] if base.__name__ in public or not is_definition(base)]
+    seen = {name for base in bases for name in dir(base)}
+    for base in cls.__mro__:
+        for name, member in vars(base).items():
+            if name in seen or name.startswith("_"):
+                continue
+            seen.add(name)
+            getter = getattr(member, "fget", None) or getattr(member, "func", None)
+            function = getter or getattr(member, "__func__", member)
+            if (inspect.isfunction(function) or name == "Options") and function.__doc__:
+                yield f"#### `{owner}.{name}`"
+                if not getter:
+                    yield code(signature(name, function, returns=name != "Options"))
+                yield from markdown(function.__doc__)
+
+
+def assignment(package: str, name: str) -> str:
+    """Return the source of a constant or type alias with its comments, following imports."""
+    lines = inspect.getsource(load(package)).splitlines()
+    for node in ast.parse("\n".join(lines)).body:
+        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("mpidl"):
+            for alias in node.names:
+                if (alias.asname or alias.name) == name:
+                    return assignment(str(node.module), alias.name) if not alias.asname else ""
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            start = node.lineno - 1
+            if name in re.findall(r"\w+", re.split("[:=]", lines[start])[0]):
+                while lines[start - 1].startswith("#"):
+                    start -= 1
+                return "\n".join(lines[start : node.end_lineno])
+    return ""
+
+
+class Verbatim(str):
+    """A string that `inspect` prints without quotes."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def signature(name: str, function: Any, returns: bool = True) -> str:
+    """Return a signature with the annotations of the source, wrapped to 100 columns."""
+    try:
+        original = inspect.signature(function)
+    except (TypeError, ValueError):
+        return name
+    empty = inspect.Parameter.empty
+    parameters = [
+        parameter.replace(
+            annotation=Verbatim(parameter.annotation)
+            if isinstance(parameter.annotation, str)
+            else empty,
+            default=empty if parameter.default is empty else Verbatim(literal(parameter.default)),
+        )
+        for parameter in original.parameters.values()
+        if parameter.name not in ("self", "cls") and not parameter.name.startswith("_")
+    ]
+    result = original.return_annotation
+    arrow = f" -> {result}".replace(" ", "\0") if returns and isinstance(result, str) else ""
+    text = f"{name}{inspect.Signature(parameters)} {arrow[1:]}"
+    for parameter in parameters:  # lines break between parameters only
+        text = text.replace(str(parameter), str(parameter).replace(" ", "\0"))
+    return wrap(text, "    ").replace("\0", " ")
+
+
+def literal(value: Any) -> str:
+    """Return a default value as source code, or "..." if it has no short, stable form."""
+    if inspect.isclass(value) or inspect.isroutine(value):
+        return str(value.__name__)
+    text = repr(value)
+    is_plain = isinstance(value, str | int | float | tuple | None)
+    return text if is_plain and "<" not in text and len(text) <= 40 else "..."
+
+
+def markdown(docstring: str | None) -> Iterator[str]:
+    """Convert a Google-style docstring to blocks of Markdown."""
+    text = inspect.cleandoc(docstring or "")
+    text = re.sub(r"(?<!`)docs/([\w/-]+)\.md(#[\w-]+)?", r"[\1](../../\1.md\2)", text)
+    section = ""
+    for block in filter(None, re.split(r"\n\n+", text)):
+        head, _, rest = block.partition("\n")
+        label = ""
+        if match := SECTION.fullmatch(head):
+            section, block = match[1], rest
+            label = f"**{LISTS.get(section, section)}:**"
+        elif not block.startswith(" "):
+            section = ""
+        body = textwrap.dedent(block)
+        if section in ("Returns", "Yields", "Note", "Notes"):
+            yield wrap(f"{label} {body}")
+            continue
+        if label:
+            yield label
+        if ">>>" in body:
+            yield code(body, "pycon")
+        elif section in LISTS:
+            items = (
+                re.sub(r"^([\w*., ]+):", r"`\1`:", item)
+                for item in re.split(r"\n\b|\n(?=\*)", body)
+            )
+            yield "\n".join(wrap(f"* {item}", "  ") for item in items)
+        elif block.startswith(" "):
+            yield code(body, "text")
+        else:
+            yield block if re.search(r"^([|*-]|\d\.) ", block, re.MULTILINE) else wrap(block)
+
+
+def code(text: str, language: str = "py") -> str:
+    return f"```{language}\n{text}\n```"
+
+
+def wrap(text: str, indent: str = "") -> str:
+    words = " ".join(text.split())
+    return textwrap.fill(
+        words, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
