@@ -1,7 +1,7 @@
-"""Feeds published runs to the model of `mpidl plan`: python scripts/published.py
+"""Compares published runs with the cost model of `mpidl plan`: python scripts/published.py
 
-Nothing is fitted: constants are those of the hardware, the same for all rows, and what differs
-between rows is from their sources. scripts/document.py writes the table into
+No parameter is fitted: all rows use the same hardware constants, and the per-row values come
+from the publications. scripts/document.py writes the table into
 docs/evidence/performance.md.
 """
 
@@ -37,13 +37,13 @@ class Run:
         source: Where it is published.
         model: One of `MODELS`.
         nodes: Number of nodes.
-        gpus: Of a node.
-        gbit: Of a node's link.
-        batch: Images of a GPU in a step.
+        gpus: GPUs per node.
+        gbit: Link speed of a node, in Gbit/s.
+        batch: Images per GPU and step.
         baseline: GPUs that the efficiency is relative to.
         efficiency: As published, in percent.
-        overlap: Whether gradients travel during backward.
-        halved: Whether they travel in 16 bits.
+        overlap: Whether communication overlaps with the backward pass.
+        halved: Whether gradients are sent as 16-bit floats.
     """
 
     source: str
@@ -58,7 +58,7 @@ class Run:
     halved: bool = False
 
     def predict(self) -> float:
-        """The efficiency in percent that the model gives."""
+        """Return the predicted scaling efficiency in percent."""
         machine = Machine(
             bandwidth_gb_s=self.gbit / 8,
             node_gb_s=PCIE,
@@ -94,9 +94,9 @@ RUNS = (
 
 
 def table() -> str:
-    """One row for each run, as Markdown."""
+    """Return a Markdown table with one row for each run."""
     lines = [
-        "| source | model | P100 GPUs | link of a node | published | predicted | difference |",
+        "| source | model | P100 GPUs | node link | published | predicted | difference |",
         "| --- | --- | --- | --- | --- | --- | --- |",
     ]
     for run in RUNS:

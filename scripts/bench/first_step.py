@@ -102,8 +102,8 @@ def measure(name: str, ranks: int, runs: int, folder: Path) -> dict[str, object]
         "model": name,
         "MPI alone, s": median(time for time, _ in plain),
         "first step, s": median(time for time, _ in trained),
-        "more, s": median(b[0] - a[0] for a, b in zip(plain, trained, strict=True)),
-        "processor, s more": median(b[1] - a[1] for a, b in zip(plain, trained, strict=True)),
+        "overhead, s": median(b[0] - a[0] for a, b in zip(plain, trained, strict=True)),
+        "CPU overhead, s": median(b[1] - a[1] for a, b in zip(plain, trained, strict=True)),
     }
 
 

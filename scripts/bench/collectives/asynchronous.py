@@ -49,7 +49,7 @@ def main() -> None:
     )
     if dist.rank() == 0:
         row = {f"{name}, us": 1e6 * seconds for name, seconds in taken.items()}
-        print(markdown_table([{"arrays": args.arrays, "bytes of each": args.bytes} | row]))
+        print(markdown_table([{"arrays": args.arrays, "bytes per array": args.bytes} | row]))
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ def train(name: str, epochs: int, context: Context) -> dict[str, object]:
         "compression": name,
         "accuracy": f"{100 * result.quality.metrics['accuracy']:.1f} %",
         "loss": result.quality.loss,
-        "bytes sent, times fewer": uncompressed / sent if sent else 1.0,
+        "compression ratio": uncompressed / sent if sent else 1.0,
         "seconds": result.seconds,
     }
 

@@ -133,7 +133,7 @@ def summarize(found: dict[str, Any]) -> dict[str, object]:
     """The row of the table."""
     return {
         "ranks": found["ranks"],
-        "times as fast as one": found["speed_up"],
+        "speedup over one rank": found["speed_up"],
         "loss": found["loss_all"],
         "loss of one rank": found["loss_one"],
         "dense updates lost": f"{100 * found['dense_updates_lost']:.2f} %",

@@ -64,7 +64,7 @@ def main() -> None:
         "times_faster": {name: taken["fp32 ring"] / value for name, value in taken.items()},
     }
     if context.is_root:
-        faster: dict[str, object] = {"times as fast as": "fp32 ring"}
+        faster: dict[str, object] = {"speedup over": "fp32 ring"}
         row = faster | {name: taken["fp32 ring"] / value for name, value in taken.items()}
         print(json.dumps(result) if args.json else markdown_table([row]))
 

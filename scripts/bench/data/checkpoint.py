@@ -149,7 +149,7 @@ def bench_steps(context: Context, folder: Path, rounds: int) -> Figures:
             first = EVERY // 2
             found[name].append((clock.times[-1] - clock.times[first]) / (3 * EVERY - 1))
     steps = {name: 1000 * statistics.median(times) for name, times in found.items()}
-    figures: Figures = {f"{name} ms": value for name, value in steps.items()}
+    figures: Figures = {f"{name}, ms": value for name, value in steps.items()}
     for name in ("async", "sync"):
         figures[f"{name} costs %"] = 100 * (steps[name] / steps["without"] - 1)
     return figures
@@ -177,11 +177,13 @@ def bench_memory(context: Context, folder: Path) -> Figures:
     trainer.prepare(overwrite=True)
     state = trainer.saver.state()
     figures: Figures = {
-        "part": 2 * trainer.parts.strategy.shard.values.nbytes / MIB,
-        "saving": peak_over(lambda: trainer.saver.save(trainer.at, trainer.parts.steps, state)),
+        "part, MiB": 2 * trainer.parts.strategy.shard.values.nbytes / MIB,
+        "saving, MiB": peak_over(
+            lambda: trainer.saver.save(trainer.at, trainer.parts.steps, state)
+        ),
     }
     trainer.saver.files.finish()
-    figures["loading"] = peak_over(trainer.saver.restore)
+    figures["loading, MiB"] = peak_over(trainer.saver.restore)
     trainer.close()
     every = context.allgather_object(figures, dict[str, float])
     return {name: max(one[name] for one in every) for name in figures}
@@ -208,7 +210,7 @@ def main() -> None:
     figures = {kind: run[kind]() for kind in args.kinds}
     if context.is_root:
         rows = [
-            {"what": f"{kind}: {name}", "figure": value}
+            {"measurement": f"{kind}: {name}", "value": value}
             for kind, found in figures.items()
             for name, value in found.items()
         ]

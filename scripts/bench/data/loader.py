@@ -176,7 +176,7 @@ def main() -> None:
 
 def summarize(label: str, ratios: dict[str, float]) -> dict[str, object]:
     """A row of the table: multiples of h5py that reads the same bytes in order."""
-    ways = {"kept": "ours kept", "first": "ours", "windows": "ours windows"}
+    ways = {"cached": "ours kept", "first epoch": "ours", "streaming": "ours windows"}
     return {"samples": label} | {way: ratios[f"{name} / h5py"] for way, name in ways.items()}
 
 

@@ -50,10 +50,10 @@ def main() -> None:
         middle = {name: statistics.median(seconds[name]) for name in ways}
         rows = [
             {
-                "way": name,
-                "each byte read, times": read[name] / size,
+                "method": name,
+                "reads per byte": read[name] / size,
                 "seconds": middle[name],
-                "speed, of a link": f"{100 * size / middle[name] / link:.0f} %",
+                "link utilization": f"{100 * size / middle[name] / link:.0f} %",
             }
             for name in ways
         ]

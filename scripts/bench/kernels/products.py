@@ -20,8 +20,8 @@ from mpidl.observe.table import markdown_table
 
 SHAPES = {  # rows, inputs, outputs
     "gpt, attention": (1024, 256, 768),
-    "gpt, into the wide layer": (1024, 256, 1024),
-    "gpt, out of it": (1024, 1024, 256),
+    "gpt, MLP up": (1024, 256, 1024),
+    "gpt, MLP down": (1024, 1024, 256),
     "mlp, first layer": (64, 784, 256),
     "resnet18, 1x1": (784, 64, 128),
 }
@@ -81,9 +81,9 @@ def main() -> None:
             rows.append(
                 {
                     "layer": name,
-                    "product": product,
+                    "matmul": product,
                     **{f"{who}, GFLOP/s": f"{speed:.0f}" for who, speed in speeds.items()},
-                    "of the best": f"{speeds['mpidl'] / best:.2f}",
+                    "relative to the best baseline": f"{speeds['mpidl'] / best:.2f}",
                 }
             )
     print(markdown_table(rows))

@@ -68,7 +68,7 @@ def compare(
         "what": name,
         "without, us": off,
         "with, us": on_,
-        "times as long": f"{middle:.4f}",
+        "relative time": f"{middle:.4f}",
         "quartiles": f"{low:.4f} to {high:.4f}",
     }
 

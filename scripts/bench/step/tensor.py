@@ -158,13 +158,13 @@ def report(
         found[name] = {
             "ms": 1e3 * statistics.median(seconds),
             "tokens/s": args.batch * args.tokens / statistics.median(seconds),
-            "times slower than ours": ratio,
+            "relative time": ratio,
             "first loss": losses[name],
         }
     if args.json:
         print(json.dumps(found))
         return
-    print(markdown_table([{"way": name} | row for name, row in found.items()]))
+    print(markdown_table([{"implementation": name} | row for name, row in found.items()]))
 
 
 if __name__ == "__main__":

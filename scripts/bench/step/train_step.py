@@ -310,13 +310,13 @@ def summarize(result: dict[str, Any]) -> dict[str, object]:
     """A row of the table: what is compared, and how it came out."""
     return {
         "model": result["model"],
-        "samples a rank": result["batch"],
+        "samples per rank": result["batch"],
         "mpidl, ms": result["ours_ms"],
         "PyTorch DDP, ms": result["peer_ms"],
-        "ratio": result["ratio"],
-        "of sgemm": result["roofline_fraction"],
+        "speedup": result["ratio"],
+        "fraction of sgemm": result["roofline_fraction"],
         "peak MiB": result["peak_mib"],
-        "PyTorch's": result["peer_peak_mib"],
+        "PyTorch peak MiB": result["peer_peak_mib"],
         "loss gap": result["loss_gap"],
     }
 

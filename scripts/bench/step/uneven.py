@@ -77,7 +77,7 @@ def train(
     return {
         "samples/s": speed,
         "ranks alone": " + ".join(f"{1 / each:,.0f}" for each in seconds),
-        "share of their sum": f"{100 * speed / own:.0f} %",
+        "relative throughput": f"{100 * speed / own:.0f} %",
         "losses": clock.losses,
     }
 

@@ -81,10 +81,10 @@ def main() -> None:
             "ranks": context.size,
             "strategy": name,
             "step, ms": statistics.median(walls[name]),
-            "times as long": statistics.median(
+            "relative time": statistics.median(
                 own / other for own, other in zip(walls[name], walls["allreduce"], strict=True)
             ),
-            "processor time, ms": statistics.median(cpu for _, cpu in times[name]),
+            "CPU time, ms": statistics.median(cpu for _, cpu in times[name]),
         }
         for name in steps
     ]
