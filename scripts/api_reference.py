@@ -122,7 +122,7 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
         yield code(signature(f"class {name}", value, returns=False))
         yield from markdown(value.__doc__)
         if bases := [base.__name__ for base in value.__bases__ if is_definition(base)]:
-            yield f"Subclass of `{'`, `'.join(bases)}`."
+            yield wrap(f"Subclass of `{'`, `'.join(bases)}`.")
         yield from members(name, value)
     else:
         yield code(signature(name, value))

@@ -78,12 +78,12 @@ def run_examples(with_torch):
         is_module = inspect.ismodule(value)
         if not (is_module or api_reference.is_definition(value)):
             continue
-        for test in doctest.DocTestFinder(recurse=not is_module).find(value, name, globs={}):
+        scope = {"__name__": "example", name.rpartition(".")[2]: value}
+        for test in doctest.DocTestFinder(recurse=not is_module).find(value, name, globs=scope):
             source = "".join(example.source for example in test.examples)
             if source and source not in seen and ("torch" in name + source) == with_torch:
                 seen.add(source)
                 with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-                    test.globs["__name__"] = "example"
                     runner.run(test)
     return runner.summarize()
 
