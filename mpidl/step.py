@@ -79,6 +79,12 @@ def gather(tensors: Any) -> Any:
 
     Returns:
         The same structure, each tensor concatenated along its first dimension in batch order.
+
+    Example:
+        >>> import torch
+        >>> embeddings = torch.ones(2, 8)
+        >>> gather(embeddings).shape  # in a run, the rows of the whole global batch
+        torch.Size([2, 8])
     """
     gatherer = _active.get()[1]
     return tensors if gatherer is None else gatherer(tensors)

@@ -48,6 +48,10 @@ def check_gradients(
 
     Raises:
         GradientError: A gradient is wrong. The message names the tensor.
+
+    Example:
+        >>> from mpidl.nn import Dense
+        >>> _ = check_gradients(Dense(3), (4,))  # raises GradientError on a mismatch
     """
     from mpidl.backend.numpy_ops import NumpyOps
 

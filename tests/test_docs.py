@@ -87,8 +87,6 @@ def test_links_lead_somewhere(page: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_files_that_are_named_exist(page: Path) -> None:
     """Paths in backquotes that begin with a folder of the project."""
-    if "decisions" in page.parts:  # they tell of their time
-        return
     named = re.findall(r"`((?:mpidl|kernels|scripts|tests|docs)/[\w./*-]+)`", page.read_text())
     for name in (name for name in named if "NAME" not in name):
         assert list(ROOT.glob(name.rstrip("/"))), name

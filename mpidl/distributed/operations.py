@@ -156,7 +156,17 @@ def reduce(
 def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
-    """Copy the root's `array` to every rank, in place; returns it, or a Handle."""
+    """Copy the root's `array` to every rank, in place; returns it, or a Handle.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl import distributed as dist
+        >>> _ = dist.init()
+        >>> values = np.full(3, dist.rank())
+        >>> _ = dist.broadcast(values, 0)
+        >>> values.tolist()  # the values of rank 0, on every rank
+        [0, 0, 0]
+    """
     taken = taken_for_copy(array, "broadcast")
 
     def operate(members: Group) -> Any:
@@ -172,6 +182,13 @@ def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool 
 
     Returns:
         (P, *shape) in rank order, or a Handle.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl import distributed as dist
+        >>> _ = dist.init()
+        >>> dist.all_gather(np.zeros(3)).shape == (dist.size(), 3)
+        True
     """
     taken = Taken(array, "all_gather", writable=False)
 

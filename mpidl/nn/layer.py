@@ -240,6 +240,20 @@ class Layer(ABC):
         is_frozen: Whether all parameters of the layer are frozen.
         reports_gradients: Whether the backward pass calls `runtime.ready` itself, as gradients
             become final.
+
+    Example:
+        >>> from mpidl import create_ops
+        >>> from mpidl.nn import Model
+        >>> class Double(Layer):
+        ...     kind = "double"
+        ...
+        ...     def output_shape(self, shape):
+        ...         return shape
+        ...
+        ...     def forward(self, x, *, train):
+        ...         return 2 * x, lambda dy: 2 * dy
+        >>> Model([Double()], (3,), create_ops()).output_shape
+        (3,)
     """
 
     kind: str

@@ -39,6 +39,12 @@ def from_torch(
     Raises:
         ConfigError: An operation is not supported, the computation depends on Python control flow
             or state, or the results differ. The message names the operation, attribute or line.
+
+    Example:
+        >>> import torch
+        >>> module = torch.nn.Sequential(torch.nn.Linear(4, 2), torch.nn.ReLU())
+        >>> from_torch(module, (4,)).output_shape
+        (2,)
     """
     load_extra("torch", "from_torch")
     from mpidl.nn.torch.convert.check import check_agreement

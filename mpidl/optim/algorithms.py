@@ -147,7 +147,19 @@ class MomentOptions(Optimizer.Options, frozen=True):
 
 
 class Adam(Optimizer):
-    """Adam (Kingma and Ba, 2015)."""
+    """Adam (Kingma and Ba, 2015).
+
+    Example:
+        >>> from mpidl import create_ops
+        >>> from mpidl.nn import Dense, Model
+        >>> model = Model([Dense(1)], (1,), create_ops())
+        >>> optimizer = Adam(model.parameters, model.ops)
+        >>> model.parameters.values[0] = 1.0
+        >>> model.parameters.gradients[0] = 2.0
+        >>> optimizer.step(lr=0.1)
+        >>> round(float(model.parameters.values[0]), 4)  # the first step has size lr
+        0.9
+    """
 
     Options = MomentOptions
     options: MomentOptions

@@ -116,6 +116,13 @@ class Sequential(Composite):
 
     Args:
         names: Names of the layers. Defaults to kind and number.
+
+    Example:
+        >>> from mpidl import create_ops
+        >>> from mpidl.nn import Dense, Model
+        >>> block = Sequential([Dense(16, activation="gelu"), Dense(4)])
+        >>> Model([block], (8,), create_ops()).output_shape
+        (4,)
     """
 
     kind = "sequential"

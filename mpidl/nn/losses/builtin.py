@@ -38,6 +38,14 @@ class CrossEntropy(Loss):
 
     Attributes:
         lacks_labels: Whether some labels are negative.
+
+    Example:
+        >>> import numpy as np
+        >>> from mpidl import create_ops
+        >>> logits, labels = np.zeros((4, 2), np.float32), np.array([0, 1, 1, 0])
+        >>> result = CrossEntropy(create_ops("numpy"))(logits, labels, 4)
+        >>> round(float(result.total / result.count), 3)  # log(2)
+        0.693
     """
 
     class Options(Loss.Options, frozen=True):
