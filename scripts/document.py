@@ -7,7 +7,7 @@
 | | cluster.toml; mpidl.environment |
 | docs/reference/formats.md | the importers of raw data |
 | docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
-| docs/reference/compatibility.md | mpidl.migrations, mpidl.former |
+| docs/reference/compatibility.md | mpidl.migrations, mpidl.compat |
 | docs/evidence/performance.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | kernels/README.md | mpidl.backend.table |
