@@ -14,8 +14,8 @@ operations in the same order. An uncaught exception on one rank ends the job; a 
 times out (MPIDL_WATCHDOG) also ends it, and reports the missing ranks.
 """
 
+from mpidl.distributed.channel import Handle
 from mpidl.distributed.groups import (
-    Handle,
     ProcessGroup,
     add_process_set,
     init,

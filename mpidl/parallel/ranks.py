@@ -236,7 +236,8 @@ class Division:
     @property
     def schedule(self) -> Schedule:
         """Return the pipeline schedule."""
-        return SCHEDULES[self.config.schedule]
+        schedule: Schedule = SCHEDULES[self.config.schedule]
+        return schedule
 
     def neighbors(self, ops: Ops) -> Neighbors:
         """Create a channel to the previous and next pipeline stages."""

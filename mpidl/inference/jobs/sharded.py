@@ -28,8 +28,9 @@ from mpidl.comm.signals import StopRequest
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.datasets import DatasetSamples
+from mpidl.inference.inputs.ids import Columns
 from mpidl.inference.inputs.samples import SampleSource
-from mpidl.inference.outputs import Columns, Output, Passed, compute
+from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.store import Notes, PredictionFile, PredictionLayout

@@ -20,8 +20,9 @@ from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import BLOCK
 from mpidl.generation.text import model_eos_tokens
+from mpidl.inference.inputs.ids import Columns
 from mpidl.inference.model_group import ModelGroup
-from mpidl.inference.outputs import Columns, Passed, choose_outputs, compute
+from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.parallel.layers.sharded import DividedVocabulary

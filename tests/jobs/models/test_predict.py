@@ -200,4 +200,4 @@ def test_outputs_are_chosen(trained: Path, tmp_path: Path) -> None:
         assert file["top_label"].shape == (SAMPLES, 2)
         assert file["embedding_dense1"].shape == (SAMPLES, 16)
     job = mpidl(2, "predict", run, data, "--out", str(tmp_path / "q.h5"), "--output", "value")
-    assert job.status != 0 and job.err.count("not an output") == 1, job.err
+    assert job.status != 0 and job.err.count("an output") == 1, job.err

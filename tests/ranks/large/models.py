@@ -107,7 +107,7 @@ class Failing(Routed):
         super().__init__()
         self.fault = fault
         if fault == "constructor" and MPI.COMM_WORLD.rank == 1:
-            raise ValueError("no such file")
+            raise ValueError("unreadable")
         if fault == "order":
             blocks = self.blocks if MPI.COMM_WORLD.rank else self.blocks[::-1]
             for block in blocks:

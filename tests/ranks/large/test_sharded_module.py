@@ -68,7 +68,7 @@ def test_run_starts_from_model_weights(context, shared_path):
 @pytest.mark.parametrize(
     ("fault", "setting", "term"),
     [
-        ("constructor", "model.name", "no such file"),
+        ("constructor", "model.name", "unreadable"),
         ("order", "sync.stage", "constructed"),
         ("forward", "model.name", "bad sample"),
         ("write", "sync.stage", "change"),

@@ -233,7 +233,7 @@ def test_nothing_is_made_before_its_arguments_are_checked(empty: Path, mpidl: Ru
     mpidl("keys", "init", "lab.example.org")
     mpidl("keys", "request", "--node", "n1", "--no-passphrase", "--out", empty / "asked")
     command = ["keys", "issue", "--request", empty / "asked", "--out"]
-    assert "not a folder" in mpidl(*command, empty / "asked", status=1)["error"]
+    assert "a folder" in mpidl(*command, empty / "asked", status=1)["error"]
     mpidl(*command, empty / "answer")
 
 

@@ -20,7 +20,7 @@ class Clouds:
 
     def __getitem__(self, index):
         if self.broken:
-            raise OSError("no such file")
+            raise OSError("unreadable")
         points = (index + torch.arange(3.0 * (1 + index % 4))).sin().view(-1, 3)
         return {"points": points + 0.1 * torch.randn_like(points), "energy": points.sum()}
 

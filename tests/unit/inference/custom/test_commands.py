@@ -58,7 +58,7 @@ def test_submit_checks_datasets_and_settings():
         return check_run(load_config("run.toml", settings), 2, **options)
 
     assert check() >= 3 * 4 * 41
-    with raises(DataError, setting="data.validation", match="no such file"):
+    with raises(DataError, setting="data.validation", match="unreadable"):
         check("data.validation_args.broken=true")
     assert check("data.validation_args.broken=true", reads_data=False)
     with raises(ConfigError, setting="data.train_args"):

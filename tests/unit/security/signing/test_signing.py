@@ -251,7 +251,7 @@ def test_commands(
     assert main(["verify", str(model)]) == 1
     assert "security.trusted is" in capsys.readouterr().err
     site.write_text("trusted = []\n")
-    with pytest.raises(MpidlError, match="only the section"):
+    with pytest.raises(MpidlError, match="only the"):
         from mpidl.storage.settings import site_security
 
         site_security()

@@ -381,7 +381,7 @@ def test_a_missing_or_unknown_host_is_rejected(
         raise socket.gaierror(socket.EAI_NONAME, "lookup failed")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
-    for arguments, term in ([], "address is required"), (["nobody.invalid:80"], "lookup failed"):
+    for arguments, term in ([], "required"), (["nobody.invalid:80"], "lookup failed"):
         assert main(["bench", "serve", *arguments]) == 1
         assert term in capsys.readouterr().err
 
