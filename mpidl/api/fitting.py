@@ -48,7 +48,7 @@ from mpidl.usercode.code import is_code
 
 
 def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:
-    """Return whether the model of a call has a `training_step` that will be used. On one rank."""
+    """Return whether `fit` will train the model with its own `training_step`. Runs on one rank."""
     if earlier is not None and "name" not in sections.get("model", {}):
         return earlier.spec.task == CUSTOM
     if not is_code(sections.get("model", {}).get("name")):
@@ -57,7 +57,7 @@ def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:
 
 
 def _build_partly(sections: Tree, data: Tree) -> Config:
-    """Build a configuration from the sections that do not depend on suggested settings."""
+    """Build a partial configuration, without the settings that are later chosen from the data."""
     tree = {name: sections[name] for name in ("model", "security") if name in sections}
     task = {k: v for k, v in sections.get("task", {}).items() if k in ("name", "normalize")}
     seed = sections.get("train", {}).get("seed", 0)
@@ -67,7 +67,7 @@ def _build_partly(sections: Tree, data: Tree) -> Config:
 def scan_training(
     sections: Tree, data: LazyData, resumed: str | None, context: Context
 ) -> Manifest:
-    """Scan (x, y) samples, and add the result to `data` for the run. Collective.
+    """Scan a lazily read training set and return its manifest; also update `data`. Collective.
 
     Args:
         resumed: The run directory whose earlier scan is reused, if the call resumes.
@@ -90,11 +90,11 @@ def scan_training(
 def choose_lazy_settings(
     sections: Tree, data: LazyData, manifest: Manifest | None, earlier: Earlier | None, ranks: int
 ) -> Tree:
-    """Return the settings of a new run. On one rank.
+    """Return the settings of a new run whose datasets are read lazily. Runs on one rank.
 
     Args:
-        manifest: The result of `scan_training`; None for a custom step, which gets the defaults of
-            a TOML file.
+        manifest: The result of `scan_training`. None if the model has its own `training_step`;
+            omitted settings then have the same defaults as in a TOML file.
     """
     if earlier is not None:
         if manifest is not None and earlier.spec.target.class_names:
@@ -216,7 +216,7 @@ def go_on(call: FitCall, path: Path) -> FinishedRun:
 
 @contextmanager
 def _operation(call: FitCall, earlier: Path | None, context: Context) -> Iterator[None]:
-    """Apply the security settings of the call and of the earlier run to all output. Collective."""
+    """Apply the security settings of this call and the earlier run to all results. Collective."""
     site = site_security(context)
     with Operation():  # the earlier checkpoint is an input
         with context.fail_together("reading the arguments"):
@@ -244,7 +244,7 @@ def _expand_paths(call: FitCall, context: Context) -> FitCall:
 
 
 def _name_collate(call: FitCall) -> FitCall:
-    """Replace a function in data={"collate": ...} with a name, and offer it as an object."""
+    """Replace a `collate` function in the settings by its name, and keep it in `call.objects`."""
     data = call.given.get("data")
     if not (isinstance(data, Mapping) and callable(collate := data.get("collate"))):
         return call
@@ -289,7 +289,7 @@ def _plan_lazy(
     *,
     has_step: bool,
 ) -> _Plan:
-    """Open the datasets without storing them; scan them for a built-in task. Collective."""
+    """Open the datasets without storing a copy; scan them unless `has_step` is set. Collective."""
     manifest = None
     with context.fail_together("looking at x, y and test"):
         if options.missing:

@@ -128,7 +128,7 @@ def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
 
 
 def _flatten(terms: Any) -> Any:
-    """Return the numbers in the result of a step as one tensor."""
+    """Concatenate the values that `training_step` returned into one tensor."""
     import torch
 
     if isinstance(terms, Mapping | list | tuple):
@@ -139,7 +139,7 @@ def _flatten(terms: Any) -> Any:
 
 
 class NewFiles:
-    """Tracks which code and data entries are new, so that a failed call can remove them."""
+    """Tracks the code and data files that a call of `fit` creates, to remove them if it fails."""
 
     def __init__(self, folder: Path) -> None:
         self._parents = [(folder / name).resolve() for name in ("code", "data")]
@@ -148,7 +148,7 @@ class NewFiles:
         self._missing = [path for path in folders if not path.exists()]
 
     def remove(self, used: Iterable[Path]) -> None:
-        """Remove the new entries that contain one of these paths, and new folders once empty."""
+        """Remove the new files and folders that hold a path in `used`, and new empty parents."""
         for path in used:
             for entry in (path.resolve(), *path.resolve().parents):
                 if entry.parent in self._parents and entry not in self._known:

@@ -47,7 +47,7 @@ PHRASES = {
 
 
 def python_name(reference: Reference) -> str:
-    """Return the Python form of a reference, or its command-line form if it has none."""
+    """Return the Python API's name for an option in a message, or else its command-line name."""
     if isinstance(reference, Phrase):
         return PHRASES.get(reference.name, reference.text)
     if reference in ARGUMENTS:
@@ -58,7 +58,7 @@ def python_name(reference: Reference) -> str:
 
 
 def render_note(text: str) -> str:
-    """Return a note with the argument names of Python, or "" if it must not be shown."""
+    """Rewrite a note to use Python argument names; return "" if the note must not be shown."""
     parts = parts_of(text)
     if any(isinstance(part, Phrase) and not python_name(part) for part in parts):
         return ""
@@ -86,7 +86,7 @@ def render_error(error: MpidlError, *, single_rank: bool) -> MpidlError:
 
 @contextmanager
 def python_errors(*, single_rank: bool = False) -> Iterator[None]:
-    """Raise the errors of a block as `render_error` renders them, without mpidl's own traceback."""
+    """Re-raise errors of a `with` block with Python argument names and no mpidl traceback."""
     try:
         yield
     except MpidlError as error:

@@ -27,8 +27,8 @@ from mpidl.train.observers.metrics import METRICS
 def copy_run_once(source: Path, target: Path, about: About, *, overwrite: bool) -> None:
     """Copy a run unless another process has just made the same copy; see `copy_run`.
 
-    Without a common context the processes cannot know whether they have the same target, so each
-    of them is ready to write, and they take turns.
+    Processes without a shared MPI context cannot know whether they have the same target folder.
+    Each process therefore attempts the copy, one at a time.
     """
     turn = target.absolute().with_name(f".{target.name}.saving")
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -161,7 +161,10 @@ def _mark(source: Path, about: About) -> bytes:
 
 
 def _link(file: Path, name: Path) -> None:
-    """Hard-link a file, or copy it to another file system. `mpidl rewrap` detaches a link."""
+    """Hard-link a file, or copy it if linking fails.
+
+    Linking is safe with `mpidl rewrap`, which replaces a linked file by a copy before changing it.
+    """
     try:
         os.link(file, name)
     except OSError:

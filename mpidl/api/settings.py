@@ -132,7 +132,7 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
 
 
 def _name_loss(loss: Any, folder: Path) -> Any:
-    """Return a function, a class or a loss object of `torch.nn` as `[loss]` takes it."""
+    """Convert a loss function, loss class or `torch.nn` loss object to its `[loss]` setting."""
     if isinstance(loss, Mapping):
         named = _name_loss(loss.get("name"), folder)
         options = named if isinstance(named, dict) else {"name": named}
@@ -175,7 +175,7 @@ def _takes_batches(module: Any, given: Mapping[str, Any]) -> bool:
 
 
 def _meant(name: str, known: Sequence[str]) -> str:
-    """Return the remedy for an unknown argument, which may be a key of a section."""
+    """Return a "did you mean" hint for an unknown argument, which may belong in a section."""
     if name in ("optimizer", "scheduler", "lr_scheduler"):
         return f'write optim={{"name": "adamw", "schedule": "cosine"}}; {OptimConfig.OTHERS}'
     for section, kind in Config.keys().items():
@@ -277,13 +277,13 @@ def _merge(name: str, suggested: Tree, given: Tree) -> Tree:
 
 
 def essential(tree: Tree) -> Tree:
-    """Return the settings that differ from the defaults, plus the names that select components.
+    """Return the settings that differ from the defaults, plus each section's component name.
 
-    Checksums of user code are kept, because code that only a checkpoint names is not allowed to
-    run.
+    Checksums of user code are kept. Without its checksum, code that a checkpoint refers to is not
+    allowed to run.
 
     Raises:
-        ConfigError: The settings name code that is not allowed to run.
+        ConfigError: The settings refer to code that is not allowed to run.
     """
     keys = {name: "strategy" if name == "sync" else "name" for name in tree}
     names = {
@@ -310,7 +310,7 @@ def essential(tree: Tree) -> Tree:
 
 
 def drop_checksums(tree: Tree, keys: Container[str]) -> None:
-    """Remove the stored checksums of the settings of [data] that the user replaces."""
+    """Remove the stored code checksums for the [data] settings `keys`, which the user overrides."""
     if checksums := tree["data"].pop(CODE, None):
         tree["data"][CODE] = {key: value for key, value in checksums.items() if key not in keys}
 

@@ -75,7 +75,7 @@ class Trained:
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
-        """Return the outputs of a custom step by name, or its only unnamed output.
+        """Return the outputs of a module with its own `training_step`: by name, or a single output.
 
         Args:
             objects: The Python objects that were passed to `fit` in this process.

@@ -1,4 +1,4 @@
-"""Verify on a few steps of a job that it is exact; run it under mpirun, as the job itself.
+"""Check on a few steps that a job gives exact results; launch it with mpirun, like the job.
 
 Compares the job with plain PyTorch and with one rank, stops and resumes it, reloads its checkpoint
 and evaluates it. The exit status is 1 if a check fails. The run directory is not touched.

@@ -1,7 +1,8 @@
 """Manage the keys and certificates of people, services, nodes and jobs.
 
-Create the site's certificate authority with init, then certificates with issue. If the authority is
-on another machine, use request, then issue --request on that machine, then install.
+Create the site's certificate authority with 'keys init', then certificates with 'keys issue'. If
+the authority is on another machine, run 'keys request' here, 'keys issue --request' on that
+machine, and then 'keys install' here.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ def examine(args: LookCommand) -> dict[str, Any]:
 
 
 def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
-    """Return a reading plan both as JSON data (`plan`) and as text (`reading`)."""
+    """Return the inferred column types and axes as JSON data (`plan`) and as text (`reading`)."""
     import msgspec
 
     from mpidl.data.schema.plan_options import describe_plan
@@ -136,7 +136,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
 
 
 def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> bool:
-    """Plot samples of the part with the largest samples. Return False if they cannot be read."""
+    """Plot samples from the field group with the most bytes per sample; False if reading fails."""
     from mpidl.data.prepare.inspection import SCAN_BYTES
     from mpidl.observe.samples import plot_samples
 
@@ -155,7 +155,7 @@ def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> b
 
 
 def print_report(report: dict[str, Any]) -> None:
-    """Print the report on one part of the data."""
+    """Print the report on one group of fields."""
     print(f"{report['samples']:,} samples{describe_files(report.get('files', {}))}")
     if report["scanned"] < report["samples"]:
         print(f"values of {report['scanned']:,} evenly spaced samples (--samples 0 looks at all):")

@@ -54,7 +54,7 @@ class External(msgspec.Struct, frozen=True):
 
 
 class Internal(msgspec.Struct, frozen=True):
-    """SLSA internal parameters: the training jobs in order, with one entry per change of origin."""
+    """SLSA internal parameters: the code, data and environment of the training jobs, in order."""
 
     jobs: Annotated[tuple[JobOrigin, ...], Meta(min_length=1, max_length=10_000)]
 

@@ -85,9 +85,10 @@ def _files(paths: Sequence[Path], out: Path | None) -> Iterator[tuple[Path, Path
 
 
 def _frozen_to_copy(paths: Sequence[Path], out: Path | None) -> list[Path]:
-    """Return the files of frozen weights that copies of the named checkpoints need.
+    """Return the shared frozen-weight files that must be copied with the checkpoints in `paths`.
 
-    Without `out`, they get a note instead: a change in place could lock other checkpoints.
+    If `out` is None, return no files and print a note instead: changing a shared file in place
+    could make the run's other checkpoints unreadable.
     """
     from mpidl.checkpoint.file.frozen import PATTERN
     from mpidl.checkpoint.file.reader import frozen_files

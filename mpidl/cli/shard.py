@@ -216,7 +216,7 @@ def _given_parts(
 
 
 def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
-    """Return the windows of --frames, else those of the --like dataset, else None."""
+    """Return the time series window settings from --frames or the --like dataset, or None."""
     from mpidl.data.sources.series_windows import Windows
 
     if args.frames is not None:

@@ -230,7 +230,7 @@ def _attend(decoder: Decoder, layer: Any, x: Array, rows: TokenRows) -> Array:
 
 
 def _attend_spans(ops: Ops, parts: Array, cache: CacheView, out: Array, rows: SpanRows) -> None:
-    """Compute prefill attention, reading each sequence's keys once for all its rows."""
+    """Compute prefill attention, reading each sequence's keys once for all its query tokens."""
     heads, dim = parts.shape[2:]
     for owner, first, length, seen in rows.spans:
         blocks = rows.table[owner, : -(-seen // cache.keys.shape[1])]

@@ -182,7 +182,7 @@ class _Sequence:
         return self.tokens[len(self.request.prompt) :]
 
     def left(self, kind: _Kind) -> int:
-        """Return the number of pending tokens that a pass of this kind may compute."""
+        """Return how many of the uncached tokens a forward pass of this kind may compute."""
         of_prompt = max(len(self.request.prompt) - self.computed, 0)
         if kind == "prompts":
             return of_prompt
@@ -374,11 +374,14 @@ class Engine:
             self._running.append(sequence)
 
     def _known(self, sequence: _Sequence) -> int:
-        """Return how many tokens may be shared: with separate prefill, only the prompt."""
+        """Return how many of a sequence's tokens may be shared through the prefix cache.
+
+        If prefill runs in separate passes, only the prompt may be shared.
+        """
         return len(sequence.request.prompt if self._passes.prompt_rows else sequence.tokens)
 
     def _plan(self) -> list[tuple[_Sequence, int]]:
-        """Assign rows to sequences. On GPUs, prefill and decode passes alternate."""
+        """Choose the tokens of the next forward pass. On GPUs, prefill and decode alternate."""
         if not self._passes.prompt_rows:
             return self._fill("all", ROWS)
         kinds: tuple[_Kind, _Kind] = ("prompts", "written")
@@ -390,7 +393,7 @@ class Engine:
         return []
 
     def _fill(self, kind: _Kind, rows: int) -> list[tuple[_Sequence, int]]:
-        """Assign up to `rows` rows, giving priority to decoding sequences."""
+        """Choose up to `rows` tokens for a forward pass, giving priority to decoding sequences."""
         order = sorted(self._running, key=lambda s: len(s.tokens) - s.computed > 1)
         planned: list[tuple[_Sequence, int]] = []
         for sequence in order:
@@ -405,7 +408,11 @@ class Engine:
     def _make_room(
         self, sequence: _Sequence, tokens: int, planned: Sequence[tuple[_Sequence, int]]
     ) -> bool:
-        """Allocate blocks for `tokens` tokens by preemption; return False if it must wait."""
+        """Allocate KV cache blocks for `tokens` tokens, preempting newer sequences if necessary.
+
+        Returns:
+            False if there are not enough blocks, so that the sequence must wait.
+        """
         busy = {id(other) for other, _ in planned}
         while len(sequence.blocks) * BLOCK < tokens:
             number = self.pool.take()

@@ -1,8 +1,9 @@
-"""Runs decoder passes and samples the next tokens, on the host or on the GPU.
+"""Runs the decoder's forward passes and samples the next tokens, on the host or on the GPU.
 
 `HostPasses` copies the logits to the host. `DevicePasses` samples on the GPU, with long prefill
-passes and short decode passes that are replayed as a CUDA graph. The two shapes round differently,
-so the kind of pass that computes a token depends only on its position in its own sequence.
+passes and short decode passes that are replayed as a CUDA graph. Prefill and decode passes have
+different matmul shapes and therefore different rounding errors. To keep results independent of
+batching, the choice between them depends only on a token's position in its own sequence.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class PretrainedGenerator:
             )
 
     def stop_tokens(self, texts: Sequence[str], *, eos: bool) -> list[int]:
-        """Return the tokens that end a completion: `texts`, and the end-of-text tokens if `eos`."""
+        """Return the token ids of the stop strings `texts`, plus the EOS tokens if `eos`."""
         tokens = []
         if eos:
             declared = self._model.generation_config.eos_token_id

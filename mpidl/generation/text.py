@@ -36,10 +36,11 @@ def model_eos_tokens(config: ModelConfig) -> tuple[int, ...]:
 
 
 def tokenizer_eos_tokens(name: Path, tokenizer: Any) -> tuple[int, ...]:
-    """Return the end-of-text tokens that the files alongside a tokenizer declare.
+    """Return the end-of-text tokens that a tokenizer's accompanying files declare.
 
-    A tokenizer.json marks tokens as special but does not state their roles. If no other file
-    does, a single special token with a conventional name is used, and a note reports this.
+    A tokenizer.json marks tokens as special, but does not state which one ends a text. If no other
+    file declares that token and exactly one special token has a conventional end-of-text name, that
+    token is used and a note is printed.
 
     Args:
         name: A tokenizer file, its folder, or "owner/model" on the Hugging Face hub.
@@ -77,7 +78,7 @@ def _look_up(value: Any, tokenizer: Any, path: Path) -> int:
 
 
 def _choose_by_name(name: Path, special: Sequence[str]) -> list[str]:
-    """Return the only special token with a conventional name, if any, and report the outcome."""
+    """Return the special token with a conventional EOS name if it is unique, and print a note."""
     candidates = [token for token in special if token in CONVENTIONAL]
     if len(candidates) == 1:
         logger.notice(

@@ -197,7 +197,7 @@ class GroupPart:
                 out[...] = host
 
     def close(self) -> None:
-        """Free the resources that other models of the group do not share."""
+        """Free this model's resources, but not resources shared with the group's other models."""
         self.predictor.through.lending.free()
 
     def make_cache(self, blocks: int, block: int, kind: CacheKind) -> None:

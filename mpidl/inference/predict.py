@@ -110,7 +110,7 @@ class Predictor:
 
     @property
     def is_custom(self) -> bool:
-        """Whether the model is a module with a custom step, see `mpidl.inference.custom`."""
+        """Whether the model is a PyTorch module with its own `training_step`."""
         return self.spec.task == CUSTOM
 
     def _build_model(self) -> Model:
@@ -120,7 +120,7 @@ class Predictor:
         return build_for_data(config.model, self.task, self.ops)
 
     def reject_custom(self, action: str) -> None:
-        """Reject an action that needs fixed input and output arrays, if the step is custom.
+        """Reject `action` for a module with its own `training_step`, which has no fixed arrays.
 
         Raises:
             ConfigError: The model has a custom step.
@@ -213,10 +213,11 @@ class Predictor:
 
 
 def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
-    """Return the inputs of a checkpoint, with an empty plan if `mpidl index` of 0.3.0 stored none.
+    """Return the `InputSpec` of a checkpoint, adding an empty reading plan if one is needed.
 
-    A missing plan otherwise makes readers ignore `valid_range`, for which such a model has learned
-    to take the mean. Checkpoints of earlier releases do not have the key "plan" at all.
+    In mpidl 0.3.0, `mpidl index` stored no reading plan. Without a plan, readers ignore the
+    `valid_range` attribute, but such models were trained with out-of-range values replaced by the
+    mean. Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
     """
     spec = ckpt.read_input_spec(meta, str(path))
     if spec.plan is None and spec.missing and "plan" in meta.inputs:

@@ -31,7 +31,7 @@ def can_measure(model: Model) -> bool:
 
 
 class MeasuringOps:
-    """Wraps a backend to accumulate squared per-sample norms in place of weight gradients."""
+    """Wraps a backend to compute squared per-sample gradient norms instead of weight gradients."""
 
     def __init__(self, ops: Ops) -> None:
         self._ops = ops
@@ -88,7 +88,11 @@ class SampleNorms:
 
     @contextmanager
     def measure(self, samples: int) -> Iterator[MeasuringOps]:
-        """Make backward passes in the block fill `squares` (samples,); gradients are invalid."""
+        """Make backward passes inside a `with` block compute squared per-sample gradient norms.
+
+        The norms accumulate in the attribute `squares`, of shape (samples,), of the yielded object.
+        These passes do not produce valid weight gradients.
+        """
         self._measuring.squares = self._ops.xp.zeros(samples)
         try:
             self._use(self._measuring)

@@ -82,7 +82,10 @@ class Guarantee(msgspec.Struct, frozen=True):
 
 @cache
 def _renyi(mechanism: Mechanism) -> tuple[Any, Any]:
-    """Return the orders and Rényi divergences of one use. Composition just multiplies them."""
+    """Return the Rényi orders and divergences for one use of the mechanism.
+
+    The divergences of n uses are n times as large.
+    """
     accountant = _make_accountant("rdp").compose(mechanism.event(1))
     return accountant._orders, accountant._rdp
 

@@ -81,7 +81,7 @@ class PrivateSteps:
     key: int
 
     def passes(self, model: Model, loss: Loss, through: Forward | None) -> ClippedPasses:
-        """Return passes that clip per-sample gradients.
+        """Return the `ClippedPasses` that compute the model's clipped per-sample gradients.
 
         Raises:
             ConfigError: The model has batch norm, which couples the gradients of different samples.
@@ -99,13 +99,13 @@ class PrivateSteps:
         return ClippedPasses(model, loss, clip=clip, batch=batch, through=through)
 
     def sampler(self, sampler: LaneSampler) -> LaneSampler:
-        """Return the sampler that the accounting assumes, for the same data and ranks."""
+        """Return the kind of sampler that privacy accounting assumes, for the same data."""
         if self.mechanism.sampling == "shuffle":
             return sampler
         return PoissonSampler.like(sampler, self.key)
 
     def check_order(self, changed: str) -> None:
-        """Reject a change of the data order in mid-epoch if each sample may be used only once.
+        """Reject changing the data order in mid-epoch, which could use a sample twice in an epoch.
 
         Args:
             changed: Names of the settings that changed, for the error message.

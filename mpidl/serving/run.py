@@ -188,7 +188,7 @@ def _run_root(
     settings: Settings,
     task: AuditedCommand,
 ) -> tuple[bool, Exception | None]:
-    """Run the front end; return whether all ranks survived, and the fatal error if any."""
+    """Run the front end; return whether all ranks are still alive, and the fatal error if any."""
     transport: Transport = MpiTransport(connections) if connections else ThreadTransport(context)
     loop = load_extra("uvloop", "serving").new_event_loop
     error = None

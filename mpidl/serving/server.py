@@ -67,7 +67,7 @@ class InferResponse(msgspec.Struct):
         version: The model version that computed the outputs.
         id: The id from the request.
         outputs: Spec and (rows, ...) tensor of each output.
-        notes: What was assumed about raw columns, such as unknown categories.
+        notes: Assumptions made while encoding raw table columns, such as for unknown categories.
     """
 
     model: str
@@ -234,7 +234,7 @@ class Server:
 
 @contextmanager
 def counted(version: Version, start: int) -> Iterator[None]:
-    """Record a ServingError raised in the block in the version's failure statistics."""
+    """Add any ServingError from the `with` block to the model version's failure statistics."""
     try:
         yield
     except ServingError as error:
@@ -266,7 +266,7 @@ def check_queueing(request: InferRequest) -> None:
 
 
 def max_inputs(version: Version) -> int:
-    """Return how many inputs a request may have. A table may have columns that are not used."""
+    """Return the maximum number of inputs per request, allowing for unused table columns."""
     return MOST_INPUTS + (2 * len(version.table.columns) if version.table else 0)
 
 

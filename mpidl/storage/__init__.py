@@ -1,9 +1,9 @@
 """The storage interface: every read and write of data, weights and results goes through it.
 
-Reading checks the policy, verifies signatures and decrypts. Writing encrypts for the recipients of
-whatever the current `Operation` has decrypted, then signs and audits. Without security settings or
-encrypted files it does none of this, and imports no module of `mpidl.security`. Only this
-package, `cli` and `serving` import `mpidl.security`.
+A read checks the access policy, verifies signatures and decrypts. A write encrypts, signs and adds
+an audit record. Results are encrypted for the recipients of the files that the current `Operation`
+has decrypted. Without security settings or encrypted files, these steps are skipped and
+`mpidl.security` is not imported. Only this package, `cli` and `serving` import `mpidl.security`.
 """
 
 from importlib import import_module

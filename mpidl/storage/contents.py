@@ -1,4 +1,4 @@
-"""Chooses the recipients of a result and writes it, never putting protected plaintext on disk."""
+"""Chooses who can decrypt a result, and writes it without putting protected plaintext on disk."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ REMEDY = (
 
 @dataclass(frozen=True)
 class Protection:
-    """The recipients of a result; false if it is written as plaintext."""
+    """The recipients for whom a result is encrypted. The object is falsy for a plaintext result."""
 
     recipients: tuple[Recipient, ...] = ()
 
@@ -53,17 +53,17 @@ SealFor = Sequence[str] | Protection  # names of recipients, or the result of `c
 def choose_protection(
     seal_for: SealFor = (), context: Context | None = None, *, stored: bool = False
 ) -> Protection:
-    """Return the recipients of a result of the current operation. Collective with a context.
+    """Return the recipients for whom a result is encrypted. Collective if `context` is given.
 
-    They are the recipients that the caller or the operation names; otherwise those that all
-    encrypted inputs have in common. The site's recipients are added if an input was encrypted.
-    Expired and revoked recipients are skipped with a note.
+    Recipients named by the caller or by the current operation take precedence. The default is the
+    recipients that all encrypted inputs have in common. If any input was encrypted, the recipients
+    from the site-wide settings are added. Expired and revoked recipients are skipped with a note.
 
     Args:
         seal_for: Recipients that the user has named. A `Protection` is returned as it is.
-        context: The ranks, whose inputs all count.
-        stored: The result is a checkpoint or a run's samples, which the site's recipients always
-            get.
+        context: The ranks whose encrypted inputs are taken into account.
+        stored: The result is a checkpoint or a run's stored samples. The recipients from the
+            site-wide settings are then always added.
 
     Raises:
         SecurityError: The result must be encrypted, but no valid recipient is left.
@@ -169,7 +169,7 @@ def write_output(path: Path | str, content: bytes | memoryview, seal_for: SealFo
 
 @contextmanager
 def open_output(path: Path | str, seal_for: SealFor = ()) -> Iterator[BinaryIO]:
-    """Yield a binary file whose content is published as `write_output` does at the block's end.
+    """Yield a binary file; when the `with` block ends, write its content like `write_output`.
 
     An encrypted result is held in memory until then.
     """
@@ -184,7 +184,7 @@ def open_output(path: Path | str, seal_for: SealFor = ()) -> Iterator[BinaryIO]:
 
 
 def temporary_file() -> BinaryIO:
-    """Return an unnamed file for samples: in memory if the operation encrypts its results."""
+    """Return an unnamed temporary file, which is held in memory if results must be encrypted."""
     operation = current_operation()
     if operation.seal_for or operation.security.seal_for or operation.encrypted_inputs:
         return open(os.memfd_create("mpidl"), "w+b")

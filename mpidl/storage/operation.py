@@ -1,4 +1,4 @@
-"""Operations, whose inputs decide how results are protected, and the checks before reading."""
+"""Checks access before reading, and tracks encrypted inputs so that results are encrypted too."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Access:
 
     @classmethod
     def of(cls, security: SecurityConfig, *, sealed: bool = False) -> Self:
-        """Return the checks that the settings ask for; with `sealed`, plaintext is rejected.
+        """Return the access checks that the settings require; `sealed` rejects unencrypted files.
 
         Raises:
             SecurityError: A file in security.trusted cannot be used.
@@ -104,7 +104,7 @@ class Access:
             self._readable.add(resolved)
 
     def allow_own(self, path: Path) -> None:
-        """Allow reading what this process is writing, such as an unfinished dataset."""
+        """Allow this process to read a path that it is writing, such as an unfinished dataset."""
         self._readable.add(path.resolve())
 
     def require_model(self, path: Path) -> None:
@@ -126,7 +126,7 @@ class Access:
 
     @contextmanager
     def file(self, path: Path) -> Iterator[None]:
-        """Verify a file, such as a checkpoint, for use in a block.
+        """Verify a file, such as a checkpoint, that is read inside a `with` block.
 
         Raises:
             SecurityError: It is not encrypted or signed as required, or changed during the block.
@@ -142,7 +142,7 @@ class Access:
                 yield
 
     def signed_statement(self, folder: Path) -> Statement | None:
-        """Return what a trusted signer states about a folder; None if signatures are not required.
+        """Return a folder's signed list of file digests; None if no signature is required.
 
         Raises:
             SecurityError: No trusted signer has signed the folder.
@@ -201,7 +201,7 @@ class Operation:
 
     @property
     def encrypted_inputs(self) -> list[EncryptedInput]:
-        """One file for each set of recipients among the files that this process has decrypted."""
+        """The files that this process has decrypted, one per distinct set of recipients."""
         return inputs_since(self._mark)
 
     def note(self, text: str) -> None:
@@ -221,7 +221,7 @@ class Operation:
         return access
 
     def require(self, right: str) -> None:
-        """Check a right such as "train", unless the caller manages its rights. For rank 0."""
+        """Check a permission such as "train", unless `managed` is set. Call it on rank 0."""
         if not self.managed and self.security.enforce_policy:
             self.access.require(right)
 
@@ -237,7 +237,7 @@ class Operation:
                 self.record("data.opened", path)
 
     def admit_model(self, path: Path) -> None:
-        """Check the right to use a model and record the use, unless the caller manages both."""
+        """Check the permission to use a model and log the use, unless `managed` is set."""
         if not self.managed and self.security.enforce_policy:
             self.access.require_model(path)
         self.record("model.loaded", path)
@@ -276,7 +276,7 @@ _PROCESS._mark = 0
 
 
 def current_operation() -> Operation:
-    """Return the innermost active operation, or the one that stands for the whole process."""
+    """Return the innermost active `Operation`, or else the process-wide default operation."""
     return _active[-1] if _active else _PROCESS
 
 

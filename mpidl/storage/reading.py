@@ -49,9 +49,10 @@ def read_bytes(path: Path) -> bytes:
 
 
 def unseal_bytes(stored: bytes, path: Path) -> bytes:
-    """Return the plaintext of a small file whose bytes were already read.
+    """Return the plaintext of a small file, given the bytes that were already read from it.
 
-    The bytes that a caller has verified are then the bytes it uses, even if the file is replaced.
+    The file is not read again, so a caller that has verified these bytes is unaffected if the file
+    is replaced.
 
     Raises:
         DataError: The file is encrypted and damaged.

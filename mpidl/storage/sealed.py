@@ -100,19 +100,19 @@ _lock = Lock()
 
 
 def record_input(recipients: tuple[Recipient, ...], path: object) -> None:
-    """Record that a file was opened whose authenticated header lists these recipients."""
+    """Record that an encrypted file with these recipients was opened."""
     with _lock:
         _inputs[recipients] = next(_clock), EncryptedInput(str(path), recipients)
 
 
 def mark_inputs() -> int:
-    """Return a mark for `inputs_since`."""
+    """Return a logical timestamp to pass to `inputs_since` later."""
     with _lock:
         return next(_clock)
 
 
 def inputs_since(mark: int) -> list[EncryptedInput]:
-    """Return one file for each set of recipients among the files opened since a mark."""
+    """Return the files decrypted since `mark_inputs` gave `mark`, one per set of recipients."""
     with _lock:
         return [file for time, file in _inputs.values() if time >= mark]
 

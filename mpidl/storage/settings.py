@@ -144,7 +144,7 @@ class SecurityConfig(Section, frozen=True):
     plaintext: bool = False
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings; `plaintext` only if it is set, since earlier releases lack it."""
+        """Return the settings as a dict. `plaintext` is omitted if false, for older releases."""
         tree = super().to_tree()
         return {key: value for key, value in tree.items() if key != "plaintext" or value}
 

@@ -39,7 +39,7 @@ def read_frame(
 
     Args:
         known: The columns that a model was trained on, or None for training data.
-        stored: That model's reading plan and training data description.
+        stored: The column types (reading plan) and training data description stored with the model.
 
     Raises:
         DataError: A column cannot be encoded, or has no unique name.
@@ -129,7 +129,8 @@ def read_features(
         data: An array-like, a DataFrame, or a dict of arrays by field name.
         known: For a DataFrame, the columns that a model was trained on.
         tokens: Keep integers as token IDs instead of converting them to floats.
-        stored: For a DataFrame, that model's reading plan and training data description.
+        stored: For a DataFrame, the column types (reading plan) and training data description
+            stored with the model.
     """
     if is_frame(data):
         table = read_frame(data, known, stored)

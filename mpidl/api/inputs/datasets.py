@@ -47,7 +47,7 @@ class LazyData:
 
 
 class _Rows:
-    """The samples of a dict of columns."""
+    """A map-style dataset over a dict of columns, with one sample per row."""
 
     def __init__(self, columns: Mapping[str, Any], name: str) -> None:
         self._columns = {key: _by_position(column, name) for key, column in columns.items()}
@@ -69,14 +69,14 @@ class _Pairs(_Rows):
 
 
 def _by_position(samples: Any, name: str) -> Any:
-    """Return an object whose integer indices select samples."""
+    """Wrap a dict, DataFrame or Series so that `result[i]` is the sample at position i."""
     if isinstance(samples, Mapping) or is_frame(samples):
         return _Rows({key: samples[key] for key in samples}, name)
     return samples.to_numpy() if hasattr(samples, "iloc") else samples
 
 
 def open_object(x: Any, y: Any, split: str) -> CustomDataset:
-    """Return a map-style dataset, a dict of columns, or (x, y) as a dataset."""
+    """Wrap a map-style dataset, a dict of columns, or the pair (x, y) as a `CustomDataset`."""
     if isinstance(y, str) and is_frame(x):
         x, y = x.drop(columns=y), x[y]
     samples = _by_position(x, split) if y is None else _Pairs({"x": x, "y": y}, split)
@@ -84,10 +84,13 @@ def open_object(x: Any, y: Any, split: str) -> CustomDataset:
 
 
 def place_lazily(request: GivenData) -> LazyData:
-    """Return the settings and objects for the arguments of `fit`. On every rank.
+    """Convert the data arguments of `fit` to [data] settings and dataset objects.
+
+    No samples are copied. Every rank calls this function.
 
     Raises:
-        MpidlError: An argument is no map-style dataset, or a fraction cannot be held out of it.
+        MpidlError: An argument is not a map-style dataset, or a validation or test fraction cannot
+            be split from the training data.
     """
     if request.partitioned:
         raise ConfigError(
@@ -118,7 +121,10 @@ def place_lazily(request: GivenData) -> LazyData:
 
 
 def _read_shares(request: GivenData) -> dict[str, float]:
-    """Return the splits that are fractions of x. An integer above 0 is a length instead."""
+    """Return the fractions of x to hold out for validation and test, by split name.
+
+    A positive integer is a number of samples, not a fraction, and is omitted.
+    """
     arguments = {"validation": request.validation, "test": request.test}
     if all(map(is_default_split, arguments.values())):
         return {"validation": SHARE}
@@ -134,7 +140,7 @@ def _read_shares(request: GivenData) -> dict[str, float]:
 
 
 def _add_named(data: LazyData, x: Any, request: GivenData, shares: dict[str, float]) -> None:
-    """Add training data that the settings name, so that `mpidl train` can continue the run."""
+    """Set `data.train` to a dataset name or a sample count, from which `mpidl train` can resume."""
     is_length = not isinstance(x, str | os.PathLike)
     if not (is_length or names_dataset(str(x))):
         raise ConfigError(
@@ -156,7 +162,7 @@ def _add_named(data: LazyData, x: Any, request: GivenData, shares: dict[str, flo
 
 
 def _add_splits(data: LazyData, dataset: CustomDataset, shares: dict[str, float]) -> None:
-    """Add a dataset, without the fractions that are held out of it. No seed changes the split."""
+    """Split a dataset into training and held-out sets with a fixed seed, and add them to `data`."""
     shares = {split: share for split, share in shares.items() if round(share * len(dataset))}
     parts = {"train": dataset}
     if shares:

@@ -76,7 +76,7 @@ def place(
 def _keep_source(
     x: Any, stored: SampleFolders, wish: SampleOptions, context: Context
 ) -> SampleFolders:
-    """Train on a dataset object itself, so that its random transforms differ in each epoch."""
+    """Train from the dataset object, not its stored copy, so random transforms vary by epoch."""
     is_dataset = is_streamed(x) and is_map_style(x) and type(x).__name__ != "TensorDataset"
     everywhere = context.allgather_object(is_dataset, bool)
     if not any(everywhere):

@@ -192,7 +192,7 @@ class SampleFolders:
         validation: Folder of the validation set, if there is one.
         rows: The indices of the training samples in x; None if the ranks have different parts.
         coding: How the labels were stored.
-        source: The dataset that training reads in place of the stored copy.
+        source: The dataset object that training reads instead of the stored copy, if any.
     """
 
     train: Path
@@ -260,7 +260,7 @@ def store_samples(
 
 
 def _check_width(train: Source, held_out: Source, split: str) -> None:
-    """Reject feature vectors of another length before anything is stored. Images may differ."""
+    """Reject held-out feature vectors whose length differs from the training vectors' length."""
     if not (train.samples and held_out.samples):
         return
     for name, field in train.fields.items():

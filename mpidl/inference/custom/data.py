@@ -1,4 +1,4 @@
-"""Opens the data of a trained custom step, and evaluates the step as its run did."""
+"""Opens datasets for a module with its own `training_step`, and evaluates it as in training."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from mpidl.task import Evaluation
 def open_batches(
     predictor: Predictor, choice: DataChoice, context: Context, *, scored: bool
 ) -> Iterator[BatchSource]:
-    """Open a custom or stored dataset, with the collation of the run. Collective.
+    """Open a custom or stored dataset, batched with the run's collate function. Collective.
 
     Args:
-        scored: The fields of `data.label` must be present.
+        scored: Require the label fields (`data.label`) to be present.
 
     Raises:
         MpidlError: The dataset cannot be opened, or the path is a raw file.
@@ -58,7 +58,7 @@ def open_batches(
 
 
 def position_of(predictor: Predictor, context: Context) -> StepContext:
-    """Return what `step.current()` was in the evaluation of a checkpoint."""
+    """Return the `step.current()` value that validation saw at the checkpoint's training step."""
     meta, train = predictor.meta, predictor.config.train
     epoch_steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
     return StepContext(

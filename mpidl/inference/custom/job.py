@@ -1,4 +1,4 @@
-"""Writes the predictions of a custom step for a whole dataset to a file."""
+"""Predicts a whole dataset with a module that has its own `training_step`, and writes a file."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ RESERVED = frozenset({SAMPLE, DONE, SUMS, PLACES, SEALS, HEADER, "", "."})
 
 
 class _SampleNumbers:
-    """A `SampleSource` of indices. `_StepPrediction` reads the samples, in the main thread."""
+    """A `SampleSource` that returns only indices, so that samples are read in the main thread."""
 
     def __init__(self, length: int) -> None:
         self._length = length
@@ -61,7 +61,7 @@ class _SampleNumbers:
 
 
 class _StepPrediction(Prediction):
-    """Computes chunks with the user's code."""
+    """Reads each chunk of samples and computes its predictions with the user's module."""
 
     def __init__(self, predictor: Predictor, steps: StepPredictions, context: Context) -> None:
         super().__init__(predictor, (), None, context)
@@ -80,7 +80,7 @@ class _StepPrediction(Prediction):
 
 
 class CustomPredictionJob(PredictionJob):
-    """The `PredictionJob` of a module with a custom step."""
+    """The `PredictionJob` for a PyTorch module that defines its own `training_step`."""
 
     def _prepare(self) -> None:
         if self.settings.join or any(self.settings.source.values()):

@@ -1,6 +1,7 @@
-"""Computes the predictions of a custom step for ranges of samples.
+"""Computes predictions for ranges of samples with a module that has its own `training_step`.
 
-Batch boundaries and seeds depend only on sample indices, so results do not depend on the ranks.
+Batch boundaries and seeds depend only on sample indices, so results do not depend on the number of
+ranks.
 """
 
 from __future__ import annotations
@@ -61,7 +62,11 @@ def run_prediction(layer: StepModule, batch: Any, context: StepContext) -> dict[
 
 
 def _call_forward(layer: StepModule, batch: Any) -> Any:
-    """Call the module with the entries of a dict by name, or the first items of a tuple."""
+    """Call the module's `forward` with the parts of the batch that its signature asks for.
+
+    A dict batch is matched by argument name. A tuple batch supplies the required positional
+    arguments. Any other batch is passed as a single argument.
+    """
     parameters = inspect.signature(layer.module.forward).parameters.values()
     named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
     required = [p.name for p in named if p.default is p.empty]
@@ -101,11 +106,11 @@ def output_error(name: str, what: str, where: str, remedy: str = DEFINE) -> Conf
 
 
 def has_rows(batched: NDArray[Any], samples: int, singles: Sequence[NDArray[Any]]) -> bool:
-    """Return whether an output has a row of the same shape for each sample.
+    """Return whether an output's first axis is the batch axis, with a fixed shape per sample.
 
     Args:
         batched: The output for a batch of `samples` samples.
-        singles: The output for some batches of one sample, whose axis may have been squeezed.
+        singles: The outputs for several batches of size 1, whose batch axis may have been squeezed.
     """
     shapes = {np.squeeze(single).shape for single in singles}
     return len(batched) == samples and shapes == {np.squeeze(batched[0]).shape}
@@ -120,10 +125,12 @@ class OutputForm:
     """Describes how the values of a batched output map to samples.
 
     Attributes:
-        kind: "rows": one row per sample; "list": one tensor per sample; "concatenated": the rows
-            of all samples; "padded": one row per sample, as long as the batch needs.
-        shape: The shape of a row of one sample's values; for "rows", of all its values.
-        rows: For variable-size outputs, the mean number of rows of the probed samples.
+        kind: "rows": the first axis is the batch axis; "list": one tensor per sample;
+            "concatenated": the samples' outputs are joined along the first axis; "padded": the
+            samples' outputs are padded to a common length within the batch.
+        shape: For "rows", the shape of one sample's output. For the other kinds, that shape without
+            its variable-length first axis.
+        rows: For variable-size outputs, the mean length of the first axis in the trial samples.
     """
 
     kind: Kind
@@ -133,14 +140,15 @@ class OutputForm:
 
 
 class StepPredictions:
-    """Computes outputs by sample. Runs a few samples first, to find the form of each output.
+    """Computes per-sample outputs, after a trial on a few samples to find each `OutputForm`.
 
     Args:
         wanted: Names of the outputs to keep; empty for all.
 
     Attributes:
         forms: The form of each output that is kept.
-        batch: Samples per call: a micro-batch of the run, or 1 if only that separates the samples.
+        batch: Samples per call: the micro-batch size of the run, or 1 if batched outputs cannot be
+            split into samples.
 
     Raises:
         MpidlError: The user's code fails, or an output cannot be assigned to samples.
@@ -178,7 +186,7 @@ class StepPredictions:
 
     @property
     def inseparable(self) -> list[str]:
-        """Return the outputs whose samples cannot be told apart within a batch."""
+        """Return the names of the batched outputs that cannot be split into samples."""
         return [name for name, form in self.forms.items() if form.kind not in ("rows", "list")]
 
     def _run(self, samples: range) -> dict[str, Output]:
@@ -222,7 +230,7 @@ class StepPredictions:
         }
 
     def _separate(self, name: str, output: Any, samples: range) -> list[NDArray[Any]]:
-        """Return the rows of a batch as one array, or an array for each sample."""
+        """Return a fixed-size output as one array, or else as one array per sample."""
         form, count = self.forms[name], len(samples)
         if isinstance(output, list) != (form.kind == "list"):
             raise output_error(name, "is a list in some batches only", self._layer.title)

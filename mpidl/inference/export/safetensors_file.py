@@ -19,9 +19,9 @@ from mpidl.nn import Model
 
 
 def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
-    """Return the tensors of the module's `state_dict`, with a tied tensor under each name.
+    """Return the tensors of the module's `state_dict`. Tied weights appear under all their names.
 
-    Warns about state that the file does not carry.
+    Warns if the module has state that the safetensors file will not contain.
     """
     from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy
     from mpidl.nn.verify.attributes import list_causes
@@ -65,7 +65,7 @@ def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any
 
 
 class Safetensors(Exporter):
-    """Parameters and state under their names in the PyTorch module or in the model."""
+    """Exports parameters and layer state to a safetensors file, with PyTorch or mpidl names."""
 
     def check(self) -> None:
         check_weights(self.path)

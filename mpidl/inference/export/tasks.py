@@ -41,7 +41,7 @@ def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, i
 
 
 def join_rows(graph: OnnxGraph, x: Value) -> Value:
-    """Return the fields of `x` as the rows that mpidl's layers take."""
+    """Flatten each input field of `x`, and concatenate them into one float32 row per sample."""
     rows = [graph.node("Flatten", [graph.cast(name, np.float32)], axis=1) for name in x.fields]
     return Value(graph.node("Concat", rows, axis=1), x.shape)
 
@@ -111,7 +111,7 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
 
 
 def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool) -> Value:
-    """Declare the token input, which omits the target-only last token of a stored window."""
+    """Declare the token input. It lacks a stored sample's last token, which is only a target."""
     (field,) = task.spec.features
     raw = graph.input(input_name(field.name, task), task.input_shape, dtypes[field.name])
     if ids:

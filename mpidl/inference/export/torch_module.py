@@ -30,7 +30,7 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
     """Wraps a module so that its inputs and outputs are channels-last.
 
     Attributes:
-        findings: How the traced pass has used the values of its input.
+        findings: Where the traced forward pass read tensor values or branched on them.
     """
 
     def __init__(self, module: Any, arguments: Any) -> None:
@@ -51,7 +51,7 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
             self.float()
 
     def state_dict(self, *args: Any, **options: Any) -> dict[str, Any]:
-        """Omit extra state and other entries that the exporter would take for tensors."""
+        """Return the `state_dict` without extra state and non-tensor entries, for the exporter."""
         state: dict[str, Any] = super().state_dict(*args, **options)
         for name, value in list(state.items()):  # in place: a parent module ignores the result
             if not isinstance(value, torch.Tensor) or name.endswith("_extra_state"):
@@ -67,7 +67,11 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
         return to_channels_last(self.arguments.call(self.module, inputs)).float()
 
     def forward(self, *x: Any) -> Any:
-        """Watch the traced pass itself: libraries skip their checks of values while tracing."""
+        """Run the module, and record any data-dependent control flow.
+
+        This is recorded during tracing, not in a normal forward pass, because libraries skip their
+        checks of tensor values while they are traced.
+        """
         with watch.ForwardWatch(x) as watcher:
             self.findings = watcher.findings
             return self.run(x)
@@ -127,7 +131,7 @@ def _example(layer: TorchModule, shape: Shape, samples: int) -> tuple[Any, ...]:
 
 
 def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
-    """Return the ONNX file of a module, and what Python code does in its passes."""
+    """Return a module's serialized ONNX model, and the Python behavior seen in its forward pass."""
     layer.refresh()
     file = io.BytesIO()
     with sandbox(layer.module) as module, warnings.catch_warnings():

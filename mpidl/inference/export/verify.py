@@ -1,4 +1,4 @@
-"""Runs an ONNX model and compares its outputs with those of the model that it was made from."""
+"""Runs an exported ONNX model and compares its outputs with the original model's outputs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ FALLBACK = "export the weights to a .safetensors file"
 def verify_program(
     program: Any, model: Model, task: Task, dtypes: Mapping[str, str], samples: Batch | None
 ) -> None:
-    """Compare an ONNX model with the model on real samples and on random ones.
+    """Compare an ONNX model with the original model, on real and on random samples.
 
     Args:
         program: An `onnx.ModelProto`.
@@ -81,7 +81,10 @@ def _mismatch_error(what: str, model: Model, runtime: str) -> ConfigError:
 
 
 def _is_random(program: Any) -> bool:
-    """Return whether the graph samples; dropout has a third input only if it may be active."""
+    """Return whether the ONNX graph contains an operator with random output.
+
+    A Dropout node counts only if it has the third input, `training_mode`.
+    """
     return any(
         node.op_type.startswith(("Random", "Bernoulli", "Multinomial"))
         or (node.op_type == "Dropout" and len(node.input) > 2)

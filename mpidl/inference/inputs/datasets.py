@@ -31,9 +31,9 @@ class DataChoice:
     Attributes:
         name: A path, "data.py:Name", or a number of samples.
         arguments: Keyword arguments of the class or function that the user has named.
-        split: The setting of the run that `name` comes from; empty if the user has typed it. Only
-            a typed name gives consent to run its code.
-        dataset: An object of the calling program.
+        split: The run setting that `name` was taken from; empty if the user gave `name` explicitly.
+            Only an explicitly given name counts as consent to run the dataset's code.
+        dataset: A dataset object that the calling Python program passed.
     """
 
     name: str
@@ -46,7 +46,8 @@ class DataChoice:
         """Return the test set of a run, else its validation set.
 
         Raises:
-            ConfigError: The run has neither, or it was an object of the program that trained.
+            ConfigError: The run has neither set, or the set was a Python object that existed only
+                in the training script.
         """
         name = data.test or data.validation
         if name is None or is_object_name(name):
@@ -60,7 +61,7 @@ class DataChoice:
         """Return the data that the user has named on the command line.
 
         Raises:
-            ConfigError: There are arguments, but no class or function.
+            ConfigError: `arguments` are given, but `name` is not a dataset class or function.
         """
         if arguments and not names_dataset(name):
             what = f"--arg needs a dataset class or function, but the data is {name!r}"
@@ -80,7 +81,7 @@ def open_custom_reader(
 
     Args:
         config: The stored settings of the run.
-        collates: The run has a custom step.
+        collates: Whether the model has its own `training_step`, which takes collated batches.
 
     Raises:
         MpidlError: The dataset cannot be opened, is empty, or differs in length between ranks.

@@ -137,7 +137,7 @@ class RawSamples:
         return self._source.metadata.get(name, {}).get("role")
 
     def _choose_targets(self) -> dict[str, str]:
-        """Map each target to a source field: as named by the user, by equal name, or by role."""
+        """Map each target to a source field: the user's choice, else by name, else by role."""
         fields, wanted = self._fields, [field.name for field in self._spec.target.fields]
         named = [name for name in self._source.metadata if self._known_role(name) == "label"]
         named = [name for name in named if name in fields]
@@ -458,7 +458,7 @@ def open_raw(
 def open_as_trained(
     paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any], *, scored: bool = False
 ) -> Source:
-    """Open raw files the way a model's training data were read. Every command goes through here.
+    """Open raw files with the options that a model's training data was read with.
 
     Collective if `options` contain a context.
 

@@ -87,9 +87,7 @@ class ChunkCounter:
 
 
 def how_many(left: int, ranks: int, most: int) -> int:
-    """Return how many chunks to claim: half of an even share of the `left` chunks, from 1 to
-    `most`.
-    """
+    """Return how many of the `left` chunks to claim: about left / (2 * ranks), from 1 to `most`."""
     return max(1, min(most, left // (2 * ranks)))
 
 

@@ -43,7 +43,7 @@ LINE_BYTES = 1 << 16  # maximum length of a valid report line
 
 
 class FileReport(msgspec.Struct, frozen=True):
-    """A line of the report.
+    """One line of predictions.jsonl, which records a processed input file.
 
     Attributes:
         mtime_ns: Modification time of the input file, in nanoseconds since 1970.
@@ -67,7 +67,7 @@ class FileReport(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Ready:
-    """A complete file."""
+    """An input file that has stopped changing and can be processed."""
 
     path: Path
     stamp: Stamp
@@ -114,7 +114,7 @@ class Inbox:
 
     @property
     def told_to_stop(self) -> bool:
-        """Whether there is a file STOP."""
+        """Return whether a file named STOP exists."""
         return (self.folder / STOP).exists()
 
     def ready(self) -> list[Ready]:
@@ -220,7 +220,7 @@ class Watch:
         return any(self.context.allgather_object(told or stop.stop_requested, bool))
 
     def _score(self, file: Ready, stop: StopRequest) -> PredictionResult | None:
-        """Predict one file; a bad one is recorded and does not end the watch."""
+        """Predict for one file. If the file is invalid, record the error and keep watching."""
         out = self._out / f"{file.path.name}{MARK}{self._suffix}"
         try:
             try:

@@ -192,7 +192,7 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
 
 
 def _runs(layer: Layer) -> int:
-    """Return the layer's `ConvGeometry.runs`, or 1 if it is not a convolution."""
+    """Return the number of contiguous input segments per convolution window; 1 for other layers."""
     if not isinstance(layer, Conv1D | Conv2D | Conv3D):
         return 1
     lines = layer.kernel_size if layer.dilation[-1] > 1 else layer.kernel_size[:-1]

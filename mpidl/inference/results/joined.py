@@ -143,7 +143,7 @@ class PredictedRows:
             self._arrays = {name: array[...][order] for name, array in self._arrays.items()}
 
     def _ascend(self, rows: int = 1 << 20) -> bool:
-        """Whether samples come in the order of the table."""
+        """Return whether the predictions are stored in the row order of the input table."""
         pieces = (self._numbers[low : low + rows + 1] for low in range(0, len(self._numbers), rows))
         return all((piece[1:] > piece[:-1]).all() for piece in pieces)
 
@@ -282,7 +282,7 @@ def _lines(columns: Sequence[Any], separator: str) -> bytes:
 
 
 def _have_commas(columns: Sequence[Any]) -> bool:
-    """Whether numbers have decimal commas."""
+    """Return whether the numbers in the columns use a comma as the decimal separator."""
     commas, points = (
         sum(int(to_numpy(compute.match_substring_regex(column, mark)).sum()) for column in columns)
         for mark in (_COMMA, _POINT)

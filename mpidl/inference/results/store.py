@@ -37,7 +37,7 @@ Place = tuple[int, int, int]  # rank, offset and size in bytes
 
 
 class PartFiles:
-    """The append-only part files of a prediction, one per rank.
+    """Temporary append-only files, one per rank, that hold a prediction's variable-size outputs.
 
     Args:
         partial: The incomplete prediction file.
@@ -49,7 +49,7 @@ class PartFiles:
         self._file: IO[bytes] | None = None
 
     def append(self, data: bytes) -> Place:
-        """Write to this rank's file, after whatever an interrupted run has left in it."""
+        """Append data to this rank's file, keeping any data from an interrupted run."""
         if self._file is None:
             self.folder.mkdir(exist_ok=True)
             self._file = (self.folder / str(self._rank)).open("ab")
@@ -126,7 +126,8 @@ class PredictionLayout:
         about: Identifies the model, data and outputs. It must match for a prediction to resume.
         notes: Descriptive metadata.
         seal_for: Recipients of the encrypted file; empty if it is not encrypted.
-        ragged: Row shape and dtype of each variable-size output, whose lengths are in `columns`.
+        ragged: For each variable-size output, the shape without its first axis, and the dtype. The
+            per-sample lengths of that axis are in `columns`.
     """
 
     samples: int
@@ -140,7 +141,7 @@ class PredictionLayout:
 
     @property
     def names(self) -> list[str]:
-        """Return the datasets with predictions in the complete file."""
+        """Return the names of the HDF5 datasets that hold predictions in the finished file."""
         return [*self.columns, *self.ragged, *(name + OFFSETS for name in self.ragged)]
 
     @property
@@ -368,7 +369,7 @@ class PredictionFile:
         self._write(places, self._offsets[PLACES] + int(chunks[0]) * places[0].nbytes)
 
     def _encode(self, name: str, chunk: int, data: bytes) -> bytes:
-        """Return the values of a chunk as a part file stores them."""
+        """Encode a chunk's variable-size values for storage in this rank's temporary file."""
         return data
 
     def _decode(self, name: str, chunk: int, data: bytes) -> bytes:
@@ -483,7 +484,7 @@ class PredictionFile:
             hdf5.check_written(out)
 
     def _copy_ragged(self, file: Any, out: Any, index: int, name: str) -> None:
-        """Write the values of a variable-size output in the order of the samples, and offsets."""
+        """Write a variable-size output to `out` in sample order, with each sample's offset."""
         layout, (shape, dtype) = self.layout, self.layout.ragged[name]
         chunks = range(layout.chunks)
         total = sum(int(self._get(file, name + LENGTHS, chunk).sum()) for chunk in chunks)

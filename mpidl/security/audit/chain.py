@@ -136,7 +136,8 @@ class LogFinding:
     Attributes:
         line: Line number from 1, or 0 if the problem concerns the whole log.
         what: Description of the problem.
-        unfinished: A killed or still running job would cause this problem too.
+        unfinished: Whether the problem could also be caused by a job that was killed or is still
+            running.
     """
 
     log: str
@@ -216,7 +217,7 @@ def _misplaced(record: Record, before: ScannedLog, number: int) -> str:
 
 @dataclass
 class SignedHeads:
-    """The signed heads of a log.
+    """The signed statements of a log's length and last record (see `LogHead`).
 
     Attributes:
         every: The heads before the first invalid line.
@@ -275,7 +276,7 @@ def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedH
 
 
 def check(log: ScannedLog, heads: SignedHeads) -> list[LogFinding]:
-    """Compare a log with its heads and return all problems, including those found in reading."""
+    """Compare a log with its signed heads; return the mismatches and any parsing problems."""
     name, problems = log.name, [*log.findings, *heads.findings]
     for head in heads.every:
         if head.count > len(log.records):

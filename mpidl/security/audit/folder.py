@@ -75,7 +75,11 @@ def _names(folder: Path, suffix: str) -> Iterator[str]:
 
 
 def _check_witnessed(witness: ScannedLog, scans: dict[str, ScannedLog]) -> Iterator[LogFinding]:
-    """Check that the heads of other logs that `witness` recorded at its start still match."""
+    """Report logs that were deleted, truncated or replaced since the log `witness` was opened.
+
+    The opening record of `witness` lists the length and last digest that other logs had at the
+    time.
+    """
     for record in witness.records:
         known = record.details.get("known")
         if record.action != "log.opened" or not isinstance(known, list):
@@ -105,9 +109,9 @@ class HistoryEvent:
 def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
     """Return the events that created and used the object with this hexadecimal SHA-256.
 
-    The search starts at the events that name the object, follows them to their runs and to what
-    those runs opened, loaded and wrote, and recurses into loaded checkpoints. Earlier causes have a
-    greater depth.
+    The search finds the events that refer to the object, then the runs that wrote those events, and
+    then the files that the runs opened, loaded and wrote. It is repeated for each checkpoint that a
+    run loaded. An event's depth grows with each step back in this chain.
     """
     by_event = {record.event: record for record in records}
     by_digest: dict[str, list[Record]] = {}

@@ -1,4 +1,4 @@
-"""Writes the audit log of a job: a single writer appends records and periodically signs a head."""
+"""Writes the audit log of a job: a single writer appends records and signs them periodically."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ class AuditLog:
             self.add("log.recovered", details={"bytes": torn})
 
     def _resume(self, handle: int) -> int:
-        """Resume after the last complete record; return the bytes of a torn line that were cut."""
+        """Truncate a partly written last line, and return the number of bytes that were removed."""
         log = chain.scan(self.path)
         heads = chain.read_heads(self._heads_path, self.name, None)
         problems = [problem for problem in chain.check(log, heads) if not problem.unfinished]
@@ -268,9 +268,11 @@ def _value(value: Value) -> Value:
 
 
 def _witness(folder: Path, heads: Path) -> list[str]:
-    """Return the latest heads of other logs as "LOG:COUNT:DIGEST", so that deletions show.
+    """Return the signed length and last digest of other recent logs, each as "LOG:COUNT:DIGEST".
 
-    If this user cannot read a log's heads, the count is 0, which only requires the log to exist.
+    A new log stores these entries, so that verification detects if one of the other logs is later
+    deleted or truncated. If this user cannot read a log's signed heads, COUNT is 0, and
+    verification checks only that the log exists.
     """
     with writing_log(heads):
         files = sorted(heads.glob(f"*{HEADS}"), key=lambda path: path.stat().st_mtime_ns)

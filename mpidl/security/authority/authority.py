@@ -276,7 +276,7 @@ def _open(authority: Authority, until: datetime) -> Issuer:
 
 
 def _name(authority: Authority) -> Name:
-    """Return the name that browsers show in their list of authorities."""
+    """Return the name that browsers show for the browser root certificate."""
     site = authority.name.site
     return Name(site, "servers", site)
 

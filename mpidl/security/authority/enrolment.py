@@ -56,7 +56,8 @@ def certify(
     Args:
         request: The result of `read_request`. The administrator must check who sent it.
         lifetime: Validity of the certificates; None selects the default for each kind.
-        replaces: Allow the name to have valid certificates already; the caller revokes those.
+        replaces: Issue even if the name already has valid certificates. The caller must revoke the
+            old certificates.
 
     Returns:
         A certificate chain for each role (a key of `ROLES`, or `BROWSER`).
@@ -106,7 +107,7 @@ def _purposes(request: CertificateRequest, role: str) -> set[Purpose]:
 
 
 def _check_free(authority: Authority, name: Name, replaces: bool) -> None:
-    """Reject a name that is taken. Names are unique in a site across all kinds of holder."""
+    """Reject a name that any person, service or node of the site already uses."""
     try:
         issued = authority.issued(name.name)
     except ConfigError:
@@ -251,7 +252,7 @@ def next_folder(folder: Path) -> Path:
 
 
 def put_in_place(folder: Path, following: Path) -> None:
-    """Replace `folder` by the new key folder `following`, retiring old keys as in `rotate`."""
+    """Replace `folder` by the new key folder `following`; keep old decryption keys in `retired`."""
     _retire(folder, following)
     before = folder.with_name(f".before-{folder.name}.{secrets.token_hex(4)}")
     folder.rename(before)

@@ -87,7 +87,7 @@ class Credentials:
 
 @dataclass(frozen=True)
 class Participant:
-    """The position of a rank in its job. See `Hello`; `binding` is not yet hashed here."""
+    """A rank's handshake parameters, as in `Hello`, except that `binding` is not yet hashed."""
 
     rank: int
     size: int
@@ -241,7 +241,7 @@ def _read(raw: bytes, rank: int) -> Hello:
 
 
 def _compare(hello: Hello, mine: Hello, rank: int) -> None:
-    """Reject a hello with the wrong rank, or with parameters that differ from this rank's."""
+    """Reject a `Hello` message with the wrong rank, or with parameters unlike this rank's."""
     if hello.rank != rank:
         raise refused(rank, f"it claims to be rank {hello.rank}")
     for what, actual, expected in (

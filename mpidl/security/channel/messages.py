@@ -88,13 +88,13 @@ class SealedRequest:
         self._opens: dict[int, Any] = {}  # id of a request -> argument of `opening`
 
     def add(self, part: Any, opens: Any = None) -> None:
-        """Add a record's MPI request. For a receive, `opens` is passed to `Messages.opening`."""
+        """Add the MPI request of one record. For a receive, `opens` describes how to decrypt it."""
         self.parts.append(part)
         if opens is not None:
             self._opens[id(part)] = opens
 
     def done(self, part: Any) -> None:
-        """Decrypt a completed record if it was received; free the buffer after the last record."""
+        """Mark a record as complete; decrypt it for a receive. The last record frees the buffer."""
         opens = self._opens.pop(id(part), None)
         self.parts = [other for other in self.parts if other is not part]
         if opens is not None:
@@ -259,7 +259,7 @@ class Messages:
         known.Set_elements(self._byte, total)
 
     def _first(self, source: int, tag: int, status: MPITypes.Status) -> tuple[int, Raw] | None:
-        """Wait for the next message; return its length and first record, or None if plaintext."""
+        """Wait for a message; return its length and first record, or None if unencrypted."""
         key = next((key for key in self._taken if _fits(key, source, tag)), None)
         if key is not None:
             status.Set_source(key[0])
@@ -307,7 +307,7 @@ class Messages:
             self.session.pool.give(sealed)
 
     def opening(self, record: tuple[int, int, int, int, Raw, Raw]) -> None:
-        """Decrypt a received record: (source, tag, number, total, ciphertext, destination)."""
+        """Decrypt a record given as (source, tag, number, total, ciphertext, destination)."""
         source, tag, number, total, sealed, piece = record
         receiver = self.session.receiver(self.members[source])
         claimed = self._total(sealed, source)
@@ -362,7 +362,7 @@ class Messages:
 
 
 def _fits(key: tuple[int, int], source: int, tag: int) -> bool:
-    """Return whether (source, tag) `key` matches a receive; -1 is a wildcard."""
+    """Return whether the pair `key` matches `source` and `tag`, for which -1 is a wildcard."""
     return source in (-1, key[0]) and tag in (-1, key[1])
 
 

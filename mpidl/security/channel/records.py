@@ -77,7 +77,7 @@ class _Chain:
         self.keys.pop(self.epoch - KEPT, None)
 
     def at(self, epoch: int) -> _Chain:
-        """Return a copy advanced to `epoch`, or self if that is in the past or too far ahead."""
+        """Return a copy advanced to key number `epoch`; return self if `epoch` is out of range."""
         if epoch <= self.epoch or epoch > self.epoch + AHEAD:
             return self
         ahead = copy.copy(self)

@@ -52,8 +52,9 @@ def integer(number: int) -> bytes:
 def signed_der(content: bytes, signature: bytes) -> bytes:
     """Return the canonical DER encoding of a certificate or CRL with an Ed25519 signature.
 
-    `cryptography` also accepts a signature that declares unused bits if they are zero, which would
-    allow a second file with the same signature.
+    A DER bit string states how many of its final bits are unused. If a signature ends in zero bits,
+    `cryptography` also accepts a nonzero count, so two different files could carry the same valid
+    signature.
     """
     return tlv(0x30, content + _ED25519 + tlv(3, _NO_SPARE_BITS + signature))
 

@@ -149,12 +149,12 @@ class SiteTrust:
 
     @property
     def seen(self) -> revocation.Seen:
-        """Return the rollback protection state of this user for the current root."""
+        """Return the highest CRL and policy numbers this user has seen under the current root."""
         return self.seen_of(self.root)
 
     @staticmethod
     def seen_of(root: x509.Certificate) -> revocation.Seen:
-        """Return the rollback protection state of this user for `root`."""
+        """Return the highest CRL and policy numbers this user has seen under `root`."""
         return revocation.Seen(keystore.keys_folder() / ".seen.json", fingerprint(root))
 
     def verify(

@@ -44,7 +44,10 @@ _CRITICAL = {
 
 
 def refuse(reason: str, certificate: x509.Certificate, remedy: str = REISSUE) -> SecurityError:
-    """Return an error that identifies a certificate by serial number; its name is untrusted."""
+    """Return the error for a rejected certificate.
+
+    The message gives the serial number, because the name in the certificate cannot be trusted.
+    """
     where = f"certificate {certificate.serial_number:040x}"
     return SecurityError(reason, where=where, remedy=remedy)
 
@@ -158,7 +161,7 @@ def check_profile(certificate: x509.Certificate, *, authority: bool) -> Name:
     """Check a certificate against mpidl's profile and return its holder's name.
 
     Args:
-        authority: Whether the certificate must be an issuer's; if False, it must not be.
+        authority: True requires a CA certificate; False requires a leaf certificate.
     """
     try:
         extensions = {extension.oid: extension for extension in certificate.extensions}
@@ -235,7 +238,11 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
 
 
 def check_issuer(certificate: x509.Certificate, name: Name, above: Name) -> None:
-    """Check that the issuer `above` may certify `name`: same site, and jobs only by submitters."""
+    """Check that the issuer `above` may certify `name`.
+
+    Both must belong to the same site. A job must be certified by its own submitter, and a submitter
+    may certify only jobs.
+    """
     if name.site != above.site:
         raise refuse(f"belongs to the site {name.site}, not to {above.site}", certificate)
     if above.kind == "submit" and name.kind != "job":

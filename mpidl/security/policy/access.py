@@ -117,7 +117,7 @@ PAUSE = 1.0  # seconds between checks of the site's files
 
 
 def open_access(folder: Path, passphrase: bytes | None = None) -> Callable[..., Decision]:
-    """Return `Policy.require` bound to the identity in `folder`; it takes a right and an object.
+    """Return a function (right, object) that checks the policy for the identity in `folder`.
 
     Args:
         passphrase: Passphrase of the key. If None and the key is encrypted, it is prompted for.

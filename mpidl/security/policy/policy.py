@@ -200,7 +200,8 @@ class Decision:
 
     Attributes:
         object: The dataset or model; empty for rights without an object.
-        reason: The grant that allows the action, or why each grant for this subject does not.
+        reason: The grant that allows the action, or the reason why each of the subject's grants
+            does not allow it.
     """
 
     allowed: bool
@@ -270,7 +271,10 @@ class Policy:
     def _lacks(
         self, grant: Grant, subject: Subject, right: Right, object: str, at: datetime
     ) -> str | None:
-        """Return None if a grant allows the action, "" if it is for others, else a reason."""
+        """Return the reason why a grant does not allow an action, or None if the grant allows it.
+
+        The reason is "" if the grant does not apply to this subject.
+        """
         if not any(is_subject(pattern, subject) for pattern in grant.subjects):
             return ""
         granted = self.roles[grant.role].get(right)
@@ -287,7 +291,12 @@ MOST_NEAR = 8  # grants or patterns that an explanation names
 
 
 def check_right(right: str, has_object: bool) -> Right:
-    """Return `right` as a `Right`; raise ConfigError if unknown or if `has_object` is wrong."""
+    """Validate the name of a permission, and return it as a `Right`.
+
+    Raises:
+        ConfigError: The permission is unknown, or it applies to a dataset or model and `has_object`
+            is false, or the reverse.
+    """
     known = next((each for each in RIGHTS if each == right), None)
     if known is None:
         raise ConfigError(f"there is no right {right[:80]!r}", remedy=nearest(right, RIGHTS))

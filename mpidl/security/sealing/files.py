@@ -122,7 +122,7 @@ def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -
 
 
 def _detach(path: Path) -> None:
-    """Replace a file that has other hard links by a copy, so that the others stay unchanged."""
+    """Replace a hard-linked file by a copy, so that writing to it leaves other links unchanged."""
     with reading(path):
         is_shared = path.stat().st_nlink > 1
     if is_shared:

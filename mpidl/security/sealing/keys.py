@@ -63,10 +63,12 @@ def resolve_names(names: Iterable[str], skip: Skip) -> list[Recipient]:
 
 
 def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
-    """Return the recipients of an existing file who are still valid.
+    """Return the recipients of an existing file whose certificates are still valid.
 
-    A header has names and keys but no certificates. A recipient whose certificate is not available
-    here is kept. A name never grants access by itself: another site may use the same name.
+    A file header lists names and public keys, but no certificates. A recipient is kept if this
+    machine has no certificate for that name. Otherwise the certificate must have the key from the
+    header, or a rotated successor of that key. A matching name is not enough, because another site
+    may use the same name.
     """
     valid, ring = [], keyring()
     for recipient in recipients:
@@ -82,9 +84,10 @@ def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
 
 
 def update_names(names: Sequence[str], path: Path) -> list[str]:
-    """Return the `seal_for` setting stored in an encrypted file, updated by `mpidl rewrap`.
+    """Update the `seal_for` setting stored in an encrypted file to match its current recipients.
 
-    Recipients that were removed from the file are dropped, and known ones that were added appended.
+    `mpidl rewrap` may have changed the recipients. Removed recipients are dropped from the returned
+    list, and added recipients are appended if their certificates are available.
     """
     with reading(path), open(path, "rb") as file:
         remaining = {
@@ -225,7 +228,7 @@ class Keyring:
                 yield self.folder / name / PRIVATE
 
     def _id(self, path: Path) -> bytes:
-        """Return a key file's public key, from its certificate to avoid a passphrase prompt."""
+        """Return a key file's public key. Reading it from the certificate avoids a passphrase."""
         certificate = path.with_name(CERTIFICATE)
         known = certificate.exists()
         public = load_public(certificate) if known else load_private(path).public_key()
@@ -291,13 +294,13 @@ class Keyring:
         return key
 
     def is_rotation(self, old: bytes, new: bytes) -> bool:
-        """Return whether `old` is a retired key, in use here, of the identity that has `new`."""
+        """Return whether this keyring has `old` as a retired key of the owner of `new`."""
         with _keys_lock:
             before, now = self._paths.get(old), self._paths.get(new)
         return before is not None and now is not None and before.parent == now.parent / RETIRED
 
     def check_generation(self, header: Header, where: Any) -> None:
-        """Reject a header from before this user's last change of recipients at the same path."""
+        """Reject a header that is older than this user's last change of the file's recipients."""
         if not self._generations:
             return
         # Earlier releases noted the identity alone, which every copy of a file shares
@@ -322,7 +325,7 @@ class Keyring:
 
 
 def _generation_entries(header: Header, path: Path | str) -> set[str]:
-    """Return the digests of a file's identity with its path, as given and with links resolved."""
+    """Return hashes of (file id, path), for both the absolute and the resolved path."""
     paths = Path(path).absolute(), Path(path).resolve()
     return {hashlib.sha256(header.identity + bytes(name)).hexdigest() for name in paths}
 
@@ -333,7 +336,7 @@ _keys_lock = RLock()  # for `_known` and the private keys of every `Keyring`
 
 
 def _remember(wrapped: bytes, key: bytes) -> None:
-    """Cache a key-encryption key, so that its other files open without a private key."""
+    """Cache a key-encryption key, so that other files that use it need no private key to open."""
     with _keys_lock:
         while len(_known) >= MOST_KNOWN:
             del _known[next(iter(_known))]
@@ -378,7 +381,7 @@ def _plain(name: str) -> str:
 def rewrapped(
     current: Sequence[Wrapped], add: Sequence[Recipient], remove: Sequence[str]
 ) -> SealingKey:
-    """Return a new key for a header's recipients, minus the names in `remove`, plus `add`.
+    """Return a new key-encryption key for the current recipients, minus `remove`, plus `add`.
 
     Raises:
         SecurityError: No recipient would be left.
@@ -393,5 +396,5 @@ def rewrapped(
 
 
 def envelope_for(names: Sequence[str]) -> SealingKey:
-    """Return a new key for the named recipients; see `find_recipient`."""
+    """Return a new key-encryption key for the named recipients; see `find_recipient`."""
     return SealingKey.make([find_recipient(name) for name in names])

@@ -39,7 +39,7 @@ class Cipher:
         return self.header.nonce(number, self.prefixes.get(number, b""))
 
     def encrypt_into(self, number: int, data: Any, out: Any, nonce: bytes = b"") -> None:
-        """Encrypt segment `number` into `out` (ciphertext and tag); `nonce` is an override."""
+        """Encrypt segment `number` into `out` (ciphertext and tag), with `nonce` if it is given."""
         self._aead.encrypt_into(nonce or self.nonce(number), data, self.header.identity, out)
 
     def decrypt_into(self, number: int, sealed: Any, out: Any) -> None:
@@ -128,7 +128,7 @@ class SealedFile(io.RawIOBase):
         return min(last - number, TOGETHER)
 
     def _decrypt(self, number: int, out: memoryview) -> None:
-        """Decrypt the segments from `number` on that fill `out`."""
+        """Fill `out` with the plaintext of consecutive segments, starting at segment `number`."""
         each = self.header.segment
         count = -(-len(out) // each)
         # Reusing the buffer avoids page faults; a concurrent thread allocates a new one

@@ -62,7 +62,7 @@ class ChunkCipher:
         return (keys.segments, header.identity), {wrapped.key for wrapped in header.recipients}
 
     def encrypt(self, plain: memoryview, place: str) -> tuple[memoryview, bytes]:
-        """Return the ciphertext and its seal. `place` binds the chunk to its position."""
+        """Return the ciphertext, and its nonce and tag. `place` is the chunk's position."""
         nonce = os.urandom(NONCE)
         sealed = memoryview(self._aead.encrypt(nonce, plain, self._identity + place.encode()))
         return sealed[:-TAG], nonce + bytes(sealed[-TAG:])
@@ -165,9 +165,10 @@ class SealedWriter:
         self._evict(touched)
 
     def _fresh(self, number: int, most: int) -> int:
-        """Count the segments from `number` on that can be encrypted from the caller's memory.
+        """Count the consecutive segments, starting at `number`, that can be encrypted unbuffered.
 
-        This excludes the first and last segments, and segments that were written before.
+        The first and last segments of the file, and segments that were written before, must be
+        buffered.
         """
         count, last = 0, self._last
         while count < min(most, TOGETHER):

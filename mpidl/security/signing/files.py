@@ -72,7 +72,7 @@ def verify(path: Path, trusted: TrustedSigners, signature: Path | None = None) -
 
 @contextmanager
 def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
-    """Verify a file before a block, and check afterward that it did not change.
+    """Verify a file's signature on entering a `with` block; check on exit that it is unchanged.
 
     Args:
         trusted: The trusted signers; None skips both checks.

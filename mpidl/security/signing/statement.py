@@ -121,7 +121,7 @@ def parse(payload: bytes, where: str) -> Statement:
 
 
 def compare(path: Path, signed: Statement) -> None:
-    """Raise SecurityError, naming the first such file, if any was changed, removed or added."""
+    """Raise SecurityError if any file was changed, removed or added since it was signed."""
     now = {
         resource.name: resource.digest for resource in measure(path, signed.predicate.serialization)
     }

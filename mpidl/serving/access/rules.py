@@ -129,7 +129,7 @@ Record = Callable[..., None]
 
 @dataclass(frozen=True)
 class Peer:
-    """What a connection reveals about its client.
+    """The address and credentials that a client connection presents.
 
     Attributes:
         certificate: The client's TLS certificate in DER, if it presented one.
@@ -158,7 +158,7 @@ class AccessRules(Protocol):
         """
 
     def may(self, subject: Subject | None, right: str, name: str = "") -> bool:
-        """Return whether a subject has a right, for the model `name` if the right takes one."""
+        """Return whether a subject has a permission; `name` is the model it applies to, if any."""
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
         """Like `may`, but raise `Forbidden` if the right is missing."""

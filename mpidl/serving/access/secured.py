@@ -75,7 +75,7 @@ class ServerTls:
         self.context.sni_callback = self._select
 
     def _look(self) -> tuple[SiteTrust, object]:
-        """Return the site's trust, and a value that changes with the roots or server's files."""
+        """Return the `SiteTrust`, and a value that changes when the TLS files or roots change."""
         trust = self._site.load()[0]
         return trust, (trust.roots, file_states([self._folder / name for name in FILES]))
 
@@ -140,7 +140,9 @@ class ServerTls:
 def load_server_pair(
     folder: Path, trust: SiteTrust, passphrase: bytes | None
 ) -> tuple[EllipticCurvePrivateKey, Chain]:
-    """Return a server's TLS key and the chain to present, preferring the browser chain.
+    """Return a server's TLS key and certificate chain.
+
+    If the server has a chain that browsers accept, that chain is returned.
 
     Raises:
         SecurityError: The key is missing, or its certificate is not valid under `trust`.
@@ -159,7 +161,7 @@ def load_server_pair(
 
 
 def _certificates(folder: Path) -> Path:
-    """Return the chain file that a server presents. Earlier releases issued no browser chain."""
+    """Return the certificate chain file for browsers if it exists, else the plain TLS chain."""
     return folder / (BROWSER if (folder / BROWSER).exists() else PLAIN)
 
 

@@ -43,7 +43,10 @@ class FolderClient:
         """Do nothing: there is no connection."""
 
     def models(self) -> list[ModelDescription]:
-        """Return the served models, with a large batch limit because the server splits files."""
+        """Return the served models.
+
+        Their batch limit is large, because the server itself splits each request file into batches.
+        """
         models: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
         return [msgspec.structs.replace(model, max_batch_size=MOST_SAMPLES) for model in models]
 
@@ -106,10 +109,10 @@ class FolderClient:
 
 
 def find_channel(path: Path, wait: float) -> bool:
-    """Return whether `path` is a channel folder rather than a network server's run or endpoint.
+    """Return whether `path` is the request folder of `mpidl serve --channel`.
 
     Args:
-        wait: Seconds to wait for a starting server to write either kind of file.
+        wait: Seconds to wait for a starting server to write models.json or endpoint.json.
     """
     end = time.monotonic() + wait
     while True:

@@ -68,13 +68,13 @@ READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": read_
 
 
 def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
-    """Return the inputs of a model from a file, read like the model's training data.
+    """Read the inputs of a model from a file, in the same way as its training data was read.
 
-    Arrays and CSV rows that do not fit this way are taken as they are, which allows a single
-    sample without a batch axis, or the flattened elements of an array in each row.
+    If that fails for an array file or a plain CSV file, the values are used as they are stored. The
+    file may then hold a single sample without a batch axis, or one flattened sample per row.
 
     Raises:
-        DataError: The file cannot be read, or does not fit.
+        DataError: The file cannot be read, or does not match the model's inputs.
     """
     if not model.spec:
         return fit_inputs(read_arrays(path), model, path)
@@ -183,7 +183,7 @@ def describe(model: ModelDescription) -> str:
 
 
 def convert_input(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
-    """Convert an array for transmission, keeping its dtype unless the model's is smaller."""
+    """Cast an array to the model's dtype, unless it can be sent as it is in no more bytes."""
     small = array.dtype in NAMES and array.dtype.itemsize <= spec.dtype.itemsize
     if array.dtype.kind == "b" or not small:
         with np.errstate(over="ignore"):

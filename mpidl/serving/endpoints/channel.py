@@ -162,7 +162,7 @@ class FileEndpoint:
 
 @asynccontextmanager
 async def serve_files(server: Server, folder: Path | None) -> AsyncIterator[None]:
-    """Serve the request files in `folder` during the block; do nothing if it is None.
+    """Serve the request files in `folder` inside a `with` block; do nothing if `folder` is None.
 
     Raises:
         DataError: The folder cannot be written.

@@ -270,7 +270,10 @@ async def collect_text(pieces: AsyncGenerator[TextPiece, None]) -> TextPiece:
 async def format_events(
     first: TextPiece, others: AsyncGenerator[TextPiece, None]
 ) -> AsyncGenerator[bytes, None]:
-    """Yield the piece `first` and then `others` as server-sent events. An error ends the stream."""
+    """Yield the completion chunk `first`, and then the chunks `others`, as server-sent events.
+
+    An error ends the stream.
+    """
     async with aclosing(others):
         yield _event(format_piece(first))
         try:

@@ -172,7 +172,7 @@ def admit(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> Subje
 
 
 def is_known(host: str, allowed: Collection[str]) -> bool:
-    """Return whether a host name is allowed, or cannot belong to a site on the internet.
+    """Return whether a host name is in `allowed`, or is an IP address or a local name.
 
     Args:
         host: A name or IP address, with an optional port.
@@ -193,9 +193,10 @@ def is_known(host: str, allowed: Collection[str]) -> bool:
 def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, Any]) -> None:
     """Raise Forbidden for a browser request with an unknown Host header (DNS rebinding).
 
-    Only servers without authentication need this, and other programs may use any name. Browsers
-    send Accept-Language or Origin. They send Sec-Fetch-Site only to local or HTTPS addresses; since
-    this server has no TLS, HTTPS means a proxy that holds a certificate for the name.
+    The check applies only to servers without authentication, and only to browsers, which are
+    recognized by an Accept-Language or Origin header. Requests with a Sec-Fetch-Site header are
+    accepted, because browsers send that header only to local or HTTPS addresses. This server has no
+    TLS, so an HTTPS request has come through a proxy that holds a certificate for the host name.
     """
     headers = dict(scope["headers"])
     browser = b"accept-language" in headers or b"origin" in headers
@@ -253,10 +254,10 @@ class _HeaderTimeout:
 
 
 class _Heads:
-    """Buffers request headers and neutralizes their Upgrade field.
+    """Buffers request headers and renames the Upgrade field, so that the HTTP parser ignores it.
 
-    The HTTP parser would otherwise treat the body as data of the new protocol, contrary to RFC
-    9110, 7.8.
+    The parser would otherwise treat the request body as data of the protocol that Upgrade names,
+    contrary to RFC 9110, 7.8.
     """
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ class LoadConnection(Protocol):
         """Send the request; return `measure.OK` or a one-word error status."""
 
     async def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
 
 
 class Questions(Protocol):
@@ -43,7 +43,7 @@ class Questions(Protocol):
         """See `Client.tensors`."""
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
 
 
 class LoadProtocol(Protocol):

@@ -30,7 +30,7 @@ def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any
 
 
 def describe_schema(version: Version) -> dict[str, Any]:
-    """Return the raw "columns" and the "classes" of a model. Omit the keys that do not apply."""
+    """Return a model's input table "columns" and its "classes", omitting keys that do not apply."""
     schema: dict[str, Any] = {}
     if version.table is not None:
         schema["columns"] = version.table.describe()

@@ -41,7 +41,7 @@ from mpidl.task import InputSpec
 
 
 def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
-    """Return the versions that a model's policy selects: number -> run folder or checkpoint.
+    """Map each version number that `version_policy` selects to its run folder or checkpoint.
 
     Args:
         folder: The base folder for relative paths.
@@ -68,7 +68,7 @@ def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
 
 
 def identify(path: Path, settings: ModelSettings) -> tuple[Any, ...]:
-    """Return the checkpoint that `path` resolves to, with the data that reveals a later change."""
+    """Return the path, inode, size and mtime of a checkpoint, and `settings`, to detect changes."""
     file = ckpt.find(path)
     stat = file.stat()
     return (str(file.absolute()), stat.st_ino, stat.st_size, stat.st_mtime_ns, settings)
@@ -88,7 +88,7 @@ class Version:
         identity: The result of `identify` at load time, used to detect changed files.
         about: The model's inputs and outputs, as reported by a worker.
         generation: The active generation requests; None unless this is a language model.
-        coder: The tokenizer; None if there is none or it is unknown.
+        coder: The tokenizer; None if the model has no tokenizer or its tokenizer is unknown.
         users: Number of requests that are queued or running.
         outliers: The outlier detector, if enabled.
         table: Encodes raw columns. None unless the model was trained on table rows.
@@ -200,7 +200,7 @@ class Repository:
 
     # --- loading ---
     async def load(self, name: str) -> None:
-        """Load a model's new or changed versions, and unload those its policy no longer selects.
+        """Load a model's new or changed versions; unload versions that `version_policy` excludes.
 
         Raises:
             ServingError: Loading failed; the previously loaded versions keep serving.
@@ -290,7 +290,7 @@ class Repository:
         return version
 
     def _schedule(self, version: Version) -> None:
-        """Register a version that its ranks have opened with the scheduler."""
+        """Register a model version with the scheduler after its ranks have loaded it."""
         settings, about, workload = version.settings, version.about, version.workload
         self._dispatcher.scheduler.add(workload)
         if settings.outlier_distance and about.normalizations:
@@ -457,7 +457,7 @@ class Repository:
 
 
 def _check_plaintext_allowed(path: Path) -> None:
-    """Reject an encrypted model whose responses would be written to files without consent."""
+    """Reject serving an encrypted model through response files, unless --plaintext is given."""
     operation = current_operation()
     if is_sealed(path) and not operation.plaintext:
         raise SecurityError(

@@ -28,7 +28,7 @@ class TableInput:
     """Turns named columns into the feature vector of a table model. Immutable, so thread-safe.
 
     Args:
-        field: The input of the model that was built from the columns.
+        field: The model's input field that holds the encoded columns.
 
     Attributes:
         columns: Column name -> its categories, which are empty for a numeric column.
@@ -114,7 +114,10 @@ class TableInput:
         return [(self._field.name, features), *tensors], source.notes
 
     def _check_columns(self, feature_names: Sequence[str]) -> None:
-        """Reject other columns. The reader accepts them if the model has no reading plan."""
+        """Reject columns that differ from the training columns.
+
+        The table reader does not check this if the model has no stored reading plan (column types).
+        """
         if tuple(feature_names) != self._field.columns:
             raise DataError("has other columns than those that the model was trained on")
 

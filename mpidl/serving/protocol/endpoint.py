@@ -133,7 +133,8 @@ def announced(
         file: An explicit path for the endpoint file.
 
     Raises:
-        DataError: `file` cannot be written. If the default path cannot, only a note is printed.
+        DataError: `file` cannot be written. If the default path is not writable, only a note is
+            printed.
     """
     path = file or place_of(served)
     logger.notice(f"from a login node: {endpoint.tunnel}")
@@ -179,7 +180,7 @@ def write_endpoint(endpoint: Endpoint, path: Path) -> None:
 
 
 def _is_there(endpoint: Endpoint, path: Path) -> bool:
-    """Return whether the file still describes this endpoint; another server may replace it."""
+    """Return whether the file still describes this endpoint, and not a newer server."""
     with suppress(OSError, DataError, ConfigError):
         return read_endpoint(path) == endpoint
     return False

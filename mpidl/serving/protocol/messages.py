@@ -165,7 +165,7 @@ def set_head(message: Buffer, head: Head) -> None:
 
 
 def pack_batch(handle: int, number: int, columns: Sequence[Sequence[NDArray[Any]]]) -> Buffer:
-    """Return a BATCH message. `columns` has, per model input, each request's (rows, ...) array."""
+    """Return a BATCH message. `columns[i][j]` is the (rows, ...) array of input i of request j."""
     rows = sum(len(array) for array in columns[0])
     return pack(
         Head(Kind.BATCH, handle, number, rows), [array for column in columns for array in column]

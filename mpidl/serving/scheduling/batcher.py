@@ -115,7 +115,7 @@ class RequestQueue:
             heapq.heapify(self._deadlines)
 
     def expire(self, now: int) -> list[Pending]:
-        """Remove and return the expired requests; with DELAY, move them to the back instead."""
+        """Remove and return timed-out requests; if `timeout_action` is DELAY, requeue them last."""
         refused = []
         while self._deadlines and self._deadlines[0][0] <= now:
             request = heapq.heappop(self._deadlines)[2]
@@ -298,7 +298,7 @@ class BatchScheduler:
     def _dispatch_one(
         self, first: ModelWorkload, now: int
     ) -> Iterator[tuple[ModelWorkload, Worker, list[Pending]]]:
-        """Yield batches of `first`, giving way to ready models with a lower virtual time."""
+        """Yield batches of the model `first`, or of a ready model with a lower virtual time."""
         while True:
             others = [o for o in self._waiting() if o is not first and o.batcher.size(now)]
             if any(other.clock < first.clock and self._free(other) for other in others):
@@ -322,6 +322,6 @@ class BatchScheduler:
         workload.row_time += 0.2 * (nanoseconds / max(1, rows) - workload.row_time)
 
     def next_time(self, now: int) -> int | None:
-        """Return when `dispatch` or `expire` may next have work without a new event."""
+        """Return the next time to call `dispatch` or `expire` if no request or reply arrives."""
         times = [workload.batcher.next_time(now) for workload in self._waiting()]
         return min((time for time in times if time is not None), default=None)

@@ -1,4 +1,4 @@
-"""Detects out-of-distribution inputs, counts them per client, and rejects frequent offenders.
+"""Detects out-of-distribution inputs, and rejects clients that send too many of them.
 
 A sample's distance is the root mean square of its normalized values. The normalization comes from
 the training data, so typical samples have a distance near 1.

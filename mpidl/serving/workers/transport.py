@@ -102,7 +102,7 @@ class RankConnection:
         return message
 
     def woken(self) -> None:
-        """Consume a wake-up byte. The message may still be in transit if MPI is slower."""
+        """Consume a wake-up byte, which may arrive before the MPI message that it announces."""
         with suppress(OSError):
             self._socket.recv(1)
         self._since = time.perf_counter()
@@ -202,7 +202,7 @@ class MpiTransport:
             self._look_later(connection)
 
     def _look_later(self, connection: RankConnection) -> None:
-        """Schedule a poll, for events without a wake-up: remote replies and lost ranks."""
+        """Schedule a poll, since remote replies and rank failures send no wake-up byte."""
         self._stop_timer(connection)
         delay = max(TICK, connection.patience)
         connection.timer = self._loop.call_later(delay, self._look, connection)

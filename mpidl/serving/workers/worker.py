@@ -48,10 +48,10 @@ from mpidl.task import FieldSpec
 
 
 def settle() -> None:
-    """Collect garbage, then freeze the surviving objects until the next call.
+    """Collect garbage, then exclude the surviving objects from collection until the next call.
 
-    A full collection otherwise scans every object, which stalls a loaded server for 40 ms each
-    time.
+    Without `gc.freeze`, a full collection scans every object, which stalls a loaded server for 40
+    ms each time.
     """
     gc.unfreeze()
     gc.collect()
@@ -187,7 +187,10 @@ def alone(context: Context) -> Context:
 
 
 def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the mean and deviation by which inputs count as outliers; integers never do."""
+    """Return the mean and standard deviation that normalize an input for outlier detection.
+
+    Integer inputs get a huge standard deviation, so that they are never outliers.
+    """
     return field.mean, (2.0**64,) if field.is_integer else field.std
 
 
