@@ -32,7 +32,7 @@ class Saved:
 
     @property
     def place(self) -> Path:
-        """The path that identifies the run: the directory of numbered files, else the file."""
+        """The path that identifies the run: a numbered checkpoint's folder, else the file."""
         return self.path.parent if step_in_name(self.path) >= 0 else self.path
 
 
@@ -63,7 +63,7 @@ NAME = "restarts.json"
 
 
 class Restarts(msgspec.Struct, frozen=True):
-    """The number of restarts from one checkpoint that failed in their first steps.
+    """Counts how often a job resumed from one checkpoint and then failed in its first steps.
 
     Attributes:
         file: Name of the checkpoint.
@@ -94,7 +94,7 @@ def forget_restarts(folder: Path) -> None:
 
 
 def give_up_bad(folder: Path) -> None:
-    """Rename the newest checkpoint to *.bad after too many failed restarts, if another exists."""
+    """Rename the newest of several checkpoints to *.bad after too many failed restarts."""
     noted, paths = read_restarts(folder), list_checkpoints(folder)
     if len(paths) < 2 or noted.file != paths[0].name or noted.count < MOST:
         return

@@ -213,8 +213,8 @@ def _set_aside(path: Path, step: int) -> None:
 def adopt(folder: Path, loaded: Path, step: int) -> Path:
     """Link the file that a run resumes from into its checkpoint directory; return the new path.
 
-    If this job crashes before its first save, the next job would not find best.h5, a *.bad file or
-    a file in another directory.
+    The run may resume from best.h5, a *.bad file or a file in another directory. Without the link,
+    the next job would not find that file if this job crashed before its first save.
 
     Args:
         folder: The checkpoint directory.

@@ -181,7 +181,7 @@ def find_module(name: str) -> ModuleSpec | None:
 
 
 class _FormerModule(ModuleType):
-    """Proxy for the modules that replaced this one. A package, as it may have had submodules."""
+    """Proxy for a deprecated module. It is a package, so that old submodule paths resolve."""
 
     _parts: list[str]
 

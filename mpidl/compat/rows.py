@@ -68,7 +68,7 @@ Names = Mapping[str, Name | str]  # a text alone is the new name
 
 
 def renamed_in_third(**names: str) -> Names:
-    """Return the rows of names that 0.3.0 changed, given as deprecated="current"."""
+    """Return table rows for the names that 0.3.0 renamed, passed as `old_name="new_name"`."""
     return {old: Name(new, since=THIRD) for old, new in names.items()}
 
 

@@ -313,7 +313,7 @@ def recover(store: Any, survivors: Any, lost: Sequence[int]) -> Any:
 
 
 def _kind(value: Any) -> Any:
-    """Return the type to decode; tuples would otherwise arrive as lists."""
+    """Return the type to decode a message as, so that a tuple does not arrive as a list."""
     return tuple if isinstance(value, tuple) else Any
 
 
@@ -343,7 +343,7 @@ def make_batch(
 
 
 def with_latest_model(new: Callable[..., Any], optimizer: Any, model: Any = None) -> Any:
-    """Default to the model of the last `distributed_model` call."""
+    """Call `new`; `model` defaults to the model of the last `distributed_model` call."""
     return new(optimizer, *([model] if model is not None else GIVEN))
 
 
@@ -367,7 +367,7 @@ def step_uncounted(
     correct: float = 0.0,
     count: int = 0,
 ) -> Any:
-    """Step with the sample count that the loss was divided by, or equal rank weights."""
+    """Take an optimizer step, using the sample count of the loss, or 1 if it is unknown."""
     known = optimizer._passes.samples
     return new(optimizer, lr, count=1 if known is None else known, loss=loss, correct=correct)
 
@@ -382,7 +382,7 @@ def check_with_seed(
     inputs: Any = None,
     **options: Any,
 ) -> None:
-    """Generate the inputs from `seed`."""
+    """Call `new`, generating random inputs from `seed` if no inputs are given."""
     import numpy as np
 
     if inputs is None:

@@ -109,9 +109,7 @@ class PowerSGD(Compressor):
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Restore the state, discarding factors that were saved with a different approximation
-        rank.
-        """
+        """Restore the state; discard factors that were saved with another approximation rank."""
         if self.options.error_feedback:
             self.residuals.load(state)
         self._right = {}

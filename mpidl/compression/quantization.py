@@ -174,7 +174,7 @@ class Quantized(Compressor):
         self._drop_nonfinite(packet, total)
 
     def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
-        """Zero non-finite residuals, checking the few scales first to save time."""
+        """Zero non-finite residuals. The packet's scales are checked first, which is faster."""
         if not np.isfinite(self.scales(packet)).all():
             drop_nonfinite(residual)
 

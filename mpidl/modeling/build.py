@@ -259,7 +259,7 @@ def try_loss(
     """Call a custom loss on a small batch, so that its errors appear before training.
 
     Args:
-        loss: The result of `build_chosen_loss`; built-in ones are not tried.
+        loss: The result of `build_chosen_loss`. A built-in loss is not tested.
         fields: The fields of the dataset, by name.
         samples: Samples of the dataset. If None, two all-zero samples are used.
 

@@ -1,4 +1,4 @@
-"""Prepares a custom loss for a run: its parameters, its trial run and its warning."""
+"""Sets up a custom loss: its trainable parameters, a test call, and a micro-batching warning."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def loss_of_model(model: Model) -> Loss | None:
 
 
 def load_parameters(model: Model, values: Mapping[str, Any]) -> None:
-    """Give the loss of a model those values of a checkpoint that have its names and shapes."""
+    """Load the checkpoint values whose names and shapes match parameters of the loss."""
     for name, slot in model.parameters.slots.items():
         if name.startswith(OF_LOSS) and name in values and values[name].shape == slot.spec.shape:
             model.parameters.value(name)[...] = model.ops.to_device(values[name])
 
 
 def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, ...]) -> Arrays:
-    """Read samples from all over a dataset, which may be sorted. Collective if the reader is.
+    """Read samples spread over a dataset, since it may be sorted. Collective if the reader is.
 
     Args:
         shape: The shape of the model's output for a sample.
@@ -83,7 +83,7 @@ def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, .
 
 
 def describe_split(loss: Loss, micro_batches: int, ranks: int) -> str:
-    """Return the warning for a loss whose micro-batches do not add up to the batch, or ""."""
+    """Return a warning if the loss depends on how the batch is split, or else ""."""
     if not loss.depends_on_split or micro_batches * ranks == 1:
         return ""
     unless = "" if loss.has_weights else " without [privacy], task.distill and parallel.sequence"

@@ -38,7 +38,7 @@ class DatasetObject:
 
 
 def check_supported(config: Config) -> None:
-    """Reject the settings that need to know the files of a dataset.
+    """Reject the settings that require a dataset stored in files.
 
     Raises:
         ConfigError: One of them is set.
@@ -138,7 +138,7 @@ def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> Cu
 
 
 def describe_for(reader: CustomReader, spec: InputSpec) -> None:
-    """Give held-out (x, y) samples the field names and classes of a model, without a scan.
+    """Label a held-out (x, y) dataset with the model's field names and classes, without a scan.
 
     Raises:
         DataError: The first sample cannot be read, or the model has several inputs or labels.

@@ -76,7 +76,7 @@ class EpochAverage:
             loss: The loss, summed over the samples of the batch.
             count: Number of samples.
             first: Whether it is the first batch of an epoch.
-            terms: The further terms of a custom step.
+            terms: The additional metrics of a module's `training_step`.
         """
         if first:
             self._terms = {}
@@ -90,7 +90,7 @@ class EpochAverage:
         self.seen = self._average(total_loss / samples, total_correct / samples, samples)
 
     def epoch_means(self) -> dict[str, float]:
-        """Return the terms that are reported once per epoch."""
+        """Return the means of the metrics that are reported once per epoch."""
         terms = {name: sums for name, sums in self._terms.items() if name.startswith(EPOCH_MEAN)}
         return step_metrics(self.task, 0.0, terms) if terms else {}
 

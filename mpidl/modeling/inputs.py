@@ -105,7 +105,7 @@ def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:
 
 
 def _with_dtype(spec: FieldSpec, field: Field, data: DataConfig) -> FieldSpec:
-    """Return an input of a model that has several, with the dtype that the model is tried with."""
+    """Return the spec of one input of a multi-input model, with the dtype to try it with."""
     is_mask, is_bytes = _is_mask(field), field.dtype == "uint8"
     if data.exact is None:
         is_unscaled = is_mask
@@ -292,7 +292,7 @@ class Inputs:
 
 
 def _as_integers(values: NDArray[Any], field: FieldSpec) -> NDArray[np.int64]:
-    """Return values as int64, and reject those that the module would get changed."""
+    """Convert values to int64, and raise if the conversion would change any value."""
     with np.errstate(invalid="ignore"):
         converted = values.astype(np.int64 if field.dtype == "int64" else np.bool_, copy=False)
     if converted is not values and (is_changed := converted != values).any():

@@ -204,7 +204,7 @@ class DividedForward(Forward):
         self._interrupted: tuple[Array | None, list[int], list[tuple[int, int]]] | None = None
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """Return the outputs on all ranks of the replica, which must all pass `x`. Collective.
+        """Return the outputs on all ranks of the model replica. All must call this. Collective.
 
         Args:
             x: Whole inputs of shape (n, ...), or this rank's part of them.
@@ -245,7 +245,7 @@ class DividedForward(Forward):
         self.neighbors.finish()
 
     def drain(self) -> None:
-        """Complete the messages of a `run` in which a layer raised, with zeros as activations.
+        """After a layer has raised in `run`, complete the pending transfers by sending zeros.
 
         The other pipeline stages then finish their pass, and all ranks can agree on the error.
         """

@@ -73,10 +73,11 @@ class ConstantState:
                 self.changed.add(name)
 
     def ranges(self, *, constant: bool, whole: bool = False) -> list[tuple[int, int]]:
-        """Return the ascending ranges of the state that are constant, or the other ranges.
+        """Return the ascending state buffer ranges that are unchanged (`constant`), or the rest.
 
         Args:
-            whole: Ranges in the state of the whole model, of which this rank may have a part.
+            whole: Give the ranges in the state buffer of the whole model, instead of this rank's
+                part.
         """
         self.start()
         parameters = self._parameters
@@ -138,7 +139,7 @@ def load_loss_state(loss: Any, state: RunState) -> None:
 
 
 def align_construction(model: Model, seed: int, context: Context) -> None:
-    """Give the modules of an initialized model the same constants on all ranks. Collective."""
+    """Make the values that module constructors create identical on all ranks. Collective."""
     modules = modules_of(model).values()
     if not modules:
         return
@@ -159,7 +160,7 @@ def _array(data: bytes) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
 
 
 class PythonReplicas:
-    """The Python state of a run on this rank, and the buffers of its modules.
+    """Keeps the Python attributes and buffers of modules and losses consistent across ranks.
 
     Args:
         group: The ranks of `context`; None if there is only one, or no flat state.
@@ -224,7 +225,7 @@ class PythonReplicas:
         return RunState(own={PREFIX + name: _array(data) for name, data in exports.items()})
 
     def complete(self, state: RunState) -> None:
-        """Add rank 0's current state as the shared one, and drop equal copies. Collective."""
+        """Add rank 0's state as the shared state; drop equal per-rank copies. Collective."""
         for name, holder in self._holders.items():
             if self.is_private:
                 self.begin()
@@ -246,7 +247,10 @@ class PythonReplicas:
 
     # --- ranks ---
     def synchronize(self) -> None:
-        """Make the state equal on all ranks, and warn of state that is not exact. Collective."""
+        """Make the state equal on all ranks. Collective.
+
+        Logs a warning for state that may differ from training in a single process.
+        """
         if not self._holders:
             return
         with self._context.fail_together("saving the state of the module"):
@@ -298,10 +302,10 @@ class PythonReplicas:
 
     # --- warnings ---
     def check_evaluation(self, *, is_needed: bool) -> None:
-        """Report modules that failed in evaluation mode in their trial. Collective.
+        """Report modules whose initial test pass failed in evaluation mode. Collective.
 
         Raises:
-            ConfigError: There is one, and the run will evaluate it; on all ranks.
+            ConfigError: A module has failed, and the run needs to evaluate it; on all ranks.
         """
         errors = [e for holder in self._holders.values() if (e := holder.evaluation_error)]
         if is_needed and self.has_modules:
@@ -310,7 +314,7 @@ class PythonReplicas:
             logger.warning(f"predictions will probably fail: {error}")
 
     def warn_at_start(self, micro_batches: int) -> None:
-        """Warn of what the trial has found.
+        """Log warnings about the problems that each module's initial test pass has found.
 
         Args:
             micro_batches: The number of micro-batches of this rank in a step.
@@ -343,7 +347,7 @@ class PythonReplicas:
             self._warn(name, "advances", names, _ADVANCES.format(count=self._micro_batches))
 
     def _warn(self, holder: str, topic: str, names: Iterable[str], text: str) -> None:
-        """Warn on rank 0 of the names that no warning on this topic has had yet."""
+        """Log a warning on rank 0, at most once for each topic and name."""
         owner, seen = self._holders[holder], f"{holder} {topic}"
         exempt = frozenset() if topic == "lost" else owner.harmless
         new = [n for n in dict.fromkeys(names) if (seen, n) not in self._named and n not in exempt]

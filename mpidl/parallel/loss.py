@@ -87,7 +87,7 @@ class _Labels:
     Args:
         xp: The array module.
         logits: (rows, classes of this rank).
-        targets: Labels of all classes, in any shape.
+        targets: Global class indices, in any shape.
         start: The first class of this rank.
 
     Attributes:

@@ -137,7 +137,7 @@ def _refuse(layer: Layer, shape: Shape, ranks: int) -> ConfigError:
 
 
 def _works_on_parts(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
-    """Return whether samples of this shape have positions that the layer can partition."""
+    """Return whether samples of this shape have positions (tokens, rows) the layer can split."""
     return len(shape) > 1 - layer.takes_ids and _is_divisible(layer, shape, parts)
 
 

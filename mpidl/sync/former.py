@@ -32,7 +32,7 @@ Make = Callable[..., None]
 
 
 class _IndexableRegistry(Registry[Any]):
-    """A view of the strategy registry that also supports indexing: it was a tuple of names."""
+    """A view of the strategy registry that can be indexed like the tuple of names it replaces."""
 
     ORIGINAL_ORDER = ("allreduce", "zero", "local_sgd", "gossip", "hogwild", "parameter_server")
 
@@ -63,7 +63,7 @@ def make_all_reduce(
     compression: Compressor | None = None,
     **options: Any,
 ) -> None:
-    """Construct from keyword options, which could include a compressor object."""
+    """Construct `AllReduce` from deprecated keyword options, including a compressor object."""
     # fp16 is a placeholder that the caller's compressor replaces below
     choice = CompressionChoice() if compression is None else CompressionChoice(name="fp16")
     chosen = AllReduce.Options(bucket_mib=bucket_bytes / MEBI, compression=choice, **options)
@@ -83,7 +83,7 @@ def make_zero(
     bucket_bytes: int = 0,
     micro_batches: int = 1,
 ) -> None:
-    """Construct from keyword options; `micro_batches` was counted per rank."""
+    """Construct `Zero` from deprecated keyword options; `micro_batches` is per rank."""
     chosen = Zero.Options(stage=stage, bucket_mib=bucket_bytes / MEBI)
     run = _run(parameters, context, micro_batches=micro_batches * context.size)
     new(strategy, parameters, context, chosen, run)
@@ -98,7 +98,7 @@ def make_local_sgd(
     start: int = 0,
     **options: Any,
 ) -> None:
-    """Construct from keyword options; `start` was counted in steps."""
+    """Construct `LocalSGD` from deprecated keyword options; `start` is in steps."""
     chosen = LocalSGD.Options(start_epoch=start, **options)
     new(strategy, parameters, context, chosen, _run(parameters, context, epoch_steps=1))
 
@@ -113,7 +113,7 @@ def make_gossip(
     period: int = 1,
     push_sum: bool = False,
 ) -> None:
-    """Construct from a `Graph` object and keyword options."""
+    """Construct `Gossip` from the deprecated arguments: a `Graph` and keyword options."""
     kind: Any = graph.kind
     chosen = Gossip.Options(graph=kind, edges=graph.edges, period=period, push_sum=push_sum)
     new(strategy, parameters, context, chosen, _run(parameters, context, seed=graph.seed))
@@ -129,7 +129,7 @@ def make_async_gossip(
     *,
     period: int = 1,
 ) -> None:
-    """Construct from a `Graph` object; all kinds but "exponential" meant "random"."""
+    """Construct `AsyncGossip` from the deprecated arguments: a `Graph` and a period."""
     kind: Any = graph.kind if graph.kind == "exponential" else "random"
     chosen = AsyncGossip.Options(graph=kind, period=period)
     new(strategy, parameters, context, chosen, _run(parameters, context, seed=graph.seed))
@@ -159,7 +159,7 @@ def make_server(
     staleness: int | None = None,
     **options: Any,
 ) -> None:
-    """Construct from keyword options; None meant unbounded staleness."""
+    """Construct a parameter server from deprecated options; `staleness=None` is unbounded."""
     bound = "unbounded" if staleness is None else staleness
     chosen = strategy.Options(servers=servers, staleness=bound, **options)
     new(strategy, parameters, context, chosen)
@@ -168,26 +168,26 @@ def make_server(
 def make_averaging(
     new: Make, strategy: Any, parameters: FlatParameters, context: Context, name: str
 ) -> None:
-    """Construct from the arguments of `Replicas`, which included a name for the group."""
+    """Construct an averaging strategy from the arguments of the deprecated `Replicas`."""
     new(strategy, parameters, context)
 
 
 def make_asynchronous(
     new: Make, strategy: Any, parameters: FlatParameters, context: Context, workers: int, name: str
 ) -> None:
-    """Construct from the arguments of `Independent`, which included the number of workers."""
+    """Construct an asynchronous strategy from the arguments of the deprecated `Independent`."""
     new(strategy, parameters, context)
     strategy.workers = workers
 
 
 # --- methods ---
 def note(strategy: Strategy, scalars: StepScalars) -> None:
-    """Write this rank's scalars after its gradients."""
+    """Write this rank's step scalars after the gradients in the flat buffer."""
     scalars.write(strategy.parameters)
 
 
 def finish(strategy: AllReduce) -> StepScalars:
-    """Complete the exchange, without an update; returns the sums over all ranks."""
+    """Complete the gradient all-reduce without an update, and return the summed scalars."""
     return strategy.step(StepScalars.read(strategy.parameters), lambda: None)
 
 
@@ -201,7 +201,7 @@ def meet(new: Callable[..., StepScalars], strategy: Any, own: Any = None) -> Ste
 
 
 def average_optimizers(new: Make, strategy: Any, group: Any) -> None:
-    """Average over `group`, which was an argument."""
+    """Average the optimizer state over `group`, a deprecated argument."""
     for name, array in (strategy.optimizer.state if strategy.optimizer else {}).items():
         all_reduce(array, comm=group, op="mean", name=name)
 

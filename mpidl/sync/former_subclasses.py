@@ -85,7 +85,7 @@ class LegacyStrategy(SynchronousStrategy):
 
 
 def adapt(subclass: type[Strategy]) -> None:
-    """Route the current interface to a new subclass's overrides, if it was written for 0.1.0."""
+    """Forward the current method names to the overrides of a subclass written for 0.1.0."""
     if not _is_legacy(subclass):
         return
     warn(
@@ -109,7 +109,7 @@ def adapt(subclass: type[Strategy]) -> None:
 
 
 def _is_legacy(subclass: type[Strategy]) -> bool:
-    """Return whether a class and its user-defined bases use names of 0.1.0 and no later ones.
+    """Return whether a class and its user-defined bases use only the method names of 0.1.0.
 
     Classes written for later releases may use the deprecated names for their own purposes.
     """
@@ -131,7 +131,7 @@ def _forward_to(old: str) -> Callable[..., Any]:
 
 
 def _with_scalars_in_message(step: Callable[..., StepScalars]) -> Callable[..., StepScalars]:
-    """Wrap `step` so that the scalars follow the gradients in the message, as 0.1.0 ensured."""
+    """Wrap `step` to write the step scalars after the gradients, as subclasses for 0.1.0 expect."""
 
     @wraps(step)
     def write_and_step(strategy: Strategy, *args: Any, **kwargs: Any) -> StepScalars:

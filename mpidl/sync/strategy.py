@@ -168,8 +168,8 @@ class Strategy(ABC):
         sent: Number of bytes that this rank has sent.
         quarantined: Ranks that were excluded during this job, in order of exclusion.
         sums: The scalars of the current step, summed over the same ranks as the gradients.
-        partition: The ranges [start, stop) of the full buffer that this rank's shard concatenates,
-            if shards are disjoint. If None, use `gather_full`.
+        partition: The ranges [start, stop) of the full buffer that make up this rank's shard, if
+            the shards of the ranks are disjoint. If None, use `gather_full` to get the full buffer.
     """
 
     class Options(Section, frozen=True):
@@ -282,7 +282,7 @@ class Strategy(ABC):
 
     @property
     def way(self) -> str:
-        """Return the original name of `transport`; subclasses override this property."""
+        """The value of `transport` under its original name. Subclasses override this property."""
         return self.group.route.words if self.group.route is not None else ""
 
     @property
@@ -291,10 +291,12 @@ class Strategy(ABC):
         return not self.averages_locally
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return whether the ranks must hold the same bits now; the same answer on all ranks.
+        """Return whether the parameters must now be bitwise identical on all ranks.
+
+        All ranks return the same value.
 
         Args:
-            synchronized: `synchronize` has just returned; otherwise a step has just ended.
+            synchronized: True directly after `synchronize`; False directly after a step.
         """
         return False
 

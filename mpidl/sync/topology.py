@@ -49,7 +49,8 @@ class Graph:
         kind: "ring", "torus", "exponential", "random", "complete" or "custom".
         size: Number of ranks.
         edges: Undirected edges of a "custom" graph.
-        directed: Whether "random" lets each rank push to one other (SGP).
+        directed: Whether a "random" graph is directed, so that each rank sends to one random peer
+            (stochastic gradient push, SGP).
     """
 
     kind: str

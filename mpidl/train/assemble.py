@@ -171,7 +171,7 @@ def _divide_ranks(config: Config, context: Context) -> Division | None:
 
 @dataclass(frozen=True)
 class _Pieces:
-    """The parts that the step and the evaluator are built from."""
+    """The components from which the training step and the evaluator are built."""
 
     data: DataSets
     task: Task
@@ -256,7 +256,10 @@ def _build_loss(
 
 
 def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_private: bool) -> None:
-    """Keep the state of the user's code equal on all ranks, and warn if it is not exact."""
+    """Keep the Python attributes of the user's modules and loss equal on all ranks.
+
+    Logs a warning for state that may differ from training in a single process.
+    """
     replicas = step.shared.python
     replicas.unfrozen = step.dynamic.unfrozen.optimizers
     replicas.is_private = is_private
@@ -289,7 +292,7 @@ def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 def _build_model(
     config: Config, data: DataSets, division: Division | None, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
-    """Return the task, the inputs with this rank's model, and a preliminary `RunInfo`."""
+    """Return the task, the `Inputs` that hold this rank's model, and a preliminary `RunInfo`."""
     reader, context = data.train, data.context
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
@@ -373,7 +376,7 @@ def _build_standard_model(
 
 
 def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | None) -> RunInfo:
-    """Add the fields of `RunInfo` that depend on the feed, and compare the models. Collective."""
+    """Complete `RunInfo` from the feed, and check that the ranks' models match. Collective."""
     backends = set(context.allgather_object(feed.inputs.model.ops.name, str))
     run = replace(run, epoch_steps=feed.loader.steps, mixed=len(backends) > 1)
     if division is None:

@@ -48,9 +48,9 @@ class StrategyOutcome:
         seconds: Duration of the training loop.
         samples: Samples processed by all ranks.
         speeds: Throughput of each rank in samples/s, excluding evaluation.
-        kept: Mean fraction of their throughput that the other ranks kept with one straggler; None
-            if not measured.
-        slowest_kept: The smallest such fraction.
+        kept: Throughput of the other ranks when one rank is slowed down, as a fraction of their
+            normal throughput, averaged over these ranks; None if not measured.
+        slowest_kept: The minimum of the fractions that `kept` averages.
         report: The strategy's statistics.
         records: The records of metrics.jsonl.
     """
@@ -116,7 +116,7 @@ def read_spec(text: str) -> Spec:
 
 
 def split_specs(text: str) -> list[Spec]:
-    """Parse specs separated by spaces or semicolons, or by commas if none has options.
+    """Parse a list of strategies, separated by spaces, semicolons or (without options) commas.
 
     Raises:
         ConfigError: There are none, or there is no such strategy.

@@ -1,4 +1,4 @@
-"""Evaluates the model of a run on a held-out dataset, whose samples may have another size."""
+"""Evaluates a run's model on a held-out dataset, whose samples may differ in size from training."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ class Evaluator:
 
     Attributes:
         final_test: The evaluator of the test set, if there is both a validation and a test set.
-        needed: Setting -> name of a metric that `try_out` must find.
+        needed: The metrics that the evaluation must produce, keyed by the setting that requires
+            each metric. `try_out` checks them.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
         weights: Returns a context manager that swaps in the weights to evaluate, such as the EMA.
     """
@@ -79,7 +80,8 @@ class Evaluator:
         """Return the names of the loss and the metrics, and leave all state unchanged. Collective.
 
         Args:
-            suffices: Returns whether the names that a few samples have produced are enough.
+            suffices: Called with the metric names that a few samples have produced. If it returns
+                True, the remaining samples are not evaluated.
         """
         return ["loss", *self.inputs.task.metric_names]
 

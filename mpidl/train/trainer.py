@@ -215,7 +215,7 @@ class Trainer:
 
     @contextmanager
     def _closing_if_failed(self) -> Iterator[None]:
-        """Close the observers and release the lock if a block before the loop raises."""
+        """Close the observers and release the lock if setup code in the `with` block raises."""
         try:
             with self._operation, route_messages(self._say):
                 yield
@@ -437,7 +437,7 @@ class Trainer:
 
     # --- evaluation and checkpoints ---
     def _is_due(self) -> bool:
-        """Return whether an evaluation (or else `on_epoch_end`) is pending at this step."""
+        """Return whether an evaluation is pending; without validation data, `on_epoch_end`."""
         if self.parts.evaluator is None:
             return self.callbacks.is_epoch_due(self.at.step)
         due = self.at.step % self._steps == 0 or self.at.step == self._total

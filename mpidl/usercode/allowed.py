@@ -37,7 +37,7 @@ _copy_folders: dict[Path, None] = {}
 
 @contextmanager
 def agreed() -> Iterator[None]:
-    """Trust the settings read within the block, which rank 0 has from the user and broadcast."""
+    """Trust the settings read in the `with` block: the user's own, broadcast by rank 0."""
     token = _agreed.set(True)
     try:
         yield
@@ -52,7 +52,7 @@ def is_agreed() -> bool:
 
 @contextmanager
 def guarded(guard: Guard) -> Iterator[None]:
-    """Read code files under `guard` within the block; it may reject unsigned files."""
+    """Check the code files read in the `with` block with `guard`, which may require signatures."""
     token = _guard.set(guard)
     try:
         yield
@@ -61,7 +61,7 @@ def guarded(guard: Guard) -> Iterator[None]:
 
 
 def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of stored settings without callbacks, in which all code has a checksum."""
+    """Copy stored settings, removing callbacks and requiring a checksum for all code."""
     sections = {name: _with_checksum(tree[name]) for name in ("model", "loss") if name in tree}
     if isinstance(train := tree.get("train"), Mapping):  # a tracker would send data elsewhere
         sections["train"] = {key: train[key] for key in train if key != "callbacks"}
@@ -71,7 +71,7 @@ def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_data_checksums(section: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the section [data], whose table `code` has a checksum for each setting."""
+    """Return `[data]` with an entry in its `code` table for each setting that refers to code."""
     checksums = dict(known) if isinstance(known := section.get("code"), Mapping) else {}
     for key in DATA_CODE_KEYS:
         value = section.get(key)
@@ -96,7 +96,7 @@ def _with_checksum(section: Any) -> Any:
 
 
 def offer_copies(folder: Path) -> None:
-    """Register a run's `code` folder as a source for content that the user has consented to."""
+    """Register a run's `code` folder as a place to find code that the user has allowed."""
     _copy_folders[folder.absolute()] = None
 
 
@@ -142,7 +142,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
 
 
 def _find_checked(named: Code, sha256: str, guard: Guard) -> Code:
-    """Return the code with a checksum, given the file that its name leads to now."""
+    """Return the version of `named` that has the checksum `sha256`, if it is allowed to run."""
     consented = _consented_paths(named.name, sha256)
     copies = _copy_folders if consented or _agreed.get() else ()
     code = _matching(named, sha256, copies, guard)
@@ -163,7 +163,7 @@ def _find_checked(named: Code, sha256: str, guard: Guard) -> Code:
 
 
 def _read_listed(name: str, guard: Guard) -> Iterator[tuple[Code, list[Path]]]:
-    """Yield each file that `MPIDL_CODE` allows, and the folders whose copies it may import."""
+    """Yield each file that `MPIDL_CODE` allows, with the folders that may hold its imports."""
     for path in map(Path, filter(None, CODE.value.split(os.pathsep))):
         if path.is_dir():
             for file in sorted(filter(is_readable_copy, path.glob(f"*{SUFFIX}"))):
@@ -173,7 +173,7 @@ def _read_listed(name: str, guard: Guard) -> Iterator[tuple[Code, list[Path]]]:
 
 
 def _matching(code: Code, sha256: str, copies: Iterable[Path], guard: Guard) -> Code | None:
-    """Complete a file with the imports that give it a checksum, or return None.
+    """Return `code` with the imported files that make its checksum `sha256`, or None.
 
     Args:
         copies: The `code` folders of runs to take the imports from if the user's files differ.
@@ -206,7 +206,7 @@ def _not_allowed(code: Code, reason: str) -> ConfigError:
 
 
 def _record(name: str, sha256: str) -> Path:
-    """Return the file that records consent to a class or function, and lists its file's paths."""
+    """Return the path of the consent record for a class or function; it lists source paths."""
     folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
     return folder / "mpidl" / "code" / f"{sha256}.{name.rpartition(':')[2]}"
 
@@ -230,7 +230,7 @@ def _read_record(record: Path) -> list[Path]:
 
 
 def _consented_paths(name: str, sha256: str) -> list[Path]:
-    """Return the paths at which the user has named this content; none without consent."""
+    """Return the paths from which the user has run this code; empty if there is no consent."""
     paths = _read_record(_record(name, sha256)) if sha256.isalnum() else []
     packages = tuple(name.rpartition(":")[0].split("."))
     if packages[-1] == "py" or len(packages) == 1:
@@ -243,7 +243,7 @@ def _consented_paths(name: str, sha256: str) -> list[Path]:
 
 
 def _with_original(code: Code, consented: list[Path]) -> Code:
-    """Choose the folder that the file's own imports come from, which stored settings must not.
+    """Choose the folder to import local modules from; untrusted settings must not choose it.
 
     Raises:
         ConfigError: The user has trained with this content in several projects, and its imports
@@ -274,7 +274,7 @@ def _with_original(code: Code, consented: list[Path]) -> Code:
 
 
 def _find_trained(name: str, sha256: str, guard: Guard) -> Code | None:
-    """Return content that the user has trained with, from an original path or a run's copy."""
+    """Find code that the user has trained with, at an original path or in a run's copy."""
     consented = _consented_paths(name, sha256)
     copies = (path for folder in tuple(_copy_folders) for path in folder.glob(f"*{SUFFIX}"))
     for path in (*reversed(consented), *copies) if consented else ():

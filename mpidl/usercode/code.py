@@ -50,8 +50,9 @@ class Code:
         name: The code as settings name it, "FILE.py:NAME" or "MODULE:NAME".
         original: The file that the user trained with, if `path` may be a run's copy of it. Modules
             are imported from next to the original, never from a run directory.
-        imports: The user's files that it imports, which the checksum covers too. Empty for code
-            that a checkpoint of mpidl 0.3 or earlier names: its imports are read when it is loaded.
+        imports: The user's files that this file imports; the checksum covers them too. Empty for
+            code from a checkpoint of mpidl 0.3 or earlier, whose imports are read only when the
+            code is loaded.
     """
 
     name: str
@@ -148,7 +149,7 @@ def read_code(name: str, setting: str, guard: Guard, *, import_packages: bool = 
     Args:
         name: "file.py:name", relative to the working directory, or "package.module:name".
         setting: Setting that error messages name.
-        guard: A block in which a file may be read.
+        guard: Returns a context manager within which a file is read, for access checks.
         import_packages: See `mpidl.usercode.execution.find_module`.
 
     Raises:
@@ -177,7 +178,7 @@ def read_file(name: str, path: Path, guard: Guard) -> Code:
 
 @cache
 def _execute(code: Code) -> types.ModuleType:
-    """Execute the checked content of a file, whichever of its classes or functions is meant."""
+    """Execute the verified content of a file as a module."""
     _files[code.path] = {
         str(file) for file in (code.path, *(imported.path for imported in code.imports))
     }
@@ -203,7 +204,7 @@ def _execute(code: Code) -> types.ModuleType:
 
 
 def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
-    """Execute a file in a private package, with its imports that have one of some top names."""
+    """Execute a file in a private package, along with its imports listed in `private`."""
     location = code.location()
     name = code.module or location.stem.replace(".", "_")
     while not code.module and any(file.module.split(".")[0] == name for file in code.imports):
@@ -218,10 +219,11 @@ def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
 
 
 def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None:
-    """Warn of the user's files that executing `code` has imported in a way that was not foreseen.
+    """Warn if executing `code` imported user files that are not saved with the run.
 
     Args:
-        folders: `sys.path` before the execution; it may lead to libraries in development.
+        folders: `sys.path` before the execution. Files found through it may be libraries under
+            development.
     """
     home = code.location().absolute()
     # `multiprocessing` adds the script under a second name when it is first imported.

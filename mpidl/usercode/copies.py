@@ -38,7 +38,7 @@ def is_readable_copy(path: Path) -> bool:
 
 
 def with_copied_imports(code: Code, folder: Path, sha256: str) -> Code:
-    """Return `code` with the imported files that a folder holds for a checksum, unverified."""
+    """Return `code` with the unverified copies of its imports in `folder` under `sha256`."""
     root = _imports_folder(folder, sha256 if sha256.isalnum() else "")
     try:
         paths = filter(is_readable_copy, islice(root.rglob(f"*{SUFFIX}"), MAX_COPIES))

@@ -66,7 +66,7 @@ def execute_file(path: Path, content: bytes, original: Path) -> types.ModuleType
 
 
 def execute_module(name: str, path: Path, content: bytes, original: Path) -> types.ModuleType:
-    """Execute content as the module `name`, whatever the file of that module holds by now.
+    """Execute `content` as the module `name`, even if the module's file has changed since.
 
     Args:
         path: The file that the content was read from, for tracebacks.
@@ -144,7 +144,7 @@ def _top(name: str) -> str:
 
 
 def private_names(files: Sequence[ImportedFile], entry: str) -> set[str]:
-    """Return the top-level names among `files` that the model cannot share with the program.
+    """Return the top-level modules among `files` that need a private copy for the model.
 
     A module that the program has itself imported from exactly this content is shared, so that the
     program's changes to it stay visible and its side effects are not repeated.

@@ -33,10 +33,13 @@ class PythonState(ABC):
         title: Its name in messages.
         has_trained: Whether it has run a training pass on this rank.
         is_reproducible: Whether its construction gives the same values on every rank.
-        advancing: Names of the state that a trial found to change in each training pass.
-        counts_passes: Whether that state ignores the samples. A rank without samples then runs
-            its pass too, so that the state stays the same on all ranks.
-        evaluation_error: Why its trial failed in evaluation mode, if it did.
+        advancing: Names of the state that changes in every training pass, as found by an initial
+            test pass.
+        counts_passes: Whether the state in `advancing` changes independently of the samples, like a
+            call counter. A rank without samples then runs its pass too, so that the state stays the
+            same on all ranks.
+        evaluation_error: The error of the initial test pass in evaluation mode, if that pass
+            failed.
         harmless: Names of the state whose changes need no warning.
     """
 
@@ -61,14 +64,14 @@ class PythonState(ABC):
         """
 
     def select_seed(self, seed: int) -> None:
-        """Use the constants that construction draws with this seed."""
+        """Use the random constants that the constructor generates with this seed."""
 
     def is_averaged(self, name: str) -> bool:
         """Return whether ranks average a tensor of the flat state, instead of copying it."""
         return False
 
     def warnings(self, ranks: int) -> Iterator[str]:
-        """Yield the known differences from one process of PyTorch, except advancing state."""
+        """Yield warnings about differences from single-process PyTorch, except for `advancing`."""
         yield from ()
 
 

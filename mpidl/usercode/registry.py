@@ -48,7 +48,7 @@ class OpenRegistry(Registry[T]):
         return code
 
     def version(self, name: str, sha256: str) -> Code:
-        """Return one version of some code: a server or a teacher may use several of one name."""
+        """Return the code with this checksum; a server or teacher may need several versions."""
         return self._versions.get((name, sha256)) or self.find(name, sha256)
 
     def __getitem__(self, name: str) -> T:
@@ -102,7 +102,7 @@ class OpenChoice(Choice, frozen=True):
 
     @property
     def chosen(self) -> Any:
-        """Return the implementation, in the version that this section has the checksum of."""
+        """Return the implementation, in the version that matches this section's checksum."""
         code, registry = self.found(), self.REGISTRY
         if code is not None and isinstance(registry, OpenRegistry):
             return registry.adapt(code)

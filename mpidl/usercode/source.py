@@ -97,7 +97,7 @@ class Definitions:
             self._lines.append(f"{name} = {_constant(name, value)}")
 
     def write(self, text: str) -> None:
-        """Add lines that use what is defined so far."""
+        """Append source lines, which may use the definitions added so far."""
         self._lines.append(text)
 
     def _define(self, name: str, value: Any) -> None:
@@ -154,7 +154,7 @@ def _free_names(table: symtable.SymbolTable) -> set[str]:
 
 
 def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
-    """Return the import statement for a value; None for constants and the program's own."""
+    """Return the import statement for a value; None for literals and the program's definitions."""
     if isinstance(value, types.ModuleType):
         public = public_name(value.__name__)
         return f"import {public}" + _renamed(public, name)
@@ -172,7 +172,7 @@ def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
 
 
 def _is_beside(module: types.ModuleType | None) -> bool:
-    """Return whether a module is a local file of the program, which others may not find."""
+    """Return whether a module is a local file of the program, rather than an installed one."""
     file = getattr(module, "__file__", None)
     if module is None or not file or module.__name__.split(".")[0] == __name__.split(".")[0]:
         return False

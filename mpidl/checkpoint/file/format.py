@@ -89,7 +89,7 @@ class QuantizedStorage(msgspec.Struct, frozen=True):
 
 
 class StateSpan(NamedTuple):
-    """A range of `length` elements at `start` in the state, and at `stored` in a dataset."""
+    """`length` elements at `start` in the state buffer and at `stored` in an HDF5 dataset."""
 
     start: int
     stored: int
@@ -129,10 +129,11 @@ class Meta(msgspec.Struct, frozen=True):
         teacher: Checksum of the distillation teacher, if any.
         privacy: The differential privacy guarantee, if any.
         release: The mpidl version that wrote the checkpoint.
-        numbers: The run state as scalars, in files of 0.1.0.
+        numbers: The scalars of the run state; used only for files of mpidl 0.1.0.
         frozen: Name -> start of a frozen parameter in the state buffer.
         thawed: The value that `parameters` would have if no parameter were frozen.
-        frozen_file: The file with the elements that the dataset "state" omits, if it omits any.
+        frozen_file: The separate file of frozen weights, if any. It holds the elements that the
+            HDF5 dataset "state" omits.
     """
 
     version: int

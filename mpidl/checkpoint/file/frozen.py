@@ -1,8 +1,9 @@
 """The frozen weights of a run, which its checkpoints share as one file in their folder.
 
-That file has the format of a checkpoint, with the single dataset "frozen". A checkpoint's dataset
-"state" then lacks the elements that `Meta.frozen_file` takes from there. The digest in that
-reference covers every byte of the file, so the signature of a checkpoint covers its frozen weights.
+The shared file has the format of a checkpoint, with the single HDF5 dataset "frozen". Each
+checkpoint omits the frozen elements from its dataset "state", and refers to the shared file in
+`Meta.frozen_file`. This reference includes a digest of every byte of the shared file, so the
+signature of a checkpoint also covers its frozen weights.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ def find_frozen(checkpoint: Path, reference: FrozenFile) -> Path:
 
 
 def frozen_error(checkpoint: Path, reference: FrozenFile, what: str) -> CheckpointError:
-    """Return an error that no earlier checkpoint avoids, since all of them share the file."""
+    """Return an error about the frozen weights, which affects all checkpoints of the run."""
     name = frozen_name(reference.digest)
     what = f"the file {name}, which holds the frozen weights of this checkpoint, {what}"
     return CheckpointError(what, file=checkpoint, remedy=_REMEDY)
 
 
 def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[StateSpan, ...]:
-    """Return the spans of a dataset that holds these ranges of the state without gaps."""
+    """Return spans that store these ranges of the state buffer back to back."""
     spans, end = [], 0
     for start, stop in ranges:
         if start < stop:
@@ -68,14 +69,14 @@ def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[StateSpan, ...]:
 
 
 def remaining_spans(reference: FrozenFile) -> tuple[StateSpan, ...]:
-    """Return the spans of the dataset "state" of a checkpoint."""
+    """Return the spans of the state buffer that the checkpoint file itself stores."""
     starts = [0, *(span.start + span.length for span in reference.spans)]
     stops = [*(span.start for span in reference.spans), reference.size]
     return pack_spans(zip(starts, stops, strict=True))
 
 
 def fits(reference: FrozenFile, parts: Sequence[PartChecksum], state: Any, dataset: Any) -> bool:
-    """Return whether the two stored datasets give each element of the state exactly once."""
+    """Return whether the checkpoint and the frozen file hold each state element exactly once."""
     edges = [edge for span in reference.spans for edge in (span.start, span.start + span.length)]
     ordered = sorted((part.start, part.stop) for part in parts)
     return (
@@ -90,7 +91,7 @@ def fits(reference: FrozenFile, parts: Sequence[PartChecksum], state: Any, datas
 def to_stored(
     pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan], dataset: str
 ) -> Iterator[ArrayPiece]:
-    """Yield the elements of pieces of the state that belong to a stored dataset, as views."""
+    """Map ranges of the state buffer to the ranges that an HDF5 dataset stores, as views."""
     for piece in pieces:
         for span in spans:
             start, stop = max(piece.start, span.start), min(piece.stop, span.start + span.length)
@@ -100,5 +101,5 @@ def to_stored(
 
 
 def from_stored(pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan]) -> Iterator[ArrayPiece]:
-    """Yield pieces of a stored dataset as pieces of the whole state."""
+    """Map ranges of a stored HDF5 dataset back to ranges of the whole state buffer."""
     return to_stored(pieces, [StateSpan(s.stored, s.start, s.length) for s in spans], "state")

@@ -32,7 +32,7 @@ BLOCK = 16 << 20  # bytes per checksum, and thus the smallest unit that a rank c
 
 
 def cut_blocks(pieces: Iterable[ArrayPiece]) -> Iterator[ArrayPiece]:
-    """Split pieces into blocks of at most `BLOCK` bytes."""
+    """Split array ranges into blocks of at most `BLOCK` bytes."""
     for piece in pieces:
         most = BLOCK // piece.values.itemsize
         for start, stop in segments((piece.start, piece.stop), most):
@@ -43,7 +43,7 @@ def cut_blocks(pieces: Iterable[ArrayPiece]) -> Iterator[ArrayPiece]:
 def write_pieces(
     path: Path, offsets: dict[str, int], pieces: list[ArrayPiece], local: str = ""
 ) -> list[PartChecksum]:
-    """Write pieces to a preallocated file, sync it to disk, and return their checksums.
+    """Write array ranges to a preallocated file, sync it to disk, and return their checksums.
 
     Args:
         offsets: Byte offset of each HDF5 dataset.

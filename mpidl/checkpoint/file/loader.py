@@ -118,7 +118,7 @@ def _read_share(
 
 
 class _StoredValues:
-    """The values of a piece, which are read from an open file when they are sliced."""
+    """A lazy array range that reads its values from an open file when it is sliced."""
 
     def __init__(self, dataset: Any, part: PartChecksum, path: Path, file: ExitStack) -> None:
         self._read = partial(read_part, dataset, part, path)
@@ -130,7 +130,7 @@ class _StoredValues:
 
 
 def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
-    """Verify parts, and return pieces that do not hold their values."""
+    """Verify ranges of the file, and return lazy pieces that read them again on use."""
     if not parts:
         return []
     pieces, kept = [], ExitStack()
@@ -213,7 +213,7 @@ def _choose_parts(
 
 
 def _fill(path: Path, snapshot: Snapshot, parts: Sequence[PartChecksum]) -> None:
-    """Read and verify parts, into the memory of the snapshot."""
+    """Read ranges of the file into the memory of the snapshot, and verify their checksums."""
     with open_checkpoint(path) as file:
         both = zip(parts, snapshot.pieces, strict=True)
         for name, group in groupby(both, key=lambda pair: pair[0].dataset):

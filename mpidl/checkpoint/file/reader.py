@@ -59,8 +59,10 @@ DAMAGED = "use an earlier checkpoint: this file is damaged, or it never was one"
 def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -> Checkpoint:
     """Load and verify one checkpoint.
 
-    `state.own` is only verified: `load_snapshot` loads it. Frozen parameters are with the others.
-    With either option, the parameters of the loss are not with the model's but in `state.shared`.
+    The per-rank state (`state.own`) is verified but not returned; use `load_snapshot` to load it.
+    Frozen parameters are returned together with the trainable parameters. If `inference` or `ema`
+    is set, the trainable parameters of the loss are moved from the model's parameters to
+    `state.shared`.
 
     Args:
         inference: Also accept a quantized model.
@@ -153,7 +155,7 @@ def _complete_state(path: Path, reference: FrozenFile, stored: Any) -> NDArray[A
 
 
 def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
-    """Return the verified elements of a part of a dataset."""
+    """Read one checksummed range of an HDF5 dataset, and verify it."""
     values = np.asarray(dataset[part.start : part.stop])
     check_digest(compute_digest(values), part, path)
     return values
@@ -292,7 +294,7 @@ class _Version(msgspec.Struct):
 
 
 def open_array(file: Any, name: str, path: Path) -> Any:
-    """Return an HDF5 dataset of a checkpoint. State files of 0.3.0 can hold complex ones."""
+    """Return an HDF5 dataset of a checkpoint; in state files of 0.3.0 it may be complex-valued."""
     return hdf5.trusted_dataset(file, name, path, allow_complex=True)
 
 

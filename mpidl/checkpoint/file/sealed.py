@@ -24,7 +24,7 @@ from mpidl.storage import Protection
 def write_sealed_checkpoint(
     partial: Path, snapshot: Snapshot, context: Context, protection: Protection
 ) -> list[PartChecksum]:
-    """Write a checkpoint under its partial name; return its checksums on rank 0. Collective.
+    """Write a checkpoint under its temporary name; return its checksums on rank 0. Collective.
 
     Args:
         snapshot: This rank's snapshot, which is sent to rank 0 block by block.

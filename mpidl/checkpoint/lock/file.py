@@ -92,7 +92,7 @@ class LockHolder(msgspec.Struct, frozen=True):
         return f"process {self.pid} on host {self.host}"
 
     def is_active(self, directory: Path) -> bool | None:
-        """Return whether the holder still uses `directory`, or None if only its heartbeat can tell.
+        """Return whether the holder still uses `directory`; None if only the heartbeat can show it.
 
         Args:
             directory: Resolved path of the directory that contains the lock file.
@@ -193,7 +193,8 @@ class LockFile:
 
     Args:
         directory: A resolved path. It is created if it is missing.
-        launch: See `LockHolder`. A lock with the same value is taken over at once.
+        launch: Identifier of the MPI job; see `LockHolder`. An existing lock with the same
+            identifier is taken over at once.
     """
 
     def __init__(self, directory: Path, launch: str) -> None:
@@ -223,7 +224,7 @@ class LockFile:
             self._refresh()
 
     def _refresh(self) -> None:
-        """Write a heartbeat if the lock file is still ours; otherwise record the loss."""
+        """Write a heartbeat if this process still owns the lock; otherwise mark it as lost."""
         # An I/O error says nothing about who owns the lock, and must not end the training.
         with suppress(OSError):
             with self._mutex:
@@ -257,7 +258,7 @@ class LockFile:
             os.close(descriptor)
 
     def _check_owner(self, content: bytes | None, now: float) -> bool:
-        """Return whether the lock file is ours, and record a loss.
+        """Return whether this process still owns the lock; if not, mark the lock as lost.
 
         Args:
             content: Content of the lock file; None if it is missing.
@@ -323,7 +324,7 @@ class LockFile:
             self._remove_created()
 
     def disown(self) -> None:
-        """Forget the lock in a forked child, which must neither keep it alive nor remove it."""
+        """Drop the lock in a forked child, which must neither refresh nor delete the lock file."""
         self._released = threading.Event()  # the parent's may be locked by its heartbeat thread
         self._released.set()
         self._close_flock()

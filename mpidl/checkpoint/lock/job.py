@@ -95,7 +95,7 @@ class LoopLock:
                 logger.notice(f"{directory}: {error.what}; reading is allowed, training is not")
 
     def before_step(self) -> None:
-        """Stop a second job before its first optimizer step. Not collective.
+        """Raise before the first optimizer step if another job uses the folder. Not collective.
 
         Raises:
             RunLockError: Another job was training in the restored folder; on all ranks.

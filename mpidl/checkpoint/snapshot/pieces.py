@@ -42,7 +42,7 @@ class Dataset(msgspec.Struct, frozen=True):
 
 
 class ArrayPiece(NamedTuple):
-    """Elements [start, stop) of a dataset.
+    """Elements [start, stop) of one of the flat arrays (HDF5 datasets) of a checkpoint.
 
     Attributes:
         dataset: Its name in a checkpoint.
@@ -60,7 +60,7 @@ class ArrayPiece(NamedTuple):
         return self.start + int(self.values.size)
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """Copy the elements that overlap with a host piece, and return their number."""
+        """Copy the overlapping elements from `source`, a range on the host; return their number."""
         start, stop = max(source.start, self.start), min(source.stop, self.stop)
         if start >= stop:
             return 0
@@ -86,7 +86,7 @@ class SlabPiece(NamedTuple):
     slab: ParameterPart
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """Copy the elements that overlap with a host piece, and return their number."""
+        """Copy the overlapping elements from `source`, a range on the host; return their number."""
         low = max(source.start - self.start, 0)
         high = min(source.stop - self.start, math.prod(self.slab.whole))
         if low >= high:
@@ -323,7 +323,7 @@ def select_replica(meta: Meta, buffers: Mapping[str, Array], state: RunState) ->
 
 
 def _share(array: Array, context: Context) -> Scattered:
-    """Return this rank's block of a replicated array. Small arrays go to the first ranks."""
+    """Return the slice of a replicated array that this rank saves; low ranks save small arrays."""
     each = -(-array.size // (EDGE * context.size)) * EDGE
     start, stop = (min(array.size, rank * each) for rank in (context.rank, context.rank + 1))
     return Scattered(array.size, array.dtype, [(start, array[start:stop])])

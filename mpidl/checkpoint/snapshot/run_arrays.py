@@ -113,7 +113,7 @@ class Placement:
     def request(
         self, name: str, dtype: DTypeLike
     ) -> tuple[NDArray[Any], list[ArrayPiece | SlabPiece]]:
-        """Return a host array in this rank's layout, and the pieces to load into it."""
+        """Return a host array in this rank's layout, and the checkpoint ranges that fill it."""
         array = np.zeros(self.length, dtype)
         pieces: list[ArrayPiece | SlabPiece] = []
         for key, slot in self.local.items():
@@ -133,7 +133,7 @@ def load_part(model: Model, division: Division, snapshot: Snapshot, context: Con
     Args:
         model: This rank's part of the model.
         snapshot: This rank's share of a checkpoint; its averaged weights are used if it has any.
-        context: The ranks that have the checkpoint together.
+        context: The ranks whose snapshots together make up the checkpoint.
     """
     weights = AVERAGE if AVERAGE in snapshot.datasets else "parameters"
     targets = {weights: model.parameters.values, "state": model.parameters.state}
@@ -367,7 +367,7 @@ def _compressor(sync: SyncConfig) -> str:
 
 
 def collect_state(parts: Mapping[str, Stateful]) -> RunState:
-    """Return the states of the parts, each in the section of its name."""
+    """Combine the states of the components into one `RunState`, with a section per name."""
     state = RunState()
     for name, part in parts.items():
         state.add(name, part.state())

@@ -57,7 +57,7 @@ class FrozenStore:
         self._reference = None
 
     def resume(self, meta: Meta) -> None:
-        """Keep the file of a resumed checkpoint, unless it needs other recipients. Collective."""
+        """Reuse a checkpoint's frozen weights file if the encryption is the same. Collective."""
         self._reference, reference = None, meta.frozen_file
         recipients = meta.config.get("security", {}).get("seal_for", ())
         if reference is None or set(recipients) != set(self._seal_for):
@@ -73,7 +73,7 @@ class FrozenStore:
         ranges: Sequence[tuple[int, int]],
         to_host: Callable[[Array], NDArray[Any]],
     ) -> Snapshot:
-        """Return a snapshot without its frozen weights, and write these if need be. Collective.
+        """Return a snapshot without its frozen weights; write their file if needed. Collective.
 
         Args:
             ranges: The ascending ranges of the state that have not changed during this job.
@@ -203,11 +203,11 @@ class FileStore:
 
     @property
     def written(self) -> float:
-        """This rank's `StepScalars.written` flag. If the sum reaches the rank count, call
-        `advance`.
+        """This rank's value of the flag `StepScalars.written`.
 
-        It is 1 once the background task is done, and the rank count if the task has failed, so that
-        one failure suffices.
+        The value is 1 once this rank's background task is done. Call `advance` when the sum over
+        all ranks reaches the number of ranks. If the task has failed, the value is the number of
+        ranks, so that a single failure triggers `advance`.
         """
         if self._writing is None or not self._writing.is_ready:
             return 0.0
@@ -285,7 +285,8 @@ class FileStore:
         """Make the loaded file the newest checkpoint of this run.
 
         Args:
-            former: An earlier release wrote the file; keep a link that this release can resume.
+            former: Whether an earlier release wrote the file. If so, keep a link to the file, from
+                which the earlier release can still resume.
 
         Returns:
             Whether checkpoints of later steps existed and were renamed.

@@ -158,7 +158,7 @@ class NodeStore:
 
     Args:
         run: The run directory, in which the run has started.
-        local: A folder on a disk of each node; "": the memory of the node.
+        local: A folder on a local disk of each node, or "" to use the node's shared memory.
 
     Raises:
         ConfigError: See `local_disk`.

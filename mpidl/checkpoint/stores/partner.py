@@ -39,7 +39,7 @@ class SnapshotKey(NamedTuple):
     losses: int = 0
 
     def state(self) -> tuple[int, int, int]:
-        """Return a sort key that is equal for all snapshots of one state, and grows with time."""
+        """Return a chronological sort key, equal for snapshots that were saved together."""
         return self.losses, self.step, self.ranks
 
 
@@ -70,7 +70,7 @@ def find_holders(
 def load_complete(
     mine: Mapping[SnapshotKey, T], read: Callable[[T], Snapshot], context: Context, after: int = -1
 ) -> list[Snapshot]:
-    """Read the newest complete state, each snapshot on one of its holders. Collective.
+    """Read the newest state for which the snapshots of all ranks exist. Collective.
 
     Args:
         mine: The locations of the snapshots that this rank can read.
@@ -181,7 +181,7 @@ class PartnerStore:
         self._held[SnapshotKey(snapshot.meta.step, 1, 0, self._losses)] = snapshot
 
     def confirm(self) -> None:
-        """Drop all states but the newest.
+        """Drop the snapshots of all steps but the newest.
 
         Call it only when all ranks must have finished the last `save`, such as after the next
         all-reduce.

@@ -1,1 +1,1 @@
-"""Custom steps: builds their model, runs their forward passes, and evaluates them."""
+"""Builds, runs and evaluates modules that define their own `training_step` (custom steps)."""

@@ -1,4 +1,7 @@
-"""The batches of a custom step outside the training order, from a stored or a custom dataset."""
+"""Reads and collates arbitrary samples for a module that defines `training_step`.
+
+Unlike the training loader, it takes the sample indices from the caller, as evaluation requires.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from mpidl.modeling.datasets import open_collate
 
 
 def field_collator(config: Config, reader: Reader | Mixture) -> FieldCollator:
-    """Return the collation of a stored dataset that `data.ragged` and `data.collate` describe."""
+    """Return the collate function for a stored dataset, per `data.ragged` and `data.collate`."""
     name = str(reader.folder) if isinstance(reader, Reader) else "data.train"
     return FieldCollator(reader.manifest.fields, name, config.data.ragged, open_collate(config))
 
@@ -29,13 +32,13 @@ def field_collator(config: Config, reader: Reader | Mixture) -> FieldCollator:
 def select_fields(
     config: DataConfig, reader: Reader | Mixture, where: str, *, needs_label: bool = True
 ) -> None:
-    """Read only the fields of `data.feature` and `data.label`, for each that is set.
+    """Restrict a reader to the fields named in `data.feature` and `data.label`, if set.
 
     Args:
         needs_label: If false, skip the labels that the dataset lacks.
 
     Raises:
-        DataError: The dataset lacks one of them.
+        DataError: The dataset lacks a requested field.
     """
     if isinstance(reader, CustomReader):
         if (config.feature or config.label) and not config.stored:
@@ -56,7 +59,7 @@ def select_fields(
 
 
 class BatchSource:
-    """Collates any samples of a dataset, as the training of a custom step does.
+    """Collates arbitrary samples of a dataset into batches of the form `training_step` gets.
 
     Args:
         reader: A stored dataset, or a `CustomReader` that was opened with `collates=True`.
@@ -98,7 +101,9 @@ class BatchSource:
         return self.take(np.arange(low, high))
 
     def take(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
-        """Return at least one sample, in any order; with the run's seed, as an epoch reads them.
+        """Read and collate the samples at `indices`, which must not be empty and may be unsorted.
+
+        Given the run's seed and an epoch, the samples are the same as in that epoch of training.
 
         Raises:
             DataError: A sample cannot be read or collated.

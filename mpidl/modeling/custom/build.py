@@ -1,4 +1,7 @@
-"""Builds the model of a custom step, which needs no data. Imports PyTorch only for such a model."""
+"""Builds the model for a module that defines `training_step`, without reading any data.
+
+PyTorch is imported only when such a model is built.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Evaluates a custom step with batches and seeds that do not depend on the number of ranks.
 
-The dataset is cut into consecutive global batches, and these into micro-batches, which the ranks
-share. If the step gathers, a rank runs all micro-batches of each global batch that it has a part
-of, so the passes need no collective.
+The dataset is split into consecutive global batches, and each global batch into micro-batches,
+which are distributed over the ranks. If the step calls `step.gather`, a rank that has any
+micro-batch of a global batch runs all micro-batches of that batch. The forward passes therefore
+need no collective.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class EvaluationPlan:
     """The batch sizes and the step context of an evaluation.
 
     Attributes:
-        global_batch: The setting of the run; `step.gather` spans this many samples.
-        micro_batches: The setting of the run.
+        global_batch: The run's global batch size; `step.gather` spans this many samples.
+        micro_batches: Number of micro-batches per global batch.
         context: What `step.current()` returns, apart from the position in the dataset.
     """
 
@@ -52,7 +53,7 @@ class EvaluationPlan:
 
 
 class _Partial(msgspec.Struct, array_like=True):
-    """The terms of one micro-batch: (sum, count) pairs, and the tensors of `step.over_dataset`."""
+    """One micro-batch's metrics: (sum, count) pairs, and the tensors of `step.over_dataset`."""
 
     loss: list[tuple[float, float]]
     named: dict[str, tuple[float, float]]
@@ -68,7 +69,7 @@ def evaluate_steps(
     *,
     is_trial: bool = False,
 ) -> Evaluation:
-    """Run `validation_step` on all samples, and combine its terms. Collective.
+    """Run `validation_step` on all samples, and combine the metrics it returns. Collective.
 
     Args:
         is_trial: Run only the first micro-batch of each rank.
@@ -101,7 +102,7 @@ def evaluate_steps(
 
 
 class _LocalEvaluation:
-    """The passes of one rank."""
+    """Runs the evaluation passes of one rank."""
 
     def __init__(self, layer: StepModule, source: BatchSource, plan: EvaluationPlan) -> None:
         self._layer = layer
@@ -113,7 +114,7 @@ class _LocalEvaluation:
         self._functions: dict[str, Any] = {}
 
     def evaluate(self, pieces: Sequence[tuple[int, range]]) -> Iterator[_Partial]:
-        """Yield the terms of micro-batches, each given by its global batch and its samples."""
+        """Yield the metrics of each micro-batch, given as (global batch index, samples)."""
         for batch, group in groupby(pieces, key=lambda piece: piece[0]):
             wanted = [samples for _, samples in group]
             cuts = self._plan.cut(batch, len(self._source))
@@ -164,7 +165,7 @@ class _LocalEvaluation:
         return _Partial([(term.total, term.count) for term in terms.loss], named, deferred)
 
     def apply_deferred(self, partials: list[_Partial]) -> dict[str, float]:
-        """Compute the terms of `step.over_dataset` whose functions this rank has seen."""
+        """Compute the metrics whose functions were passed to `step.over_dataset` on this rank."""
         values = {}
         for name, function in self._functions.items():
             parts = [partial.deferred[name] for partial in partials if name in partial.deferred]
@@ -179,7 +180,7 @@ class _LocalEvaluation:
 
 
 def _combine(partials: list[_Partial], title: str) -> tuple[float, dict[str, float]]:
-    """Return the loss and the other terms. A term without any count is omitted."""
+    """Return the combined loss and metrics, omitting metrics whose total count is zero."""
     pairs: dict[str | int, list[tuple[float, float]]] = defaultdict(list)
     for partial in partials:
         for index, pair in enumerate(partial.loss):

@@ -56,7 +56,7 @@ class PeerFailure(BaseException):
 
 
 def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> ConfigError:
-    """Return the error for two micro-batches with different events or numbers of loss terms."""
+    """Return the error for micro-batches that differ in control flow or number of loss terms."""
     if first[0] == second[0]:
         what = (
             "the loss must have the same number of terms in every micro-batch of a step, but has "
@@ -145,7 +145,7 @@ class BatchPeers:
         return [item for part in lists for item in part], sum(map(len, lists[: self._context.rank]))
 
     def sum(self, rows: Sequence[NDArray[Any]]) -> NDArray[Any]:
-        """Sum one flat array for each micro-batch of each rank, in the order of the gradients."""
+        """Sum one flat array per micro-batch over all ranks, in the gradients' summation order."""
         while len(rows) > 1:
             rows = [a + b for a, b in zip(rows[::2], rows[1::2], strict=True)]
         total = rows[0]
@@ -228,12 +228,12 @@ class ForwardPasses:
         self.gathers: list[list[GatheredTensor]] = []
 
     def prepare_repeats(self) -> None:
-        """Save the state of the module and protect the batches, if gathers would repeat passes."""
+        """Save the module's state and copy the batches, if `step.gather` can restart a pass."""
         if not self._is_alone:
             self._restore, self._clone = self._layer.save_state(), True
 
     def run_all(self, calls: Sequence[Call | None]) -> tuple[list[MicroPass | None], int]:
-        """Run the passes, and agree with the other ranks on the form of the loss. Collective.
+        """Run the forward passes, and check that the number of loss terms matches. Collective.
 
         Stops after the first pass if its backward pass needs nothing from the later ones.
 
@@ -284,7 +284,8 @@ class ForwardPasses:
             position: Index of the micro-batch among those of this rank that run.
 
         Raises:
-            GatherPending: It needs the parts of other micro-batches of this rank.
+            GatherPending: The pass has called `step.gather`, and needs the tensors of this rank's
+                other micro-batches.
         """
         batch, context = call
         links: list[GatherLink] = []

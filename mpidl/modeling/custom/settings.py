@@ -18,10 +18,10 @@ _USE_ZERO = (
 
 
 def check_settings(config: Config) -> None:
-    """Reject a setting that would have no effect on a custom step, or a wrong one.
+    """Reject settings that would be ignored or misapplied with a module's `training_step`.
 
     Raises:
-        ConfigError: There is one.
+        ConfigError: Such a setting is set.
     """
     data, plain = config.data, DataConfig(config.data.train)
     conflicts = {
@@ -46,10 +46,11 @@ def check_settings(config: Config) -> None:
 
 
 def check_standard(config: Config, model: Model) -> None:
-    """Reject what only a custom step honors in a run with a built-in task.
+    """Reject features that require a custom step, in a run that uses a built-in task.
 
     Raises:
-        ConfigError: A setting needs a custom step, or a `training_step` would be ignored unasked.
+        ConfigError: A setting requires a custom step, or the module's `training_step` would be
+            ignored although `task.name` does not select a built-in task.
     """
     for key, is_set in (("collate", config.data.collate), ("ragged", config.data.ragged != "pad")):
         if is_set:

@@ -46,7 +46,7 @@ class Halo(Wrapper, base=True):
         self.behind = max(extent - self.before - self.stride + 1, 0)
 
     def fits(self, shape: Shape) -> bool:
-        """Return whether the rows split evenly, at window boundaries, with halos that fit."""
+        """Return whether the rows split evenly into multiples of the stride that fit the halos."""
         rows, left = divmod(shape[0], self.group.size)
         output: Shape = self.layer.output_shape(shape)
         whole = not left and rows % self.stride == 0 and output[0] * self.stride == shape[0]
@@ -215,8 +215,8 @@ class DividedGroupNorm(GroupNorm):
 class DividedSpectralConv(SpectralConv):
     """A spectral convolution of fields whose rows are divided among ranks.
 
-    Of the Fourier transform along the rows only the modes that are kept are computed, as a sum over
-    rows; so ranks exchange these modes, and never the field.
+    The Fourier transform along the rows is computed only for the retained modes. Each mode is a sum
+    over rows, so the ranks exchange only these modes and never the field itself.
 
     Args:
         group: The ranks, in the order of their rows.

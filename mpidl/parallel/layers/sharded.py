@@ -32,9 +32,7 @@ from mpidl.nn.specs import ParameterPart
 
 
 class Wrapper(Layer, base=True):
-    """Base class of layers that add communication around `inner` and take over its name and
-    parameters.
-    """
+    """Base class of layers that add communication to `inner`, keeping its name and parameters."""
 
     def __init__(self, inner: Layer, group: Group) -> None:
         self.kind = inner.kind
@@ -291,7 +289,7 @@ class RowParallel(_Divided, base=True):
 
 
 class DividedVocabulary(Wrapper, base=True):
-    """A vocabulary-parallel embedding: tokens of other ranks give zeros, then an all-reduce.
+    """A vocabulary-parallel embedding: each rank looks up its tokens, and the results are summed.
 
     Attributes:
         rows: Number of rows on all ranks together.

@@ -69,10 +69,10 @@ class TiedCopies:
                 self._take(self.parameters.lent[name].value, self._owners[number], VALUES, number)
 
     def give_back(self, chunk: int, finish: Callable[[Array], None]) -> None:
-        """Send the final gradients of a chunk's copies to their owners.
+        """Send the final gradients of one local stage's parameter copies to their owners.
 
         Args:
-            chunk: Number of the chunk on this rank.
+            chunk: Index of the stage among this rank's stages.
             finish: Called with each gradient before it is sent.
         """
         for spec in self.parameters.ties.lent[chunk] if self.names else ():

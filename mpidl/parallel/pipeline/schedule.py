@@ -153,7 +153,7 @@ def _fill_bubbles(ranks: int, micro_batches: int) -> tuple[tuple[Action, ...], .
 def plan_passes(
     schedule: Schedule, rank: int, ranks: int, micro_batches: int, chunks: int = 1
 ) -> list[Action]:
-    """Return a rank's actions for one step, with an "exchange" after each chunk's last pass."""
+    """Return a rank's actions for one step, with an all-reduce after each stage's last pass."""
     passes = list(schedule(rank, ranks, micro_batches, chunks))
     last = _last_pass(passes)
     plan = []
@@ -201,7 +201,7 @@ def _last_pass(plan: list[Action]) -> str:
 
 
 def most_in_flight(plan: Iterable[Action]) -> int:
-    """Return the peak number of unfinished micro-batches in any chunk."""
+    """Return the peak number of unfinished micro-batches in any of this rank's stages."""
     actions = list(plan)
     last = _last_pass(actions)
     in_flight: dict[int, int] = {}

@@ -135,7 +135,7 @@ class Hogwild(AsynchronousStrategy):
                 self._average_nodes(self.leaders)
 
     def _average_nodes(self, leaders: Group) -> None:
-        """Average across nodes by adding a difference, which keeps concurrent updates."""
+        """Average across nodes by adding (mean - old value), which preserves concurrent updates."""
         if self._rounds >= self._round_limit:
             return
         self._rounds += 1

@@ -92,7 +92,7 @@ class AsynchronousStrategy(Strategy):
     # --- an epoch ---
     @abstractmethod
     def begin_epoch(self, budget: int) -> None:
-        """Begin an epoch of `budget` steps of single ranks. Collective."""
+        """Begin an epoch in which the ranks take `budget` steps in total. Collective."""
 
     def serve(self) -> None:
         """On server ranks, serve the workers until the epoch ends."""

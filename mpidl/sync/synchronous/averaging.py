@@ -38,7 +38,7 @@ class ParameterAveraging(SynchronousStrategy):
         self._pending = StepScalars()
 
     def remember(self, scalars: StepScalars) -> StepScalars:
-        """Defer the failure and stop flags, and return the scalars with all flags cleared."""
+        """Keep the failure and stop flags for the next sync; return the scalars without flags."""
         self._pending.add(StepScalars(failed=scalars.failed, stop=scalars.stop))
         return replace(scalars, failed=0.0, stop=0.0, written=0.0, due=0.0)
 
@@ -96,7 +96,7 @@ class ParameterAveraging(SynchronousStrategy):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Add copies of the local parameters and optimizer state if replicas differ."""
+        """Return the state, with the local parameters and optimizer state if replicas differ."""
         state = super().state()
         if self.replicas_differ:
             to_host = self.parameters.ops.to_host

@@ -129,7 +129,7 @@ class Gossip(ParameterAveraging):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Add the counters and this rank's push-sum weight."""
+        """Return the strategy's state, including the counters and this rank's push-sum weight."""
         state = super().state()
         state.set_numbers(count=self.count, exchanges=self.exchanges)
         if self.replicas_differ:

@@ -86,13 +86,11 @@ class LocalSGD(ParameterAveraging):
 
     @property
     def reduces_gradients(self) -> bool:
-        """Return whether the current step precedes the local steps."""
+        """Return whether gradients are still averaged in every step (before `start_step`)."""
         return self.count <= self.start_step
 
     def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
-        """Take a step with the gradients averaged over ranks, weighted by their samples with
-        targets.
-        """
+        """Take a step with the mean gradient, weighting ranks by their non-ignored samples."""
         sums = self.meet(scalars)
         if not sums.failed:
             gradients = self.parameters.gradients
@@ -123,7 +121,7 @@ class LocalSGD(ParameterAveraging):
         return {"slow_momentum": self._slow.momentum} | average
 
     def state(self) -> RunState:
-        """Add the counters, the samples since the last average and the outer momentum."""
+        """Return the state: counters, samples since the last average, and outer momentum."""
         state, to_host = super().state(), self.parameters.ops.to_host
         state.set_numbers(count=self.count, averages=self.averages)
         state.shared |= {

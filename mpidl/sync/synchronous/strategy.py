@@ -42,7 +42,7 @@ class SynchronousStrategy(Strategy):
         raise NotImplementedError
 
     def queue_sum(self, figure: Array) -> None:
-        """Enqueue the in-place sum over shards of a gradient statistic."""
+        """Enqueue the in-place sum of a gradient statistic over all parameter shards."""
 
     def queue_values(self) -> None:
         """Enqueue the distribution of the updated parameters to all ranks."""

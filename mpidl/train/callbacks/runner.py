@@ -1,7 +1,7 @@
 """Call the hooks of a run's callbacks, and keep all ranks in agreement about the results.
 
-An exception in a hook is not raised at once. The ranks first agree on it, the trainer writes a
-checkpoint, and then all ranks raise it.
+An exception in a hook is not raised at once. First all ranks are notified of the exception, then
+the trainer writes a checkpoint, and then all ranks raise the exception.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _PLAIN, _TYPED = b"P", b"T"
 
 
 def _is_plain(value: Any, depth: int = 0) -> bool:
-    """Return whether MessagePack restores a value with its types."""
+    """Return whether a value keeps its types in a MessagePack round trip."""
     kind = type(value)
     if kind in (dict, list) and depth < 16:
         items = [*value, *value.values()] if kind is dict else value
@@ -195,7 +195,7 @@ class CallbackRunner(Observer):
     # --- calls ---
     @contextmanager
     def _isolated(self, hook: str, step: int) -> Iterator[None]:
-        """Seed the global generators, and restore them and the autograd mode afterwards."""
+        """Seed the global RNGs for a hook; restore the RNGs and the autograd mode on exit."""
         stream = _FIRST_STREAM + (HOOKS.index(hook) if hook else len(HOOKS))
         with private_generators() as reseed:
             reseed(stream_seed(stream, self._trainer.config.train.seed, step))
@@ -265,7 +265,7 @@ class CallbackRunner(Observer):
         return self.has_stopped or self.has_failed
 
     def run_started(self, start: RunStart) -> None:
-        """Call `on_train_start`, and check that the states can be saved."""
+        """Call `on_train_start`, and check that the state of each callback can be saved."""
         if not self.hooks:
             return
         if "on_step_end" in self.hooks:
@@ -282,12 +282,12 @@ class CallbackRunner(Observer):
             self._notify("on_step_end", record.step, metrics)
 
     def is_epoch_due(self, step: int) -> bool:
-        """Return whether an epoch ends at this step, and its hook has not been called yet."""
+        """Return whether an epoch ends at this step and `on_epoch_end` is still to be called."""
         is_end = step % self._trainer.parts.steps == 0
         return "on_epoch_end" in self.hooks and is_end and self._ended_epoch != step
 
     def extend(self, result: Evaluation, step: int) -> Evaluation | None:
-        """Call the hooks that follow an evaluation, and add their metrics to it.
+        """Call the hooks that follow an evaluation, and add the metrics they log to `result`.
 
         Returns:
             None if a hook has failed. The resumed run then repeats the evaluation and the hooks.

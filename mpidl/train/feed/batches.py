@@ -29,8 +29,9 @@ class Feed:
         augmented: Applies data augmentation, if any.
 
     Attributes:
-        ranks: If set and the passes contain collectives, these ranks agree after each read on
-            whether it has failed. This costs one small collective per step.
+        ranks: If set, and if the forward or backward pass contains collectives, these ranks check
+            after each read whether the read failed on any of them. This costs one small collective
+            per step.
     """
 
     ranks: Context | None = None
@@ -52,7 +53,7 @@ class Feed:
 
     @property
     def local_micro_batches(self) -> int:
-        """Micro-batches per step on this rank; 1 if they do not divide evenly among the ranks."""
+        """Micro-batches per step on this rank; 1 if the total is no multiple of the rank count."""
         even = self.micro_batches % self.sampler.size == 0
         return self.micro_batches // self.sampler.size if even else 1
 
@@ -72,7 +73,8 @@ class Feed:
         """Change each rank's share of the global batch, from the next call of `epoch` on.
 
         Args:
-            borders: The first lane of each rank, followed by the number of lanes.
+            borders: The position in the global batch at which each rank's samples start, followed
+                by the global batch size.
         """
         self.draw_as(replace(self.sampler, borders=borders))
 

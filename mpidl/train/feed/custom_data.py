@@ -38,7 +38,7 @@ class DatasetScan(msgspec.Struct, frozen=True):
 def open_custom_readers(
     config: Config, context: Context, *, collates: bool
 ) -> dict[str, CustomReader]:
-    """Return the readers of the custom datasets by their settings. Collective.
+    """Return the readers of the custom datasets, keyed by setting. Collective.
 
     All workers are forked now, before the run has a model, a GPU context or checkpoint threads.
 
@@ -72,7 +72,7 @@ def open_custom_readers(
 
 
 def _open_source(config: Config) -> CustomReader | None:
-    """Open the object of which `mpidl.fit` has stored a copy, if this process has it."""
+    """Open the dataset object that was passed to `mpidl.fit`, if this process has it."""
     if not config.data.source:
         return None
     if (source := find_object("data.source")) is None:
@@ -130,12 +130,12 @@ def _hash_values(value: Any, digest: Any) -> None:
 def describe_training(
     reader: CustomReader, config: Config, run: Path | None, context: Context
 ) -> dict[str, Field]:
-    """Return the fields of (x, y) samples with the classes and statistics that the run needs.
+    """Describe the fields of a dataset of (x, y) samples. Collective.
 
-    Collective.
+    The descriptions include the classes and the statistics that the run needs.
 
     Args:
-        run: A run directory whose scan is reused if it has a checkpoint.
+        run: A run directory. If it has a checkpoint, its saved scan of the dataset is reused.
     """
     name = reader.dataset.name
     with context.fail_together(f"reading {name}"):
@@ -154,7 +154,7 @@ def describe_training(
 
 
 def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:
-    """Keep a scan for resumed jobs, encrypted like the run's checkpoints."""
+    """Save the result of the dataset scan for resumed jobs, encrypted like the checkpoints."""
     path = Path(config.train.output) / SCAN_FILE
     protection = choose_protection(config.security.seal_for, context, stored=True)
 

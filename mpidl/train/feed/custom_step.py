@@ -1,4 +1,4 @@
-"""The micro-batches of a custom step, from a stored or a custom dataset."""
+"""Supplies the micro-batches for a module's `training_step`, from a stored or custom dataset."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ PLACEHOLDER_SAMPLES = 2  # batch norm rejects a single sample
 class CustomStepFeed(Feed):
     """Yields each micro-batch as a collated object and the dataset indices of its samples.
 
-    An empty micro-batch is None. If other ranks wait for this one within their passes, it is a
-    placeholder batch with no indices instead.
+    An empty micro-batch is yielded as None. If the forward or backward pass contains collectives,
+    this rank must still run the pass, so a placeholder batch with no indices is yielded instead.
     """
 
     def __init__(self, loader: Loader, inputs: Inputs, config: Config) -> None:

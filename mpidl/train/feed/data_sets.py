@@ -108,7 +108,8 @@ class DataSets:
         """Open the validation or test set, which each rank reads independently.
 
         Args:
-            spec: The inputs of a built-in task, which name the fields of a custom dataset.
+            spec: The input specification of a built-in task. It supplies the field names and
+                classes if the dataset is a custom dataset.
         """
         data, context = self.config, self.context
         if split in self._custom:

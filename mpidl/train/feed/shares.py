@@ -37,10 +37,11 @@ OFTEN = 1000  # steps between later checks
 
 
 def borders(global_batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
-    """Assign lanes to ranks in proportion to their speed, at least one to each rank.
+    """Divide the global batch among the ranks in proportion to their speed.
 
     Args:
-        global_batch: Number of lanes. Must be at least the number of ranks.
+        global_batch: Number of lanes (positions in the global batch). Must be at least the number
+            of ranks, because each rank gets at least one lane.
         speeds: The speed of each rank, in any unit.
 
     Returns:
@@ -137,7 +138,7 @@ class RankSpeeds:
                 logger.info(f'{text}; train.shares = "measured" gives slow ranks fewer samples')
 
     def _gather(self) -> list[SpeedReport]:
-        """Return the reports of all ranks, or none if one has no measurement. Collective."""
+        """Return the reports of all ranks; empty if any rank has no measurement. Collective."""
         reports = self.context.allgather_object(self.speedometer.report(), SpeedReport)
         return reports if all(math.isfinite(report.seconds) for report in reports) else []
 
@@ -173,7 +174,7 @@ class MeasuredShares(RankSpeeds):
         yield from first_steps
 
     def rebalance(self) -> None:
-        """Reassign the lanes if that shortens the step noticeably. Collective."""
+        """Redivide the global batch if that shortens the step noticeably. Collective."""
         if not (reports := self._gather()):
             return
         seconds = np.array([report.seconds for report in reports])

@@ -175,7 +175,7 @@ class FlightObserver(Observer):
         self._lock.release()
 
     def _discard(self, record: Path) -> None:
-        """Remove the records of a job whose input was rejected: it must change nothing on disk."""
+        """Delete the records of a job whose input was rejected, so that it leaves no files."""
         if self._is_root:
             shutil.rmtree(record.parent, ignore_errors=True)
             with suppress(OSError):

@@ -93,7 +93,8 @@ class EvaluationRecord:
         epoch: Number of epochs begun.
         epochs: How many epochs the run has.
         totals: The totals at the end of this evaluation.
-        split: The setting that names the dataset: "test" if `data.validation` is not set.
+        split: The `[data]` setting that names the evaluated dataset: "validation", or "test" if
+            `data.validation` is not set.
     """
 
     step: int
@@ -162,7 +163,7 @@ class Recovery:
     seconds: float = 0.0
 
     def finished(self, step: int, ranks: int) -> Recovery:
-        """Return the completed record, after the first step."""
+        """Return this record completed with the first step that finished after the failure."""
         return replace(self, step=step, ranks=ranks, seconds=time.monotonic() - self.since)
 
     def __str__(self) -> str:
@@ -177,8 +178,8 @@ class RunResult:
     """Outcome of a run.
 
     Attributes:
-        quality: The last evaluation on the validation set; without one, the averages over the
-            last epoch's batches as they were trained on.
+        quality: The last evaluation on the validation set. Without a validation set, the training
+            loss and metrics averaged over the last epoch.
         metric: The metric that selects the best checkpoint.
         evaluated_on: The split that `quality` was measured on.
         epochs: Epochs begun.

@@ -50,14 +50,14 @@ class MetricsObserver(Observer):
             self._log.add(kind, step, values)
 
     def _spent(self, step: int, *, often: bool = False) -> dict[str, float | None]:
-        """Return the privacy budget spent. With `often`, skip it if it is slow to compute."""
+        """Return the privacy budget spent; with `often`, omit it for the slow PLD accountant."""
         private = self._privacy
         if private is None or (often and private.mechanism.accountant == "pld"):
             return {}
         return {"epsilon": private.mechanism.epsilon(step)}
 
     def run_started(self, start: RunStart) -> None:
-        """Open the files. Mark a resume, because later records then replace earlier ones."""
+        """Open the files. Mark a resume in them, since repeated steps supersede older records."""
         # After a rank failure, the new rank 0 must not delay the recovery with an import.
         self._log = MetricsLog(self._folder, wait=not losses.survivable())
         self._privacy = start.privacy

@@ -124,7 +124,7 @@ class TraceObserver(Observer):
             self._begin()
 
     def ranks_met(self) -> None:
-        """Write the trace of an asynchronous run once any rank has passed the range."""
+        """Write the trace of an asynchronous run once any rank is past the traced steps."""
         if not self._together and not self._written:
             through = bool(self._phases) and not self._on
             if any(self._context.allgather_object(through, bool)):
@@ -214,7 +214,7 @@ class TraceObserver(Observer):
         same: Counter[tuple[object, ...]] = Counter()
 
         def flow(times: journal.RoundTimes, source: int, dest: int) -> int:
-            """Return an id that both ends compute: MPI preserves the order of their messages."""
+            """Return a message id that sender and receiver both derive from the message order."""
             name = (times.ranks, times.number, source, dest)
             same[name] += 1
             words = repr((name, same[name])).encode()

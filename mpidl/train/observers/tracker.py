@@ -93,8 +93,9 @@ class TrackerObserver(Observer):
     def _identify(self, parameters: Mapping[str, Any], is_resumed: bool) -> str:
         """Return the identity of the run in the tracker.
 
-        A job that starts at step 0 with the settings of the previous job replaces one that was
-        killed before its first checkpoint, so it keeps the identity.
+        If a job starts at step 0 with the same settings as the previous job, the previous job is
+        taken to have been killed before its first checkpoint. The new job then reuses the same
+        identity.
         """
         path = self._log.with_suffix(".id")
         digest = hashlib.sha256(msgspec.json.encode(parameters, order="sorted")).hexdigest()
@@ -116,7 +117,7 @@ class TrackerObserver(Observer):
         self._outcome = "stopped" if result.stopped else "finished"
 
     def close(self) -> None:
-        """Let the process send the last records; it limits its own time."""
+        """Let the logging process send its last records; that process has its own timeout."""
         process, self._process = self._process, None
         if process is None or process.stdin is None:
             return

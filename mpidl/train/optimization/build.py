@@ -72,7 +72,7 @@ class Rates:
         return self.schedule.at(step)
 
     def observe(self, result: Evaluation, step: int) -> None:
-        """Pass an evaluation to the schedule. Mid-epoch ones are ignored, for reproducibility."""
+        """Pass an evaluation to the schedule, unless it was mid-epoch (for reproducibility)."""
         if step % self._steps == 0:
             value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
             self.schedule.observe(value, maximize=self._maximize)
@@ -104,7 +104,7 @@ def _build(config: OptimConfig, peak: float, epochs: int, steps: int) -> Schedul
 def build_run_optimizer(
     config: Config, model: Model, strategy: AnyStrategy, context: Context
 ) -> Optimizer:
-    """Return the optimizer; a `GradientRecorder` if the module has its own. Collective.
+    """Return the optimizer, or a `GradientRecorder` if the module has optimizers. Collective.
 
     Raises:
         ConfigError: A setting is invalid, or would be ignored; on all ranks.

@@ -24,7 +24,8 @@ class WeightAverage:
 
     Args:
         decay: Weight of the previous average in each update.
-        evaluator: Evaluates the average from now on, as does its final test.
+        evaluator: The evaluator, which is set to use the averaged weights for both validation and
+            the final test.
     """
 
     def __init__(self, decay: float, engine: TrainingStep, evaluator: Evaluator | None) -> None:
@@ -38,7 +39,7 @@ class WeightAverage:
         return [self._engine.optimizer, *self._engine.dynamic.unfrozen.optimizers.values()]
 
     def update(self, step: int) -> None:
-        """Add the current weights, after `step` steps. The first step replaces the average."""
+        """Update the average after `step` steps. After the first step, copy the weights."""
         chunk = HOST_CHUNK if self._engine.model.ops.xp is np else DEVICE_CHUNK
         for optimizer in self._optimizers():
             values, average = optimizer.parameters.values, optimizer.state[EMA]
@@ -53,7 +54,7 @@ class WeightAverage:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Let the model compute with the averaged weights within a block. Collective."""
+        """Swap the averaged weights into the model within a `with` block. Collective."""
         optimizers = self._optimizers()
         originals = [optimizer.parameters.values.copy() for optimizer in optimizers]
         try:

@@ -31,8 +31,9 @@ class GradientRecorder(Optimizer):
     """A placeholder optimizer that records the gradients instead of applying them.
 
     Attributes:
-        gradients: The reduced and clipped gradients by name, as flat views. The copies that serve
-            unfrozen parameters add to the same dict.
+        gradients: The reduced and clipped gradients by name, as flat views. Each parameter that is
+            unfrozen during training gets a copy of this recorder, and all copies write to this
+            dict.
     """
 
     momentum_option = ""
@@ -49,7 +50,7 @@ class GradientRecorder(Optimizer):
 
 
 class ModuleOptimizers:
-    """Create a module's optimizers, step their schedulers and save both. Replaces `Rates`.
+    """Create, schedule and checkpoint a module's own optimizers. Used in place of `Rates`.
 
     Args:
         layer: The `TorchModule`.
@@ -72,7 +73,11 @@ class ModuleOptimizers:
 
     @property
     def bound(self) -> BoundOptimizers:
-        """The optimizers. Collective at first use, when the module has its initial weights."""
+        """The module's optimizers.
+
+        The first access creates them and is collective. The module must have its initial weights by
+        then.
+        """
         if self._bound is None or self._bound.module is not self._layer.module:
             from mpidl.nn.torch.optim import BoundOptimizers
 
@@ -119,8 +124,8 @@ class ModuleOptimizers:
 
         Args:
             step: The step that has just been taken, from 0.
-            updated: Its phases that were not skipped.
-            terms: The sum and the count of its loss and its other terms.
+            updated: The indices of the optimizers that were not skipped in this step.
+            terms: The (sum, count) of the loss and of each other metric of the step, by name.
         """
         epoch, index = divmod(step, self._steps)
         self._record(terms, is_first=index == 0)
@@ -136,7 +141,7 @@ class ModuleOptimizers:
         self._advance(due, step)
 
     def _record(self, terms: Mapping[str, tuple[float, float]], *, is_first: bool) -> None:
-        """Keep the latest value of each term, or its mean over the epoch so far."""
+        """Store the latest value of each training metric, or its mean over the epoch so far."""
         latest, counts = self._metrics["train"], self._metrics.setdefault("counts", {})
         if is_first:
             counts.clear()
@@ -175,7 +180,7 @@ class ModuleOptimizers:
                     config.scheduler.step(metrics[config.monitor])
 
     def check_monitors(self, step: int) -> None:
-        """Reject a metric that neither a step nor the validation has. Collective."""
+        """Check that the run produces every metric that a scheduler monitors. Collective."""
         known = list(_with_prefixes(self._metrics))
         wanted = {c.monitor for c in self.bound.schedulers if c.monitor and c.strict} - {*known}
         if wanted and self._evaluator is not None:
@@ -250,7 +255,10 @@ class PhasedStep(TrainingStep):
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> StepScalars:
-        """Take a step. Its loss is the sum over the phases; the optimizers have their own `lr`."""
+        """Take one step with each optimizer, and report the sum of their losses.
+
+        `lr` is ignored, because each optimizer has its own learning rate.
+        """
         bound = self.rates.bound
         self.may_skip, self.reuses_batch = len(bound.optimizers) > 1, bound.may_repeat
         if self.may_skip:
@@ -279,7 +287,7 @@ class PhasedStep(TrainingStep):
         return replace(result, loss=loss * result.count, present=0.0) if self.may_skip else result
 
     def used_rate(self, lr: float) -> float:
-        """Return the learning rate of the last step's first phase that was not skipped."""
+        """Return the learning rate of the first optimizer that was not skipped in the last step."""
         rates = (self.terms.get(f"phase{phase}_lr") for phase in range(self.phase + 1))
         return next((term[0] for term in rates if term), lr)
 
@@ -292,7 +300,7 @@ class PhasedStep(TrainingStep):
             yield replace(batch, micro_batches=self._copies(batch))
 
     def _copies(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
-        """Copy the micro-batches, which share their memory, and which a module may overwrite."""
+        """Copy the micro-batches, because they share a buffer and the module may modify them."""
         return (item and (item[0].copy(), item[1].copy()) for item in batch.micro_batches)
 
     def _evaluate(
@@ -302,7 +310,7 @@ class PhasedStep(TrainingStep):
         return super().run(batches, 0.0, step=step, flags=flags)
 
     def _update_phase(self, batches: Iterator[StepBatch], step: int, loss: float) -> None:
-        """Take the step of the current optimizer, whose first evaluation is complete."""
+        """Step the current optimizer, once its loss and gradients have been computed."""
         bound, gradients = self.rates.bound, self.optimizer.gradients
         name = type(bound.optimizers[self.phase]).__name__
         activity = f"{name}.step"
@@ -325,7 +333,7 @@ class PhasedStep(TrainingStep):
             bound.step(self.phase, (loss, gradients), evaluate)
 
     def _require_plain_sums(self, feature: str) -> None:
-        """Reject strategies that carry something over from one exchange to the next."""
+        """Reject strategies that do more than sum the gradients, such as compression."""
         if not self.strategy.sums_gradients(self.strategy.options):
             what = f"{feature} cannot be used with this gradient synchronization"
             remedy = 'use "allreduce" without sync.compression and sync.noise_scale'

@@ -128,7 +128,7 @@ class TrainingJob(Generic[T]):
         return count_fitting(self._config.parallel, ranks)
 
     def patience(self) -> float:
-        """Return the timeout for other ranks in seconds, which is the watchdog's."""
+        """Return how many seconds to wait for other ranks, which is the watchdog's timeout."""
         return watchdog.patience() if self._config.sync.watchdog else math.inf
 
     def rescue(self, everyone: Context, training: list[int]) -> None:
@@ -157,7 +157,7 @@ class TrainingJob(Generic[T]):
         parts.data.close()
 
     def train(self, context: Context, loss: LostRanks | None) -> T:
-        """Start training, or continue after the failure described by `loss`."""
+        """Start training, or continue after the rank failure that `loss` describes."""
         if loss is not None:
             from mpidl.data.staging.stage import close_stagings
 

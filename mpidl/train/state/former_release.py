@@ -59,7 +59,7 @@ def follow_checkpoint(
 
 
 def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:
-    """Set `data.legacy_inputs` if the weights of the run were trained with such inputs."""
+    """Set `data.legacy_inputs` if the starting checkpoint used the legacy input conversion."""
     data = config.data
     has_only_std = data.std is not None and data.mean is None
     if data.legacy_inputs is not None or not (has_only_std or is_code(config.model.name)):
@@ -113,7 +113,7 @@ def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str
 def _inherit_generation_options(
     config: Config, meta: ckpt.Meta, stored: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return the context and EOS token of a gpt checkpoint, except those that the user has set."""
+    """Return a gpt checkpoint's context length and EOS token, unless the user has set them."""
     if positions := meta.parameters.get("embedding1.positions"):
         stored = stored | {"context": positions[1][0]}  # includes the window that it was trained on
     given = asdict(config.model.options)
@@ -121,7 +121,7 @@ def _inherit_generation_options(
 
 
 class FormerRelease:
-    """Record in checkpoints that 0.1.0 started the run, and keep that release's behavior.
+    """Record in checkpoints that mpidl 0.1.0 started the run, and keep that release's behavior.
 
     Args:
         window_bytes: The setting `data.window_bytes`.

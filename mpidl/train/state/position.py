@@ -25,7 +25,8 @@ class Position:
         best_score: Score of best.h5; None before the first end-of-epoch evaluation.
         last: The latest evaluation.
         evaluated: Step of the latest evaluation; -1 before the first.
-        highest: Best validation score so far. `best_score` follows once its checkpoint is on disk.
+        highest: Best validation score so far. `best_score` is set to this value once the
+            corresponding checkpoint is on disk.
         stalled: Number of evaluations since `highest` last improved.
         warming: Whether the latest evaluation was during the learning rate warm-up. It then counts
             for neither model selection nor early stopping.
@@ -60,7 +61,7 @@ class Position:
         self.best_score, self.highest, self.stalled = None, None, 0
 
     def has_stalled(self, patience: int) -> bool:
-        """Return whether `patience` evaluations brought no improvement. 0 disables this."""
+        """Return whether `patience` evaluations brought no improvement; False for patience 0."""
         return 0 < patience <= self.stalled
 
 
@@ -74,7 +75,8 @@ def choose_best_metric(
 
     Args:
         wanted: The setting `task.best`.
-        is_open: Callbacks may add metrics, so the name is checked after the first evaluation.
+        is_open: Whether callbacks may add further metrics. If so, the metric name is checked only
+            after the first evaluation.
 
     Raises:
         ConfigError: There is no such metric; on all ranks.

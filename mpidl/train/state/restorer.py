@@ -57,7 +57,7 @@ class Restorer:
         return NodeStore(Path(self.config.train.output), self.context, chosen.local)
 
     def exists(self) -> bool:
-        """Return whether there is a checkpoint or snapshot to resume from, and count this attempt.
+        """Return whether there is a checkpoint or snapshot to resume from, and count the restart.
 
         Raises:
             CheckpointError: Too many consecutive jobs have resumed without making progress.
@@ -247,7 +247,7 @@ class Restorer:
             )
 
     def _check_kernels(self, meta: ckpt.Meta, where: str) -> None:
-        """Reject a checkpoint whose module was converted while this one is not, or the reverse."""
+        """Reject a resume that switches the model between PyTorch's kernels and mpidl's."""
         before, now = (
             any(name.startswith("torch1.") for name in names)
             for names in (meta.parameters, self.arrays.layout())

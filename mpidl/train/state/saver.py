@@ -146,11 +146,11 @@ class Saver:
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
     def is_current(self, position: Position) -> bool:
-        """Return whether the newest checkpoint has this step and its evaluation."""
+        """Return whether the newest checkpoint includes the current step and its evaluation."""
         return self._current == (position.step, position.evaluated)
 
     def check_protection(self) -> None:
-        """Check that checkpoints can be protected as the inputs require. Collective.
+        """Check that checkpoints can be encrypted if the run's inputs require it. Collective.
 
         Raises:
             SecurityError: No valid recipient is left.
@@ -210,7 +210,7 @@ class Saver:
         return at, state
 
     def _complete_best(self, at: Position) -> None:
-        """Link best.h5 to the resumed checkpoint if the previous job ended just before that."""
+        """Link the resumed checkpoint as best.h5 if the previous job ended before linking it."""
         last, saved = at.last, self.files.saved
         if last is None or saved is None or last.score != at.best_score or at.evaluated != at.step:
             return
@@ -225,9 +225,10 @@ class Saver:
         return at.evaluated == at.step and not at.warming and at.step % steps == 0
 
     def _wins_tie(self, loss: float) -> bool:
-        """Check whether a checkpoint with the same score as best.h5 replaces it. On one rank.
+        """Return whether a checkpoint with the same score as best.h5 wins by a lower loss.
 
-        On a small validation set the accuracy saturates long before the model has converged.
+        On a small validation set the accuracy saturates long before the model has converged. Not
+        collective.
         """
         if not self.config.data.validation:
             return False
@@ -340,7 +341,7 @@ class Saver:
         self.files.save(snapshot, best=best, since=started, then=on_saved)
 
     def _without_frozen(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
-        """Return a snapshot that refers to the run's file of frozen weights. Collective."""
+        """Replace a snapshot's frozen weights with a reference to their file. Collective."""
         constants = self._constants
         if self.model.parameters.whole.state_length:
             for names in self.context.allgather_object(sorted(constants.changed), list[str]):
@@ -361,9 +362,9 @@ class Saver:
 
     @contextmanager
     def finishing_writes(self) -> Iterator[None]:
-        """Wait for the pending checkpoint after a block, unless it raised on only some ranks.
+        """Wait at the end of a `with` block until the pending checkpoint is written.
 
-        Also after an error, if all ranks have it.
+        If the block raises an error, wait only if all ranks have raised it.
         """
         try:
             yield
@@ -420,7 +421,7 @@ class Saver:
 
 
 def _describe(config: Config) -> dict[str, Any]:
-    """Return the settings to store, omitting newer defaults so that 0.2.0 can read them."""
+    """Return the settings to store, without newer settings at their defaults, for mpidl 0.2.0."""
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
     tree["train"].pop("callbacks", None)

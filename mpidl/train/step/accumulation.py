@@ -45,7 +45,7 @@ class TreeSum:
         return self._seen == self._count - 1
 
     def add(self) -> None:
-        """Add the current micro-batch and advance. After the last, the message holds the sum."""
+        """Add the current micro-batch. After the last one, `parameters.message` holds the sum."""
         self.add_part(self.start, self.start + len(self._message))
         self.advance()
 

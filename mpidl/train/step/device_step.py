@@ -100,7 +100,7 @@ class DeviceStep(TrainingStep):
     def serves(
         cls, ops: Ops, strategy: AnyStrategy, optimizer: Optimizer, options: StepOptions
     ) -> bool:
-        """Return whether a step with these components can run without the host."""
+        """Return whether a step with these components can run without host synchronization."""
         queues = isinstance(strategy, SynchronousStrategy) and strategy.queues
         is_allowed = options.queued and options.private is None
         # Per-tensor norms that span several shards are summed on the host.
@@ -315,9 +315,10 @@ class DeviceStep(TrainingStep):
         optimizer.step(self._control)
 
     def _update_from_host(self) -> None:
-        """Update with host synchronization, if some parameters are skipped or unfrozen.
+        """Update the parameters with host synchronization.
 
-        That needs per-parameter step counts, which exist only on the host.
+        This is needed if some parameters got no gradient or were unfrozen during training. Such
+        parameters have their own optimizer step counts, which exist only on the host.
         """
         ops = self.model.ops
         with self.strategy.group.during("a step on the device"):

@@ -51,7 +51,7 @@ def check_divisible(config: Config, task: Task) -> None:
 
 @dataclass
 class _Flight:
-    """A micro-batch in flight: between its forward pass and its last backward pass in a chunk.
+    """A micro-batch whose forward pass in a pipeline stage is done, but not yet its backward pass.
 
     Attributes:
         gradient: Receive buffer for the output gradient; in the last stage, the loss gradient.
@@ -133,7 +133,7 @@ class DividedStep(TrainingStep):
             )
 
     def _make_trees(self) -> list[TreeSum]:
-        """Return one accumulator per chunk, because chunks finish micro-batches separately."""
+        """Return one gradient accumulator per local pipeline stage, as each runs separately."""
         if len(self.model.chunks) == 1:
             return [self._tree]
         parameters, edges = self.model.parameters, []
@@ -197,13 +197,13 @@ class DividedStep(TrainingStep):
             self.neighbors.expect(shape, dtype, before, ACTIVATIONS, self._number(stage, index))
 
     def _keep(self, given: MicroBatch | None) -> MicroBatch | None:
-        """Copy the targets if later chunks need them, because the feed reuses its buffer."""
+        """Copy the targets if a later local stage needs them, as the feed reuses its buffer."""
         if given is None or len(self._trees) == 1:
             return given
         return given[0], given[1].copy()
 
     def _stage(self, chunk: int) -> tuple[int, int]:
-        """Return the pipeline stage of one of this rank's chunks, and the last stage."""
+        """Return the pipeline stage index of a local stage (chunk), and the last stage's index."""
         size = self.stages.size
         return chunk * size + self.stages.rank, size * len(self._trees) - 1
 
@@ -282,7 +282,7 @@ class DividedStep(TrainingStep):
         tree.advance()
 
     def _exchange(self, chunk: int) -> None:
-        """Send the gradients of a finished chunk, unless its last backward pass has done so."""
+        """Send a finished stage's gradients, unless its last backward pass has sent them."""
         self.lending.give_back(chunk, self.scaler.unscale)
         tree = self._trees[chunk]
         if self._waits:

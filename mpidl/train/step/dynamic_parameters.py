@@ -102,10 +102,11 @@ def merge_change(change: ParameterChange, target: NDArray[Any], rank: int, reduc
 
 
 class DeferredGradients:
-    """Holds what a compressor delivers for a parameter in the steps that do not update it.
+    """Holds the compressed gradients that arrive for a parameter in steps that do not update it.
 
-    Error feedback sends the rest of a gradient in later steps. If these were dropped, a rarely used
-    parameter would lose most of its gradient. They are added to its next update instead.
+    With error feedback, part of a gradient is sent in later steps. If a step that does not use the
+    parameter dropped that part, a rarely used parameter would lose most of its gradient. The part
+    is added to the parameter's next update instead.
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
@@ -124,7 +125,7 @@ class DeferredGradients:
                 self._sums[name] = gradient + self._sums.get(name, 0)
 
     def state(self) -> RunState:
-        """Return the stored gradients as rows, under the offsets of their parameters."""
+        """Return the stored gradients, identified by the offsets of their parameters."""
         state, parameters = RunState(), self._parameters
         for name in sorted(self._sums):
             row = np.array(parameters.ops.to_host(self._sums[name])).reshape(1, -1)
@@ -140,10 +141,11 @@ class DeferredGradients:
 
 
 class UnfrozenParameters:
-    """Updates parameters in the state buffer, each with its own copy of the run's optimizer.
+    """Updates the parameters that were frozen at the start and unfrozen during training.
 
-    A copy is made at the first gradient, so parameters that stay frozen cost no memory. Every rank
-    holds the whole optimizer state of these parameters, also with ZeRO.
+    These parameters reside in the state buffer. Each gets its own copy of the run's optimizer at
+    its first gradient, so parameters that stay frozen cost no memory. Every rank holds the whole
+    optimizer state of the unfrozen parameters, also with ZeRO.
 
     Attributes:
         optimizers: The optimizer of each parameter that has been updated, by name.
@@ -218,12 +220,14 @@ class DynamicParameters:
             caller reweights the gradients of a rank.
 
     Attributes:
-        active: Whether the model has dynamic parameters. If not, only the state methods are called.
+        active: Whether the model has parameters that a PyTorch module may skip, unfreeze or modify.
+            If not, only the state methods are called.
         gradients: The reduced gradients of unfrozen parameters, concatenated; None if there are
             none. Whatever scales or measures the flat gradients must include them.
         unfrozen: Updates the parameters that were frozen at first.
-        optimized: The parameters of the current optimizer, if it does not have all. The gradients
-            of the others become zero, so that clipping and loss scaling ignore them.
+        optimized: The names of the parameters that the current optimizer updates, if it updates
+            only a subset. The gradients of the other parameters are zeroed, so that clipping and
+            loss scaling ignore them.
     """
 
     def __init__(
@@ -286,7 +290,9 @@ class DynamicParameters:
         return not (self._skipped or self._optimizer.missed or self._unfrozen_gradients)
 
     def prepare(self, loss_scale: float = 1.0) -> None:
-        """Apply changes of parameters, and complete the gradients. Collective if these are reduced.
+        """Merge in-place parameter changes, and reduce the gradients outside the flat buffer.
+
+        Collective in the steps in which the strategy reduces gradients.
 
         Args:
             loss_scale: Factor that has been removed from the flat gradients already.
@@ -319,7 +325,7 @@ class DynamicParameters:
                 gradient[...] = 0
 
     def _skip(self, usage: ParameterUsage) -> None:
-        """Select the parameters to skip, and warn about what cannot be exact."""
+        """Select the unused parameters to skip, and warn of differences from plain PyTorch."""
         self._warn(Inexact.UNEVEN, usage.uneven)
         self._warn(Inexact.OVERLOOKED, usage.overlooked)
         self._warn(Inexact.DISCARDED, usage.discarded)
@@ -349,7 +355,7 @@ class DynamicParameters:
         self.unfrozen.step(self._unfrozen_gradients, lr)
 
     def end_step(self) -> None:
-        """End a step: if `prepare` was not reached, undo what its passes did to the parameters."""
+        """End a step. If it failed before `prepare`, undo its in-place parameter changes."""
         if not self._is_prepared:
             for binding in self._bindings.values():
                 binding.end_step(keep_changes=not self._strategy.updates_in_step)
@@ -424,7 +430,7 @@ class DynamicParameters:
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Return for each parameter the steps that it has missed and whether it is unfrozen."""
+        """Return how many updates each parameter has skipped, and whether it was unfrozen."""
         state = RunState()
         if self.active:
             missed = [self._optimizer.missed[name] for name in self._names]
@@ -436,7 +442,7 @@ class DynamicParameters:
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned. Without it, no parameter has missed a step."""
+        """Restore the result of `state`. If it is absent, assume that no update was skipped."""
         table = state.take("table")
         if table is None or table.shape != (2, len(self._names)):
             return

@@ -168,7 +168,7 @@ class OptimizerStep:
         phases.enter("reduce")  # some strategies send the new parameters
 
     def _prepare(self) -> Array | None:
-        """Prepare dynamic parameters for the update; return the gradients of unfrozen ones."""
+        """Handle unused and modified parameters; return the gradients of unfrozen parameters."""
         if self.dynamic is None:
             return None
         self.dynamic.prepare(self.scaler.scale if self.scaler else 1.0)
@@ -197,7 +197,8 @@ class TrainingStep:
         dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or modify.
         lag: Number of further steps that may be enqueued before the result of a step is read.
         division: The model-parallel layout, or None if this rank has the whole model.
-        terms: (sum, count) of each named term of the last step. Only custom steps have terms.
+        terms: The (sum, count) of each named metric of the last step. Only a module's
+            `training_step` produces such metrics.
         stateful: Additional components to save in checkpoints, by name.
         probe: Called before the first step to warn if the loss depends on the micro-batch split.
             Collective.
@@ -406,7 +407,7 @@ class TrainingStep:
         return None
 
     def _on_final(self, start: int, stop: int) -> None:
-        """Finish and send gradients [start, stop), during the last micro-batch's backward pass."""
+        """Accumulate and send gradients [start, stop) during the step's last backward pass."""
         self._unscale(start, stop)
         if self.micro_batches > 1:
             self._add_leaf(start, stop)

@@ -26,7 +26,8 @@ class CapturedGraph:
     """A CUDA graph.
 
     Attributes:
-        allocations: The backend's count at capture; later allocations may make its addresses stale.
+        allocations: The backend's allocation counter at capture time. A later allocation may
+            invalidate the addresses in the graph.
         activations: The memory that every launch overwrites.
         result: What the owner of the cache keeps with the graph.
     """
@@ -48,7 +49,7 @@ class GraphCache(dict[Hashable, CapturedGraph | None]):
         self._model = model
 
     def find(self, key: Hashable) -> CapturedGraph | None:
-        """Return the graph of a key if it is still valid, and reserve a place for a new key."""
+        """Return the graph of a key if it is still valid. Record a new key as seen."""
         if key not in self and len(self) >= KEPT:
             self.clear()
         graph = self.setdefault(key, None)
@@ -147,7 +148,7 @@ class TrainingPasses:
         return result
 
     def _repeat(self, x: Array, targets: Array, count: int) -> LossResult:
-        """Replay the recorded pass for these buffers; record one once a buffer is reused."""
+        """Replay the pass recorded for these buffers, or record it if the buffers recur."""
         key = (id(x), id(targets), count, self.loss.gradient_scale)
         recorded = self._recorded.get(key)
         if recorded is not None and recorded.storage is self.model.parameters.storage:

@@ -70,19 +70,20 @@ class SharedState:
         return state
 
     def varying(self) -> list[tuple[int, int]]:
-        """Return the ranges of the model's state, except for unchanged frozen parameters."""
+        """Return the ranges of the state buffer that do not hold unchanged frozen parameters."""
         self.python.constants.check(self.python.unfrozen)
         return self.python.constants.ranges(constant=False)
 
     def _read(self, ranges: NDArray[np.int64] | None) -> NDArray[Any]:
-        """Return a host copy of these ranges of the statistics; None: of all."""
+        """Return a host copy of the given ranges of the statistics, or of all if None."""
         pairs = [(0, None)] if ranges is None else [(0, 0), *ranges.tolist()]
         return np.concatenate([self.model.ops.to_host(self._statistics[a:b]) for a, b in pairs])
 
     def complete(self, state: RunState) -> RunState:
-        """Return a run state as a checkpoint holds it, after `synchronize`. Collective.
+        """Return the run state in the form that a checkpoint stores. Collective.
 
-        Adds the Python state that all ranks have now, and drops what is equal to the shared state.
+        Call this after `synchronize`. It adds the Python state that all ranks now have in common,
+        and drops the per-rank entries that equal the common state.
 
         Args:
             state: Includes the result of `state` as the section "statistics".

@@ -301,7 +301,7 @@ class OneSidedParameterServer(ServerStrategy):
         return number
 
     def _keep_the_bound(self) -> None:
-        """Wait while too far ahead of the slowest worker that has not finished."""
+        """Wait while this worker is further ahead of the slowest than `staleness` allows."""
         bound = self.options.bound
         if bound is None:
             return

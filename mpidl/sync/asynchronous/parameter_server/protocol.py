@@ -65,7 +65,7 @@ class ServerMessage:
     # --- from a server ---
     @property
     def step(self) -> int | None:
-        """Return the number of the step that the worker may take; None: the epoch is over."""
+        """Return the number of the step that the worker may take, or None if the epoch is over."""
         return None if self.head[0] < 0 else int(self.head[0])
 
     @step.setter

@@ -15,7 +15,7 @@ from mpidl.sync.strategy import StepScalars
 
 
 class NoiseScale:
-    """Estimates the noise scale from the gradients of single ranks and their mean.
+    """Estimates the gradient noise scale from the per-rank gradients and their mean.
 
     With |G|^2 the squared norm of the true gradient and S the sum of the variances of one sample's
     gradient, a mean over b samples has E|g|^2 = |G|^2 + S / b. Two sizes of b give both; S / |G|^2

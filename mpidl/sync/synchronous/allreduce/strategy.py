@@ -198,7 +198,7 @@ class AllReduce(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Whether the all-reduce is stream-ordered; not with compression, noise scale or tuning."""
+        """Whether the all-reduce is stream-ordered; False with compression, noise scale, tuning."""
         needs_host = self.compressor is not None or self.meter is not None or self.tuner is not None
         return self.group.stream_ordered and not needs_host
 
@@ -251,7 +251,7 @@ class AllReduce(SynchronousStrategy):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Add the state of the compressor and of the noise scale meter."""
+        """Return the strategy's state, including the compressor and the noise scale meter."""
         state = super().state()
         if self.compressor is not None:
             state.add("compression", self.compressor.state())

@@ -309,7 +309,7 @@ class Robust(SynchronousStrategy):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Add the outlier history."""
+        """Return the strategy's state, including the outlier history."""
         state = super().state()
         state.add("screening", self.screening.state())
         return state
@@ -319,7 +319,7 @@ class Robust(SynchronousStrategy):
         self.screening.load_state(state.take_section("screening"))
 
     def report(self) -> dict[str, Any]:
-        """Add the number of excluded steps per rank and the quarantined ranks."""
+        """Return the statistics, including each rank's excluded steps and the quarantined ranks."""
         report = super().report()
         excluded, quarantined = self.screening.excluded, self.screening.quarantined
         if excluded.any():

@@ -1,7 +1,7 @@
 """Byzantine-robust gradient aggregators.
 
-Each rank holds one column slice of all ranks' gradients. Distances between full gradients are
-computed per slice and summed over the ranks.
+The gradients form a matrix with one row per rank, and each rank holds a slice of its columns.
+Distances between full gradients are computed per slice and summed over the ranks.
 """
 
 from __future__ import annotations

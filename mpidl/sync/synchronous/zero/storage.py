@@ -131,7 +131,7 @@ class PartitionedStorage(Storage):
         self._free: list[Array] = []
 
     def value(self, slot: Slot) -> Array:
-        """Return a parameter; in stage 3, a view of the window that `enter` gathered."""
+        """Return a parameter; in stage 3, a view of the temporary buffer that `enter` filled."""
         if not self.gathers_in_passes:
             return slot.view(self.values)
         return self._view(self._values, slot)
@@ -151,11 +151,11 @@ class PartitionedStorage(Storage):
             self._shard[start + offset : stop + offset] = piece
 
     def gradient(self, slot: Slot) -> Array:
-        """Return a parameter's gradient as a view of its bucket's window."""
+        """Return a parameter's gradient as a view of its bucket's temporary buffer."""
         return self._view(self._gradients, slot)
 
     def gradient_range(self, start: int, stop: int) -> list[Array]:
-        """Return views of the gradients [start, stop) that are in windows."""
+        """Return views of the gradients [start, stop) that are currently in temporary buffers."""
         views = []
         for index, window in self._gradients.items():
             bucket = self.layout.buckets[index]
@@ -188,7 +188,7 @@ class PartitionedStorage(Storage):
             self._drop(self._values, index)
 
     def drop_gradients(self, index: int) -> None:
-        """Release the gradient window of a bucket after its reduction."""
+        """Release the temporary gradient buffer of a bucket after its reduction."""
         self._drop(self._gradients, index)
 
     def _view(self, windows: Windows, slot: Slot) -> Array:
@@ -199,7 +199,7 @@ class PartitionedStorage(Storage):
         return window[slot.start - start : slot.stop - start].reshape(slot.spec.shape)
 
     def _window(self, windows: Windows, index: int) -> Array:
-        """Return the window of a bucket, zero-filled if it is new."""
+        """Return the temporary buffer of a bucket, zero-filled if it is new."""
         bucket = self.layout.buckets[index]
         count = bucket.stop - bucket.start
         if index not in windows:

@@ -30,8 +30,8 @@ class OnDemandStorage(PartitionedStorage):
 
     Args:
         gather: Fills an array with the values of a bucket. Collective.
-        scatter: Reduce-scatters the gradients of a bucket; its flag is set for the first gradients
-            of the bucket in a step. Collective.
+        scatter: Reduce-scatters the gradients of a bucket. Its boolean argument is True the first
+            time that the bucket is reduced in a step. Collective.
     """
 
     def __init__(
@@ -278,7 +278,7 @@ class Zero(SynchronousStrategy):
         return self.group.stream_ordered and self.options.stage < 3
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return True: whatever is not sharded is gathered from the same shards."""
+        """Return True, because all ranks gather their parameters from the same shards."""
         return True
 
     def begin_step(self) -> None:

@@ -69,7 +69,7 @@ def add_gathered_parts(
     passes: Sequence[MicroPass | None],
     roots: Sequence[Roots],
 ) -> None:
-    """Add the tensors that each micro-batch has gathered to its roots. Collective.
+    """Add each micro-batch's inputs of `step.gather` to its backward roots. Collective.
 
     The gradient of a gathered tensor is the sum over all micro-batches that have used it. Later
     gathers may depend on earlier ones, so they are resolved from the last to the first.
@@ -123,7 +123,7 @@ def _sum_gradients(exchange: BatchPeers, values: Any, gradients: list[Any]) -> A
 
 
 class _Skipped(BaseException):
-    """No micro-batch of any rank has a loss, and the ranks have nothing else to exchange."""
+    """Ends a step early if no rank has a loss and the ranks have no flags to exchange."""
 
 
 class CustomStep(TrainingStep):
@@ -134,7 +134,8 @@ class CustomStep(TrainingStep):
         phase: Index of the optimizer that the next `run` computes gradients for.
         may_skip: Whether `training_step` may return no loss for a whole global batch.
         reuses_batch: Whether the caller passes the same batch to `run` several times.
-        is_skipped: Whether the last `run` had no loss. Without flags, it has exchanged nothing.
+        is_skipped: Whether `training_step` returned no loss in the last `run`. Such a step performs
+            no gradient all-reduce, unless there are flags to exchange.
     """
 
     def __init__(
@@ -167,7 +168,11 @@ class CustomStep(TrainingStep):
         return None
 
     def state(self) -> RunState:
-        """Return whether the step has gathered, which decides if state is saved before passes."""
+        """Return a state that records whether `training_step` has called `step.gather`.
+
+        If it has, the module's state is saved before the forward passes, so that they can be
+        repeated.
+        """
         state = RunState()
         state.set_numbers(has_gathered=float(self._has_gathered))
         return state
@@ -178,7 +183,7 @@ class CustomStep(TrainingStep):
 
     @property
     def waits_in_passes(self) -> bool:
-        """Whether other ranks may be blocked in a pass without knowing of a failure."""
+        """Whether other ranks may block in a collective within a pass if this rank fails."""
         is_unaware = self._shares_norms and not self._is_reported
         return self.model.parameters.gathers_in_passes or is_unaware
 
@@ -242,7 +247,7 @@ class CustomStep(TrainingStep):
         return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
 
     def _list_calls(self, batch: StepBatch, step: int) -> list[Call | None]:
-        """Return the micro-batches with their positions."""
+        """Return each micro-batch with the value of `step.current()` for its pass."""
         self.shared.begin(step, 0, self.micro_batches)
         first = self.model.runtime.micro_batch
         epoch, index = divmod(step, self.position.epoch_steps)
@@ -266,7 +271,7 @@ class CustomStep(TrainingStep):
         return forward
 
     def _expect_forward(self) -> None:
-        """Let each synchronized batch norm check for failed ranks, which would never join it."""
+        """Make each synchronized batch norm check for failed ranks before its all-reduce."""
         phases.enter("forward")
         if self._shares_norms and self._exchange.is_shared:
             self._exchange.is_expected = True
@@ -279,7 +284,7 @@ class CustomStep(TrainingStep):
         self.layer.before_norm = None
 
     def _stream(self, forward: ForwardPasses, call: Call | None) -> MicroPass | None:
-        """Run a further forward pass of a step whose loss is one term, without gathers."""
+        """Run the next micro-batch's forward pass, for a one-term loss without `step.gather`."""
         if call is None:
             return None
         self._expect_forward()
@@ -343,7 +348,7 @@ class CustomStep(TrainingStep):
         return scalars
 
     def _sum_terms(self) -> dict[str, tuple[float, float]]:
-        """Sum the named terms of the step over micro-batches and ranks. Collective."""
+        """Sum the named metrics of the step over micro-batches and ranks. Collective."""
         named = self._named + [{}] * (self.micro_batches - len(self._named))
         while True:
             new = sorted({name for terms in named for name in terms}.difference(self._names))
@@ -364,7 +369,7 @@ def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]
 
 
 def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> StepScalars:
-    """Return scalars whose sum over the global batch has the loss as its `mean_loss`."""
+    """Return a micro-batch's scalars, scaled so that `mean_loss` of the global sum is the loss."""
     loss = micro_pass.terms.loss
     scalars = StepScalars(count=len(micro_pass.step_pass.context.samples))
     if len(loss) == 1:

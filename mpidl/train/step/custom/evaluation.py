@@ -27,7 +27,8 @@ class StepEvaluator(Evaluator):
     Args:
         reader: The dataset as it was opened.
         source: Collates the batches of the dataset.
-        needed: The names of the terms that the run depends on, by the setting that names each.
+        needed: The metrics that `validation_step` must produce, keyed by the setting that requires
+            each metric.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class StepEvaluator(Evaluator):
         )
 
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
-        """Return the metric names from a few samples, or from all if these do not suffice."""
+        """Return the metric names; evaluate all samples only if a few do not give enough names."""
         with self._ranks.fail_together("saving the state of the module"):
             restore = step_layer(self.inputs.model).save_state()
         names = _names_of(self._evaluate(step, is_trial=True))

@@ -94,7 +94,7 @@ class SplitProbe:
             return layer.run(measure, batch, context, abandon).result
 
     def _gradient(self, value: Any) -> Any:
-        """Return partial sums of the gradients of the last parameters, or else zeros."""
+        """Return a few sums that summarize the last parameters' gradients; zeros if unavailable."""
         projections = np.zeros((PARAMETERS, 4))
         if getattr(value, "requires_grad", False) and not self._layer.parameters.gathers_in_passes:
             last = [p for p in self._layer.module.parameters() if p.requires_grad][-PARAMETERS:]
