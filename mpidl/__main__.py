@@ -1,4 +1,4 @@
-"""`python -m mpidl` is `mpidl`."""
+"""Entry point for `python -m mpidl`, which is equivalent to the `mpidl` command."""
 
 import sys
 

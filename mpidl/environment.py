@@ -31,7 +31,7 @@ _JOB_PREFIXES = (
 
 
 def outside_job(*more: str) -> dict[str, str]:
-    """Return the environment without launcher variables, for a subprocess of a rank.
+    """Return a copy of the environment without MPI launcher variables, for use in a subprocess.
 
     Args:
         more: Prefixes of further variables to omit.

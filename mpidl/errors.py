@@ -80,7 +80,7 @@ class MpidlError(Exception):
 
     @property
     def where(self) -> str:
-        """Return the prefix of the printed message. Assigning it also replaces the rank."""
+        """Return the location prefix of the message, with the rank. Assigning replaces both."""
         if self.rank is None:
             return self.location
         return f"rank {self.rank}, {self.location}" if self.location else f"rank {self.rank}"
@@ -278,9 +278,9 @@ def wrap(error: Exception, activity: str) -> MpidlError:
 
 
 def errno_of(error: Exception) -> int:
-    """Return the OS error number of an exception, or 0.
+    """Return the OS error number of an exception, or 0 if it has none.
 
-    HDF5 has it in its text only, and may not raise an OSError.
+    HDF5 errors contain the number only in their message, and are not always an OSError.
     """
     if isinstance(error, OSError) and error.errno:
         return error.errno
@@ -309,7 +309,7 @@ def os_remedy(code: int) -> str:
 def unreadable(
     code: int, where: str, *, file: str | os.PathLike[str] = ""
 ) -> UnreadableError | None:
-    """Return an UnreadableError if `code` means that a file is inaccessible, or else None.
+    """Return an UnreadableError if errno `code` means that a file is inaccessible, otherwise None.
 
     Args:
         code: Error number of the operating system.

@@ -108,7 +108,7 @@ def _read_extras(path: Path) -> dict[str, list[str]]:
 
 
 class _ImportBlocker(threading.local):
-    """An entry of `sys.meta_path` that rejects the modules that the current thread has hidden."""
+    """A `sys.meta_path` finder that blocks the modules that this thread has passed to `hidden`."""
 
     modules: frozenset[str] = frozenset()
 
@@ -123,9 +123,10 @@ _blocker = _ImportBlocker()
 
 @contextmanager
 def hidden(module: str) -> Iterator[None]:
-    """Make imports of `module` fail in this thread, unless it is imported already.
+    """Make imports of `module` fail in this thread, unless it is already imported.
 
-    For packages that import it only for features that mpidl does not use: PyTorch takes seconds.
+    Use this when importing a package that would import `module` only for features that mpidl does
+    not use. Importing PyTorch, for example, takes seconds.
     """
     if _blocker not in sys.meta_path:
         sys.meta_path.insert(0, _blocker)  # never removed: another thread may be iterating the list

@@ -128,7 +128,7 @@ def publish(partial: Path, final: Path) -> None:
 
 
 def publish_new(partial: Path, final: Path) -> bool:
-    """Publish a file only if `final` does not exist, and return whether it was published."""
+    """Rename `partial` to `final` like `publish`, unless `final` exists. Return whether it did."""
     sync(partial)
     try:
         os.link(partial, final)
@@ -285,7 +285,7 @@ def reading(path: Path | str, remedy: str = COPY) -> Iterator[None]:
 
 @contextmanager
 def writing(path: Path | str) -> Iterator[None]:
-    """Convert OS errors raised while writing `path` in this block, also by HDF5, to DataError."""
+    """Convert OS errors to DataError in a `with` block that writes `path`, also through HDF5."""
     try:
         yield
     except (OSError, RuntimeError) as error:

@@ -15,8 +15,10 @@ SOURCES = ("*.h", "cpu/*.[ch]", "cuda/*.cu*", "python/*.c")
 
 
 def find_kernels() -> ModuleSpec | None:
-    """Return the spec of `mpidl._kernels`: an in-place build, or an installed build of the same
-    sources.
+    """Return the module spec of `mpidl._kernels`.
+
+    The spec refers to an in-place build, or to an installed build that was compiled from the same
+    kernel sources.
     """
     sources = Path(__file__).parents[1] / "kernels"
     if any(sources.glob("*.so")):
@@ -36,10 +38,10 @@ def _are_same(sources: Path, other: Path) -> bool:
 
 
 def _spec(folder: Path) -> ModuleSpec:
-    """Return the spec of a namespace package.
+    """Return a module spec that imports `folder` as the namespace package `mpidl._kernels`.
 
-    With an `__init__.py`, the directory would shadow the `kernels` package that transformers
-    imports.
+    The folder has no `__init__.py`, because it would then shadow the unrelated `kernels` package
+    that the transformers library imports.
     """
     spec = ModuleSpec("mpidl._kernels", None, is_package=True)
     spec.submodule_search_locations = [str(folder)]

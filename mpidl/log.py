@@ -34,7 +34,10 @@ _ROUTE: ContextVar[Callable[[str, str], object] | None] = ContextVar("route", de
 
 
 class _Handler(logging.NullHandler):
-    """Prints or routes records. It has no lock: the watchdog logs while other threads hang."""
+    """Prints log records, or passes them to the function set by `route_messages`.
+
+    The handler has no lock, because the watchdog must be able to log while other threads hang.
+    """
 
     def handle(self, record: Any) -> bool:
         label = getattr(record, "label", record.levelname.lower())
@@ -62,7 +65,7 @@ class _Logger:
         self._logger.addHandler(_Handler())
 
     def log(self, level: int, text: str, label: str, *, framed: bool = False) -> None:
-        """Log a message; `framed` prints it between two rules, as errors are under a launcher."""
+        """Log a message. If `framed` is true, print it between two horizontal lines."""
         if level >= self._logger.level:
             extra = {"label": label, "framed": framed}
             name = self._logger.name
@@ -99,7 +102,7 @@ def route_messages(write: Writer | None) -> AbstractContextManager[None]:
 
 
 def route_notes(write: Writer) -> AbstractContextManager[None]:
-    """Like `route_messages`, but without the prefix: for notes that are collected as data."""
+    """Like `route_messages`, but omit the "note: " prefix, for callers that collect the notes."""
     return _setting(_ROUTE, lambda label, text: write(text))
 
 
@@ -109,13 +112,13 @@ def print_messages(*, enabled: bool = True) -> AbstractContextManager[None]:
 
 
 def current_writer() -> Writer:
-    """Return a function that writes a line to where status lines go now."""
+    """Return a function that writes to this thread's current destination for status lines."""
     route = _ROUTE.get()
     return lambda text: route and route("", text)
 
 
 def muted_warnings() -> AbstractContextManager[None]:
-    """Drop this thread's warnings, while repeating work that has already printed them."""
+    """Suppress this thread's warnings in a `with` block, to repeat work without repeating them."""
     return _setting(_WARNINGS_MUTED, True)
 
 
@@ -134,9 +137,10 @@ def print_line(text: str) -> None:
 
 
 def highlight_error(message: str) -> str:
-    """Frame the lines of an error message if a launcher will print its own report below them.
+    """Frame an error message so that it stands out, if a launcher will print a report below it.
 
-    A rank cannot turn that report off without losing its nonzero exit status.
+    The launcher prints its report whenever a rank exits with a nonzero status, and the rank cannot
+    suppress it.
     """
     return _frame(message) if any(name in os.environ for name in _LAUNCHED) else message
 

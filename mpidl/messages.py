@@ -1,7 +1,8 @@
-"""Messages that refer to options and settings, so that each front end can use its own names.
+"""Messages that refer to options and settings, for both the command line and the Python API.
 
-A `MessageText` is a string with the text for the command line. It also keeps the parts that it was
-built from, which `mpidl.api.progress` renders with the argument names of the Python API.
+A `MessageText` is a string whose value is the command-line wording. It also keeps the parts that it
+was built from, so that `mpidl.api.progress` can render the message with the argument names of the
+Python API instead.
 
 Example:
     >>> MessageText("fill the gaps, or add ", Option("--missing", "mean"))
@@ -67,31 +68,31 @@ class MessageText(str):
     parts: Parts
 
     def __new__(cls, *parts: str | Reference) -> Self:
-        """Concatenate strings, references and other messages."""
+        """Concatenate strings, references to options or settings, and other messages."""
         message = super().__new__(cls, "".join(map(str, parts)))
         message.parts = tuple(inner for part in parts for inner in parts_of(part))
         return message
 
     def __add__(self, other: str) -> MessageText:
-        """Append a text, keeping the references."""
+        """Append a string, keeping the references to options and settings."""
         return MessageText(self, other)
 
     def __radd__(self, other: str) -> MessageText:
-        """Prepend a text, keeping the references."""
+        """Prepend a string, keeping the references to options and settings."""
         return MessageText(other, self)
 
 
 def parts_of(text: str | Reference) -> Parts:
-    """Return the plain strings and the references that a text consists of."""
+    """Split a message into its plain strings and its references to options and settings."""
     return text.parts if isinstance(text, MessageText) else (text,)
 
 
 def text_from_parts(parts: Parts) -> str:
-    """Invert `parts_of`. The result is a plain string if there are no references."""
+    """Rebuild a message from the output of `parts_of`; a plain `str` if all parts are strings."""
     message = MessageText(*parts)
     return str(message) if all(isinstance(part, str) for part in parts) else message
 
 
 def render_references(text: str, name: Callable[[Reference], str]) -> str:
-    """Return a text in which each reference is replaced by `name(reference)`."""
+    """Replace each reference to an option or setting in a message with `name(reference)`."""
     return "".join(part if isinstance(part, str) else name(part) for part in parts_of(text))

@@ -73,7 +73,7 @@ class Place:
         return ".".join((*self.path, key))
 
     def inside(self, key: str) -> Place:
-        """Return the place of the subsection `key`."""
+        """Return the `Place` that describes the subsection `key` of this section."""
         return replace(self, path=(*self.path, key))
 
     def error(self, what: str, key: str, *, remedy: str) -> ConfigError:
@@ -82,11 +82,12 @@ class Place:
 
 
 def _setting_error(what: str, name: str, origin: str, remedy: str) -> ConfigError:
-    """Return an error about a setting, or about the option that provided the value.
+    """Return a ConfigError that names a setting, or the command-line option that set its value.
 
     Args:
         name: Dotted name of the setting, or an option of a command.
-        origin: A file, "--set NAME=VALUE", or the option that an importer's setting came from.
+        origin: Source of the value: a file, "--set NAME=VALUE", or the command-line option that set
+            an importer's setting.
     """
     option = next((text for text in (name, origin) if text[:2] == "--" and " " not in text), "")
     setting = "" if option else name
@@ -94,7 +95,7 @@ def _setting_error(what: str, name: str, origin: str, remedy: str) -> ConfigErro
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Base of all sections."""
+    """Base class of settings sections, each of which corresponds to one TOML table."""
 
     # Settings that take effect only with another setting: key -> (other key, its values or SET)
     NEEDS: ClassVar[dict[str, tuple[str, tuple[Any, ...]]]] = {}
@@ -116,7 +117,7 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 
     @classmethod
     def unfold(cls, value: Any) -> Any:
-        """Expand a shorthand value to a dictionary of settings; return others unchanged."""
+        """Expand a shorthand for this section to a dict; return any other value unchanged."""
         return value
 
     @classmethod
@@ -149,7 +150,7 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         """Raise ConfigError if individually valid settings conflict with each other."""
 
     def say_ineffective(self, tree: Mapping[str, Any], place: Place) -> None:
-        """Report the settings in `tree` that have no effect according to `NEEDS`."""
+        """Report settings in `tree` that have no effect because their `NEEDS` condition fails."""
         for key, (other, values) in self.NEEDS.items():
             value = getattr(self, other)
             if key in tree and not (value in values or (values == SET and value)):

@@ -125,9 +125,10 @@ def options_of(implementation: Any) -> type[Section]:
 
 
 class Choice(Section, frozen=True):
-    """A section that selects an implementation and also holds that implementation's options.
+    """A settings section that selects an implementation by name and holds its options.
 
-    An option of a different implementation produces a note, or an error if it is in `EXCLUSIVE`.
+    Setting an option that belongs to a different implementation logs a note. If that implementation
+    lists the option in `EXCLUSIVE`, an error is raised instead.
     """
 
     KEY: ClassVar[str] = "name"
@@ -179,7 +180,7 @@ class Choice(Section, frozen=True):
 
     @classmethod
     def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
-        """Handle a key that the selected implementation lacks, with a note or an error."""
+        """Log a note or raise an error for a key that the selected implementation lacks."""
         setting = place.name(cls.KEY)
         kinds = {other: cls.REGISTRY.options(other) for other in cls.REGISTRY}
         holders = {other: kind for other, kind in kinds.items() if key in kind.keys()}
@@ -199,14 +200,14 @@ class Choice(Section, frozen=True):
             say_ineffective(place, key, setting, name, tuple(holders))
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings, with the implementation's options at the same level."""
+        """Return this section's settings and the implementation's options in one dictionary."""
         tree = super().to_tree()
         options: dict[str, Any] = tree.pop("options")
         return tree | options
 
 
 class Selection(Section, frozen=True):
-    """A section in which each key is an implementation, with its options as a table.
+    """A settings section whose keys select implementations and whose values are their options.
 
     Attributes:
         entries: The options of each selected implementation, by name.

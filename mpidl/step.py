@@ -1,6 +1,7 @@
-"""What a custom `training_step` can ask of its run: the position, and tensors of the global batch.
+"""Functions for a custom `training_step`: query training progress and gather across the batch.
 
-Outside a run these functions act as in one process, so the same class runs in plain PyTorch.
+Outside an mpidl run, these functions behave as in a single process, so the same module class also
+works in plain PyTorch.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ EPOCH_MEAN = "\0"  # prefix of a training term that is reported only as its mean
 
 @dataclass(frozen=True)
 class StepContext:
-    """The position of a call of the user's code in its run. All numbers count from 0.
+    """The step, epoch and batch for which the user's code is being called. Indices start at 0.
 
     Attributes:
         step: Number of finished training steps.
@@ -52,7 +53,7 @@ class StepContext:
 
 @dataclass(frozen=True)
 class DatasetTerm:
-    """A term that an evaluation computes once, from the tensors of all its micro-batches."""
+    """A metric that is computed once per evaluation, from the tensors of all micro-batches."""
 
     function: Callable[..., Any]
     tensors: tuple[Any, ...]
@@ -63,7 +64,7 @@ _active: ContextVar[tuple[StepContext, Gatherer | None]] = ContextVar("step", de
 
 
 def current() -> StepContext:
-    """Return the position in the run; outside a run, zeros."""
+    """Return the current step, epoch and batch as a `StepContext`. Outside a run, these are 0."""
     return _active.get()[0]
 
 
@@ -91,11 +92,12 @@ def gather(tensors: Any) -> Any:
 
 
 def over_dataset(function: Callable[..., Any], *tensors: Any) -> Any:
-    """Return a term for a metric that is not a sum over samples, such as a median or an AUC.
+    """Compute a metric that is not a sum over samples, such as an AUC, over the whole dataset.
 
     Args:
-        function: Takes the tensors, concatenated over the whole validation or test set, and returns
-            a number. In training it takes those of the global batch.
+        function: Computes the metric from the tensors and returns a number. In an evaluation, it
+            receives the tensors concatenated over the whole validation or test set. In training, it
+            receives the tensors concatenated over the global batch.
         tensors: Values of this micro-batch.
     """
     context, gatherer = _active.get()
@@ -106,7 +108,7 @@ def over_dataset(function: Callable[..., Any], *tensors: Any) -> Any:
 
 @contextmanager
 def activate(context: StepContext, gatherer: Gatherer | None = None) -> Iterator[None]:
-    """Set what `current` returns and what `gather` calls within the block. For mpidl itself."""
+    """Make `current` return `context` and `gather` use `gatherer` in a `with` block. Internal."""
     token = _active.set((context, gatherer))
     try:
         yield

@@ -166,13 +166,13 @@ def find_setting(key: str, section: str = "", known: Collection[str] = ()) -> st
 
 
 def setting_hint(setting: str, spelling: str = "") -> str:
-    """Return the remedy that suggests a setting, written as `spelling` if that is given."""
+    """Return a hint that suggests `setting`, written as `spelling` if that is given."""
     difference = f" ({DIFFERENCES[setting]})" if setting in DIFFERENCES else ""
     return f"did you mean {spelling or repr(setting)}?{difference}"
 
 
 def value_hint(setting: str, value: object, choices: Collection[str]) -> str:
-    """Return the remedy that suggests the choice that an invalid value stands for, or ""."""
+    """Return a "did you mean" hint if an invalid value is a synonym of a valid choice, else ""."""
     for choice in choices:
         if _is_listed(str(value), f"{choice} {VALUES.get(setting, {}).get(choice, '')}"):
             note = f" ({_VALUE_NOTES[choice]})" if choice in _VALUE_NOTES else ""

@@ -100,9 +100,10 @@ def cpu_flags() -> frozenset[str]:
 
 
 def supported_levels() -> list[str]:
-    """Return the built instruction-set levels that this processor can run, best first.
+    """Return the instruction-set levels that this processor supports and that have a built library.
 
-    MPIDL_CPU_LEVEL restricts the result to one level, or to none.
+    The best level comes first. If MPIDL_CPU_LEVEL is set, all other levels are excluded, so the
+    result may be empty.
     """
     wanted = environment.CPU_LEVEL.value
     flags = cpu_flags()
@@ -158,7 +159,10 @@ def with_headers(text: str) -> str:
 
 
 def element_types(family: str) -> tuple[str, ...]:
-    """Return the C types that REAL may be in a family. Tensor-core kernels omit double."""
+    """Return the C types for which a CUDA source file can be compiled, as its macro REAL.
+
+    Tensor-core kernels do not support double.
+    """
     short = ("float", "f16", "bf16")
     return short if TENSOR_HEADER in cuda_source(family) else (*short, "double")
 

@@ -278,7 +278,7 @@ class NumpyOps(Ops):
         *,
         accumulate: bool = False,
     ) -> None:
-        """Multiply with mpidl's kernel, whose results do not depend on row or thread count."""
+        """Run mpidl's matmul kernel, whose results do not depend on the row or thread count."""
         kernel = self._products.get(out.dtype)
         if kernel is not None:
             self._configure()

@@ -120,8 +120,9 @@ class Ops(
     def stage(self, host: NDArray[Any], slot: str) -> Array:
         """Copy an input of a step to the device. On a GPU the copy overlaps with earlier kernels.
 
-        Each slot is double-buffered. Kernels that read the result must be launched before the next
-        call with the same slot, and the call after that overwrites the result.
+        `slot` identifies the input, and each slot alternates between two buffers. Launch all
+        kernels that read the result before you call `stage` again with the same slot. The second
+        such call overwrites the result.
         """
         return self.to_device(host)
 

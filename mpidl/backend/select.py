@@ -1,4 +1,4 @@
-"""Select the backend: a working GPU, or else the CPU, with an explanation of the GPU problem."""
+"""Select a working GPU as the backend, or fall back to the CPU and explain why."""
 
 from __future__ import annotations
 
@@ -196,7 +196,8 @@ class ChosenBackend:
         remedy: How the user can fix the problem.
         unused: GPU fast paths that are disabled, each with the reason.
         wastes_gpus: Whether the job has GPUs that stay idle because of the problem.
-        is_expected: Whether the problem needs no message because there is neither CuPy nor a GPU.
+        is_expected: Whether the machine has neither CuPy nor a GPU, so that using the CPU needs no
+            message.
     """
 
     backend: str

@@ -97,7 +97,7 @@ def warps(*sizes: str) -> Cover:
 
 
 def groups(*sizes: str, items: int = 8) -> Cover:
-    """Launch one block per `items` items of the last size."""
+    """Launch one thread block for every `items` items, as counted by the last of `sizes`."""
     return Cover("groups", sizes, items)
 
 
@@ -107,12 +107,15 @@ def blocks(*sizes: str) -> Cover:
 
 
 def packs(*sizes: str) -> Cover:
-    """Launch a loop over the product of `sizes`, with several 16-byte vectors per thread."""
+    """Launch a loop over prod(sizes) elements, each thread handling several 16-byte vectors."""
     return Cover("packs", sizes)
 
 
 def strips(*sizes: str) -> Cover:
-    """Launch one block per 512 bytes of columns, per strip of rows, per segment."""
+    """Launch one thread block for each tile of a (segments, rows, cols) array.
+
+    A tile covers one strip (a range of rows) of one segment, and is 512 bytes wide.
+    """
     return Cover("strips", sizes)
 
 
@@ -122,7 +125,7 @@ def columns(cols: str) -> Cover:
 
 
 def rows(count: str, cols: str, *, held: int = 8) -> Cover:
-    """Launch enough threads per row to keep it in registers, at `held` 16-byte vectors each."""
+    """Launch enough threads to keep each row in registers, `held` 16-byte vectors per thread."""
     return Cover("rows", (count, cols), held)
 
 
@@ -186,7 +189,7 @@ class Kernel:
 
     @cached_property
     def real_position(self) -> int | None:
-        """The index of the array whose dtype selects the kernel, or None for float32."""
+        """The index of the argument whose dtype the kernel is compiled for; None means float32."""
         reals = (i for i, a in enumerate(self.arguments) if a.kind in ("real", "view"))
         return next(reals, None)
 

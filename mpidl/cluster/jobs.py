@@ -165,7 +165,7 @@ def _ask(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | 
 
 
 def _statuses(submission: Submission, states: Mapping[str, JobState] | None) -> Iterator[Status]:
-    """Yield one status per task, using the current job of a chain."""
+    """Yield the status of each task. For a chain of dependent jobs, report the current job."""
     scheduler = SCHEDULERS[submission.scheduler]()
     for task in submission.all_tasks():
         chain = [(job, _state(states, job, task)) for job in submission.jobs(task)]
@@ -181,7 +181,7 @@ def _state(states: Mapping[str, JobState] | None, job: str, task: str) -> JobSta
 
 
 def _current(chain: list[tuple[str, JobState]]) -> tuple[str, JobState]:
-    """Return the running job of a chain, else the next queued job, else the last job."""
+    """Return the running job of a dependency chain, else the next queued job, else the last."""
     for phase in ("running", "waiting"):
         for job, state in chain:
             if state.phase == phase:
@@ -221,10 +221,11 @@ def _status(
 def _look_at_program(
     submission: Submission, task: str, state: JobState
 ) -> tuple[str, RunProgress, JobState, bool]:
-    """Return the run folder, progress, state and completion of a Python script job.
+    """Return (run folder, progress, state, whether it is done) for a job that runs a Python script.
 
-    The recorded exit status overrides the scheduler's state, because the last job of a chain exits
-    successfully if an earlier job has already ended the script.
+    The script's recorded exit status overrides the scheduler's state. In a chain of dependent jobs,
+    the last job exits successfully if the script already ended in an earlier job, even if the
+    script failed.
     """
     status = _tail(submission.notes(task, "status")).strip()
     if state.phase in ("done", "unknown") and status:

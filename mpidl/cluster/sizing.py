@@ -193,7 +193,11 @@ def size_job(
 
 
 def _ranks(cores: int, gpus: int, most: int) -> int:
-    """Return the ranks per node: one per GPU, else a power of two up to `most` based on `cores`."""
+    """Return the default number of ranks per node.
+
+    With GPUs, there is one rank per GPU. Otherwise there is one rank per `RANK_CORES` cores,
+    limited to `most` ranks and rounded down to a power of two.
+    """
     if gpus:
         return gpus
     wanted = min(max(1, cores // RANK_CORES), most)

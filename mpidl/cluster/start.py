@@ -49,7 +49,7 @@ def was_stopped() -> bool:
 
 
 def run_script(path: str) -> None:
-    """Execute a file as the module `__main__`, which stays until Python ends."""
+    """Execute a file as the module `__main__`, and keep that module loaded until Python exits."""
     module = ModuleType("__main__")
     module.__file__ = path
     sys.modules["__main__"] = module

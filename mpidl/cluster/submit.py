@@ -191,7 +191,7 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
 
 
 def _submit_once(plan: PlannedJob, before: Sequence[str], after: str) -> list[str]:
-    """Submit one link of a chain: one job, or one per task if the scheduler has no arrays."""
+    """Submit one job of a dependency chain. Without job arrays, submit one job for each task."""
     scheduler, script = plan.scheduler, plan.submission.script
     tasks = range(plan.submission.tasks)
     groups: list[Sequence[int]] = [[task] for task in tasks] or [()]

@@ -1,6 +1,7 @@
-"""Collective operations, written as schedules of rounds.
+"""Collective operations, each written as a schedule: a sequence of communication rounds.
 
-The same schedule can be executed over MPI, simulated in one process, or costed at any scale.
+The same schedule can be executed over MPI, simulated in one process, or used to predict the run
+time for any number of ranks.
 """
 
 from mpidl.collectives.api import (

@@ -121,7 +121,7 @@ def _links(rank: int, size: int, root: int) -> Iterator[tuple[int, bool, int, in
 
 
 def reduce(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """Reduce to the root along a binomial tree. Other buffers are left with partial results."""
+    """Reduce to the root along a binomial tree. The other ranks are left with partial results."""
     for peer, parent, _, _ in _links(rank, size, root):
         send, receive = ((0, length), NOTHING) if parent else (NOTHING, (0, length))
         yield Exchange(peer, send, peer, receive, True)
@@ -144,9 +144,9 @@ TREE = anywhere(tree)
 
 
 def gather(rank: int, size: int, length: int, root: int = 0) -> Schedule:
-    """Gather block r of each rank r at the root along a binomial tree.
+    """Gather block r of the buffer from each rank r at the root, along a binomial tree.
 
-    The others' buffers hold the blocks of their subtrees.
+    Afterward, the buffer of every other rank holds the blocks of that rank's subtree.
     """
     for peer, parent, first, count in _links(rank, size, root):
         for block in block_ranges(first + root, count, size, length):
@@ -187,9 +187,9 @@ def direct_reduce_scatter(rank: int, size: int, length: int) -> Schedule:
 
 
 def direct(rank: int, size: int, length: int) -> Schedule:
-    """All-reduce by direct reduce-scatter and ring all-gather.
+    """All-reduce by a direct reduce-scatter followed by a ring all-gather.
 
-    As many bytes as the ring, to P - 1 different peers.
+    Each rank sends as many bytes as in a ring all-reduce, but sends them to P - 1 different peers.
     """
     yield from direct_reduce_scatter(rank, size, length)
     yield from ring_all_gather(rank, size, length)
@@ -199,7 +199,7 @@ DIRECT = anywhere(direct)
 
 
 def bruck(rank: int, size: int, length: int) -> Schedule:
-    """All-gather in ceil(log2 P) rounds; each doubles what a rank holds (Bruck et al., 1997)."""
+    """All-gather in ceil(log2 P) rounds that each double a rank's data (Bruck et al., 1997)."""
     gathered = 1
     while gathered < size:
         more = min(gathered, size - gathered)

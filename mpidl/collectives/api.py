@@ -188,7 +188,7 @@ class Window:
         return self.fetch_and_add(rank, offset, 0)
 
     def reset(self, rank: int, offset: int = 0) -> None:
-        """Set one integer of `rank` to 0; no other rank may access it meanwhile."""
+        """Set one integer in the memory of `rank` to 0. No other rank may access it meanwhile."""
         self.fetch_and_add(rank, offset, -self.fetch(rank, offset))
 
     def replace(self, rank: int, values: NDArray[Any]) -> None:
@@ -324,16 +324,16 @@ def broadcast(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Non
 
 
 def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
-    """Copy block r of rank r's `buffer` (n,) into the root's buffer, for every rank r.
+    """Gather in place: copy block r of `buffer` (n,) from each rank r to the root.
 
-    `schedule.block_range` defines the blocks. On other ranks, the rest of the buffer is overwritten
-    with forwarded data.
+    The buffer is split into one block per rank, as defined by `schedule.block_range`. On ranks
+    other than the root, forwarded data overwrites the buffer outside the rank's own block.
     """
     _run_rooted(algorithms.gather, CollectiveCall("gather", buffer, "sum", name), comm, root)
 
 
 def scatter(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Any:
-    """Copy block r of the root's `buffer` (n,) to rank r, and return a view of that block."""
+    """Scatter the root's `buffer` (n,), one block per rank; return a view of this rank's block."""
     _run_rooted(algorithms.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
     return _local_block(buffer, get_group(comm))
 
@@ -371,7 +371,7 @@ def _shares_blocks(buffer: Any, group: Group) -> bool:
 
 
 def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str = "") -> None:
-    """Copy block r of rank r's `buffer` (n,) to every rank, for every rank r.
+    """All-gather in place: `buffer` (n,) has one block per rank, and rank r contributes block r.
 
     Args:
         buffer: (n,) array, changed in place.
@@ -430,7 +430,7 @@ def barrier(*, comm: Ranks) -> None:
 def run_rounds(
     rounds: Iterable[Round], buffer: Any, *, comm: Ranks, what: str, name: str = ""
 ) -> None:
-    """Execute a custom schedule whose rounds overwrite (never reduce) ranges of `buffer`.
+    """Run custom communication rounds that copy, but never reduce, ranges of `buffer`.
 
     Args:
         rounds: This rank's rounds, consumed lazily. The next round is requested while a large

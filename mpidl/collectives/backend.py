@@ -23,7 +23,7 @@ _gpu: int | None = None
 
 
 def create_ops_together(name: str, context: Context, *, tf32: bool = False) -> Ops:
-    """Create the backend on all ranks, with the same fast paths on all GPUs.
+    """Create each rank's backend, with the same optional fast paths on all GPUs. Collective.
 
     Collective.
 

@@ -213,10 +213,11 @@ def _refuse_overflow(value: Any, group: Group, name: str) -> None:
 def overflow(
     value: Any, op: str, group: Group, name: str, *, everywhere: bool = True
 ) -> Iterator[None]:
-    """Wrap a reduction, and check its result with `refuse_overflowed`.
+    """Raise after the `with` block if the float16 reduction of `value` inside it overflowed.
 
     Args:
-        everywhere: Whether all ranks hold the same result. If not, they combine their checks.
+        everywhere: Whether all ranks hold the same result. If False, the ranks communicate to find
+            out whether any result overflowed.
     """
     if value.dtype != FLOAT16 or op in ("min", "max"):
         yield
@@ -235,7 +236,8 @@ def refuse_overflowed(
         value: The (n,) result.
         peak: The largest magnitude of this rank's input.
         op: Reduction, one of `OPERATIONS`.
-        everywhere: Whether all ranks hold the same result. If not, they combine their checks.
+        everywhere: Whether all ranks hold the same result. If False, the ranks communicate to find
+            out whether any result overflowed.
 
     Raises:
         CollectiveError: On every rank.

@@ -83,7 +83,10 @@ class DeviceCollectives:
                     self.communicator.reduce(array[start:stop], op, owner)
 
     def _matches_nccl(self, dtype: np.dtype[Any], op: str, exact: bool) -> bool:
-        """Return whether NCCL's reduction matches mpidl's. Two ranks have only one order."""
+        """Return whether NCCL's built-in reduction gives the result that mpidl requires.
+
+        With two ranks, the order of summation cannot differ.
+        """
         if dtype.num not in TYPES or op == MEAN:
             return False
         return dtype.kind not in "fc" or (
@@ -225,7 +228,10 @@ def _obstacle(ranks: list[nccl.Examined], nodes: tuple[int, ...]) -> str:
 
 
 def _passes_self_test(collectives: DeviceCollectives) -> bool:
-    """Check a known all-reduce. This also connects the GPUs before any graph capture."""
+    """Run an all-reduce with a known result, and return whether the result is correct.
+
+    This also makes NCCL connect the GPUs before any CUDA graph is captured.
+    """
     import cupy
 
     values = cupy.full(collectives.size, collectives.rank + 1.0, np.float32)

@@ -138,7 +138,7 @@ def run(
     """Run an algorithm in place on `call.buffer`, staging device memory if necessary.
 
     Args:
-        call: Description of the operation, for the watchdog and the guard.
+        call: Description of the operation, used by the watchdog and to detect mismatched calls.
         op: Reduction, one of `OPERATIONS`.
         compare: Whether to first check that all ranks make the same call.
     """
@@ -245,9 +245,10 @@ def tag_of_call(host: Any, group: Group) -> int:
 
 
 def _divides(algorithm: Algorithm, dtype: np.dtype[Any], group: Group) -> bool:
-    """Return whether the algorithm performs the division for "mean" itself.
+    """Return whether the algorithm itself divides by the number of ranks when computing a mean.
 
-    The shared-memory round does, as do algorithms that finish an fp16 or bf16 sum in float32.
+    This is true for the shared-memory all-reduce, and for algorithms that complete an fp16 or bf16
+    sum in float32.
     """
     if dtype.kind in "iu":
         return False

@@ -177,7 +177,10 @@ class _Execution:
             self._reduce(receive, values)
 
     def _start(self, step: Exchange) -> None:
-        """Post an exchange and complete the previous one (first, if their ranges overlap)."""
+        """Post an exchange, and complete the previous exchange.
+
+        If the buffer ranges of the two exchanges overlap, the previous exchange is completed first.
+        """
         if self.pending is not None and _depends(step, self.pending[0]):
             self._complete()
         self._round(step.send)

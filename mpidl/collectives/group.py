@@ -41,7 +41,10 @@ class Plan(list[Round]):
 
 
 class PlanCache:
-    """Caches one rank's short schedules, which take longer to generate than a small message."""
+    """Caches this rank's communication schedules, unless they have many rounds.
+
+    Generating a schedule takes longer than sending a small message.
+    """
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank = rank
@@ -197,7 +200,7 @@ class Group(Activity):
         return self._aware
 
     def launched(self, name: str) -> None:
-        """Record for the watchdog the launch of a CUDA graph with this group's collectives."""
+        """Notify the watchdog that a CUDA graph with this group's collectives was launched."""
         if self.queue is not None:
             with self.queueing(CollectiveCall("graph", None, "", name)):
                 pass

@@ -44,7 +44,7 @@ def is_half(dtype: np.dtype[Any]) -> bool:
 
 
 def call_hash(call: CollectiveCall | None) -> int:
-    """Return a 32-bit hash of a call without its buffer, for comparisons and message tags."""
+    """Return a 32-bit hash of a collective call, ignoring its buffer, for checks and MPI tags."""
     return hash_words(call.what, call.op, call.name) if call is not None else 0
 
 

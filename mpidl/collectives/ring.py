@@ -33,12 +33,12 @@ def _circulate(
 
 
 def reduce_scatter(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """Leave the reduced block `rank` on each rank. Other blocks hold partial results."""
+    """Run a ring reduce-scatter. On rank r, block r is the result; other blocks are partial."""
     yield from _circulate(rank, size, length, rank - 1, segment, True)
 
 
 def ring_all_gather(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """Circulate block `rank` of every rank until each rank has all blocks."""
+    """All-gather around the ring: rank r starts with block r and ends with all blocks."""
     yield from _circulate(rank, size, length, rank, segment, False)
 
 
@@ -49,7 +49,7 @@ def ring(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
 
 
 def sealed_ring(rank: int, size: int, length: int) -> Schedule:
-    """Run `ring` with the segment size for encrypted messages within a node."""
+    """Run the ring all-reduce with the segment size that suits encrypted intra-node messages."""
     yield from ring(rank, size, length, SEALED_SEGMENT)
 
 

@@ -40,7 +40,7 @@ class Native(NamedTuple):
 
 
 class Shared(NamedTuple):
-    """One round among the ranks of a node, in shared memory, over buffer[start:stop].
+    """One round in which a node's ranks run a shared-memory collective on buffer[start:stop].
 
     Attributes:
         what: "all_reduce"; "reduce" to the node's first rank (other buffers become undefined);
@@ -87,7 +87,7 @@ class AllReduceAlgorithm:
 def anywhere(
     algorithm: Algorithm, *, half: bool = True, fallback: str = "ring"
 ) -> AllReduceAlgorithm:
-    """Wrap an all-reduce whose schedule does not depend on the rank placement."""
+    """Return an `AllReduceAlgorithm` for a schedule that does not depend on the rank placement."""
     return AllReduceAlgorithm(lambda placement: algorithm, half=half, fallback=fallback)
 
 

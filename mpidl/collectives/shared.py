@@ -55,9 +55,9 @@ class Poll(ctypes.Structure):
 
 @cache
 def _mpi_poll() -> Poll | None:
-    """Return the `Poll` that kernels call without the GIL, or None if it is unavailable.
+    """Return the `Poll` arguments with which C kernels poll MPI, or None if they are unavailable.
 
-    From C, so that nobody waits for Python's lock.
+    The kernels call MPI directly from C, so they never wait for the GIL.
     """
     MPI = mpi.load()
     try:
@@ -73,7 +73,10 @@ FOLDER = _SHARED if _SHARED.is_dir() else Path(tempfile.gettempdir())
 
 
 def has_room(nbytes: int) -> bool:
-    """Return whether `nbytes` of shared memory fit. Writing beyond the space kills a process."""
+    """Return whether `nbytes` of shared memory are available.
+
+    A process that writes to more shared memory than is available gets killed.
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     free = shutil.disk_usage(FOLDER).free
     return nbytes <= (free if limit == resource.RLIM_INFINITY else min(free, limit))
@@ -299,12 +302,12 @@ class SharedNode:
         """Raise CollectiveError on all ranks of the node unless all make the same call.
 
         Args:
-            number: Number below 2^48 that must be the same on all ranks too.
+            number: An additional value, below 2^48, that must also be equal on all ranks.
         """
         self.check(self._kernel(self.node_address, None, number, 1, 0, 0, COMPARE, 0, self.mark))
 
     def check(self, status: int) -> None:
-        """Raise the error of a status that the kernel returned, on all ranks of the node."""
+        """Raise the matching error on all ranks of the node if the kernel's `status` is not 0."""
         if status == 0:
             return
         if status & LOST:

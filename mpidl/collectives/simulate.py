@@ -117,7 +117,7 @@ def _deliver(payload: NDArray[Any], rank: _Rank, step: Exchange, index: int) -> 
 
 
 def _try_together(ranks: Sequence[_Rank], op: str, traffic: Traffic) -> bool:
-    """Run one native or shared-memory round that all of its ranks have reached, if any."""
+    """Run a `Native` or `Shared` round that all its ranks have reached; return whether one ran."""
     for step in {rank.current for rank in ranks if isinstance(rank.current, Native | Shared)}:
         members = list(step.members) if isinstance(step, Shared) else list(range(len(ranks)))
         if any(ranks[member].current != step for member in members):

@@ -107,7 +107,7 @@ def patience() -> float:
 
 @contextmanager
 def bounded() -> Iterator[None]:
-    """Exit the process if the block runs longer than twice the timeout.
+    """Exit the process if the `with` block takes more than twice the watchdog timeout.
 
     Use it around MPI calls that hold the GIL and would therefore block the watchdog thread.
     """
@@ -130,11 +130,11 @@ def _has_completed(group: Activity, count: int) -> bool:
 
 
 class Watchdog(threading.Thread):
-    """Checks for stalled collectives every tenth of the limit, and at least every second.
+    """Thread that checks for stalled collectives ten times per timeout, and at least once a second.
 
-    The thread owns its communicator and all of its state. It only reads the `Activity` records
-    that other threads keep changing, so it reports a collective only if that same collective is
-    still in progress after the other ranks have answered.
+    Only this thread uses its communicator and its state. It reads the `Activity` records while
+    other threads update them. To avoid false alarms, it reports a collective only if that
+    collective is still in progress after the other ranks have replied.
     """
 
     def __init__(

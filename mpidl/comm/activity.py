@@ -49,7 +49,7 @@ class Queued(NamedTuple):
     begun: int
 
     def finish(self) -> None:
-        """Write the end time to the journal, unless the entry has been overwritten."""
+        """Write the collective's end time to its journal entry, unless the entry was reused."""
         if self.entry is not None and self.entry[BEGUN] == self.begun:
             self.entry[ENDED] = monotonic_ns()
 
@@ -193,11 +193,11 @@ class Activity:
         return _Recording(self, call)
 
     def queueing(self, call: CollectiveCall) -> _Recording:
-        """Return a context manager that records `call` until the GPU completes it."""
+        """Return a context manager that marks `call` as in progress until the GPU completes it."""
         return _Queueing(self, call)
 
     def forget(self) -> None:
-        """Stop watching this activity."""
+        """Remove this communicator's record from the records that the watchdog checks."""
         with _lock:
             _activities.discard(self)
 
@@ -300,9 +300,10 @@ def _with_hook(hook: Callable[[str], None], method: Callable[..., Any]) -> Calla
 
 
 def recorded(comm: Any, what: str) -> AbstractContextManager[None]:
-    """Return a context manager that records an operation on a watched communicator.
+    """Return a context manager that records an operation in the `Activity` of `comm`.
 
-    Does nothing on other communicators, or inside another recorded operation.
+    It does nothing if `comm` was not wrapped by `watched`, or if another operation is already being
+    recorded.
     """
     activity: Activity | None = getattr(comm, "activity", None)
     if activity is None or activity.in_progress is not None:

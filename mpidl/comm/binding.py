@@ -112,10 +112,11 @@ def _launcher_cores() -> int:
 def _with_others(
     local_rank: int, allowed: Sequence[tuple[int, ...]]
 ) -> tuple[int, Sequence[tuple[int, ...]]]:
-    """Extend `local_rank` and `allowed` to all ranks of the node if they cover only a subset.
+    """Adjust `local_rank` and `allowed` for ranks on this node that are outside the communicator.
 
-    Ranks outside the communicator, such as those that run a simulation, need cores too. If the
-    launcher bound no rank, all ranks have the same mask. If it did, this rank keeps its mask.
+    Such ranks, which may run a simulation, need cores too. If the launcher did not bind the ranks,
+    all ranks of the node are assumed to have this rank's affinity mask. If the launcher did bind
+    them, this rank keeps its whole mask.
     """
     mask, size, node_rank = allowed[local_rank], launcher.local_size(), launcher.local_rank()
     if size <= len(allowed) or node_rank is None or node_rank >= size:

@@ -83,7 +83,7 @@ class _Rendezvous:
 
     @property
     def knows_best(self) -> bool:
-        """Whether none of the lower tracking ranks has arrived, so this rank reports."""
+        """Whether this rank should report missing ranks: no tracking rank below it has arrived."""
         return not self._called[: min(self.rank, CALLERS)].any()
 
 
@@ -91,8 +91,8 @@ def meet(comm: MPITypes.Intracomm, limit: float) -> None:
     """Block until all ranks of `comm` have called this function.
 
     Args:
-        limit: Seconds after which missing ranks are reported. The job is aborted after `PATIENCE`
-            times as long. 0 skips the wait.
+        limit: Seconds after which missing ranks are reported. The job is aborted after `PATIENCE *
+            limit` seconds. If 0, return without waiting.
     """
     if comm.Get_size() == 1 or not limit:
         return
@@ -173,8 +173,8 @@ class Context:
         local_size: Number of ranks on this node.
         node: Index of this rank's node.
         threads: Number of BLAS and kernel threads of this rank.
-        cores: Core counts of the job's rank that can use the smallest fraction of its allotted
-            cores.
+        cores: Used and allotted core counts of the worst-off rank: the rank that can use the
+            smallest fraction of its allotted cores.
         thread_level: The level of thread support that MPI has granted.
         channel: Which messages are encrypted: "off" (none), "nodes" (between nodes) or "all".
     """
@@ -247,9 +247,9 @@ class Context:
 
     @contextmanager
     def fail_together(self, activity: str) -> Iterator[None]:
-        """Run a block, then raise on all ranks if it raised on any rank. Collective.
+        """Run a `with` block, and raise on all ranks if it raised on any rank. Collective.
 
-        The block itself must not wait for other ranks.
+        The code in the `with` block must not wait for other ranks.
 
         Args:
             activity: Description of the operation ("reading shards"), added to the error message.
@@ -351,10 +351,10 @@ def init(
 
 
 def single_rank() -> Context:
-    """Return a context of this process alone, for work that other ranks need not take part in.
+    """Return a context that contains only this process, for work that needs no other ranks.
 
-    Unlike `init(COMM_SELF)`, it neither becomes the context of the job nor binds the process to
-    cores, so a later `init` still finds all ranks and all their cores.
+    Unlike `init(COMM_SELF)`, this function does not set the job's context and does not bind the
+    process to cores. A later `init` therefore still sees all ranks and all their cores.
     """
     if _context is not None:
         return _context.alone()

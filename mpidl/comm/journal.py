@@ -49,13 +49,13 @@ on_round: RoundListener | None = None
 
 
 def listen(listener: Listener | None) -> None:
-    """Set the callback for finished spans, which runs on the span's thread. None removes it."""
+    """Set the callback that each `Span` calls on its own thread when it ends. None removes it."""
     global _listener
     _listener = listener
 
 
 class Span:
-    """Context manager that reports the duration of a block to the trace listener.
+    """Context manager that times a `with` block and reports it to the callback set by `listen`.
 
     Args:
         thread: Display name of the thread.

@@ -56,13 +56,17 @@ def in_shell_of_srun() -> bool:
 
 
 def read_variable(name: str) -> str:
-    """Return a launcher variable, or "" if it is unset or describes an srun shell."""
+    """Return an environment variable set by the launcher, or "" if it is unset.
+
+    In an interactive shell opened by srun, variables that describe the shell's own job step are
+    treated as unset.
+    """
     value = os.environ.get(name, "")
     return "" if value and name in STEP_VARIABLES and in_shell_of_srun() else value
 
 
 def read_count(names: Iterable[str], default: int) -> int:
-    """Return the leading integer of the first variable that has one ("2(x3)" gives 2)."""
+    """Return the integer at the start of the first variable that has one: "2(x3)" gives 2."""
     matches = (re.match(r"\d{1,9}", read_variable(name)) for name in names)
     return next((int(match.group()) for match in matches if match), default)
 
@@ -94,7 +98,7 @@ def local_rank() -> int | None:
 
 
 def check(size: int, library: str) -> None:
-    """Reject N processes that each run as a singleton MPI job and would all write to one folder.
+    """Raise if MPI started each launched process as a one-rank job; all would share one folder.
 
     Args:
         size: Number of ranks in COMM_WORLD.
@@ -205,7 +209,8 @@ def set_parallel(is_parallel: bool) -> None:
 def missing_launcher_warning() -> str:
     """Return a warning if this process runs without a launcher in a job of several tasks.
 
-    A process that `srun -n 1` or `mpirun -n 1` started is alone on purpose, and gets none.
+    There is no warning after `srun -n 1` or `mpirun -n 1`, because a single process is then
+    intended.
     """
     # SLURM also sets SLURM_PROCID for the batch script itself.
     variables = {*SIZE_VARIABLES, *RANK_VARIABLES} - {"SLURM_PROCID"}

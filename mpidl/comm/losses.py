@@ -31,7 +31,7 @@ def reported() -> bool:
 
 
 def survivable() -> bool:
-    """Return whether fault tolerance is enabled. If so, MPI-IO and windows must not be used."""
+    """Return whether fault tolerance is on, in which case MPI-IO and MPI windows are forbidden."""
     return end_ranks is not None
 
 
@@ -83,7 +83,7 @@ def end_waits() -> None:
 
 
 def allow_waits() -> None:
-    """Stop tracking the revoked communicators and clear `STOP`, before creating new ones."""
+    """Forget the revoked communicators and clear `STOP`, before new communicators are created."""
     for activity in activities():
         activity.forget()
     STOP.value = 0

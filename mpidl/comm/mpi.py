@@ -61,7 +61,7 @@ def set_limit(limit: float | None) -> float:
 
 @contextmanager
 def ends_process(limit: float) -> Iterator[None]:
-    """Dump the stack and exit if the block runs longer than `limit` seconds."""
+    """Dump the stack and exit the process if the `with` block takes more than `limit` seconds."""
     faulthandler.dump_traceback_later(min(limit, LONGEST), exit=True, file=2)
     try:
         yield
@@ -127,10 +127,10 @@ def _find_init_thread(mpi: Any) -> Any:
 
 
 def _watch(begun: threading.Event, limit: float) -> None:
-    """Report missing ranks after `limit` seconds, and exit after `PATIENCE` times as long.
+    """Report missing ranks after `limit` seconds, and exit after `PATIENCE * limit` seconds.
 
-    No messages can be sent before MPI_Init returns. Instead, each waiting process names this thread
-    `MARK`, which other processes on the node read from /proc.
+    No messages can be sent before MPI_Init returns. Instead, each waiting process sets the name of
+    this thread to `MARK`, and the other processes on the node look for that name in /proc.
     """
     with suppress(OSError):  # no Linux
         Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text(MARK)
@@ -145,7 +145,11 @@ def _watch(begun: threading.Event, limit: float) -> None:
 
 
 def _report(limit: float, kind: str) -> None:
-    """Report the missing ranks, from the lowest waiting rank of each affected node or rank 0."""
+    """Log which ranks have not called MPI_Init.
+
+    On each node with missing ranks, only the lowest waiting rank logs. Rank 0 also logs if all
+    missing ranks are on other nodes.
+    """
     this_rank = launcher.rank()
     here = {this_rank: True} | neighbors()
     absent = sorted(rank for rank, waits in here.items() if not waits)
@@ -304,7 +308,10 @@ def meet_at_end(limit: float = math.inf) -> bool:
 
 
 def all_end(limit: float) -> bool:
-    """Call `meet_at_end`, but return False if ranks failed or MPI cannot be finalized."""
+    """Wait up to `limit` seconds for all ranks to exit, and return whether they did.
+
+    Unlike `meet_at_end`, return False if ranks have failed or MPI cannot be finalized.
+    """
     mpi = load()
     if not _finalizes or mpi.Is_finalized():
         return False

@@ -259,7 +259,10 @@ class ErrorRecord(msgspec.Struct, frozen=True):
 
 
 def _encodable(text: str) -> str | Parts:
-    """Return a text with its references, or without them if it contains invalid Unicode."""
+    """Return a message in serializable form, keeping its references to options and settings.
+
+    A message with invalid Unicode is returned as a plain string with those characters escaped.
+    """
     escaped = as_unicode(text)
     return text.parts if isinstance(text, MessageText) and escaped == text else escaped
 

@@ -38,7 +38,7 @@ def is_protected(comm: Any) -> bool:
 
 
 def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
-    """Return `comm` for an MPI operation that cannot be encrypted, if `comm` allows that.
+    """Return `comm` for an MPI operation that cannot be encrypted; raise if `comm` is encrypted.
 
     Args:
         what: Name of the operation, for the error message.

@@ -1,4 +1,4 @@
-"""Stop signals, which a handler records and all ranks act on at the next step.
+"""Handles stop signals: a handler records the signal, and all ranks act on it at the next step.
 
 With `#SBATCH --signal=USR1@120`, SLURM sends SIGUSR1 two minutes before the time limit, and mpirun
 forwards it to every rank. Without a launcher, Ctrl-C also requests a stop, and a second Ctrl-C
@@ -41,14 +41,14 @@ class StopRequest:
         return self._requested
 
     def install(self) -> None:
-        """Install the handlers, including for Ctrl-C unless it is ignored or overridden."""
+        """Install the signal handlers, also for Ctrl-C unless it is ignored or already handled."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         self._install(*[signal.SIGINT] * heeded)
 
     @classmethod
     @contextmanager
     def installed(cls, *more: signal.Signals) -> Iterator[StopRequest]:
-        """Install handlers for `SIGNALS` and `more` for the duration of a block."""
+        """Handle the signals in `SIGNALS` and in `more` for the duration of a `with` block."""
         request = cls()
         request._install(*more)
         try:

@@ -245,7 +245,7 @@ class ThreadDevice:
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Use the saved device and stream in a block, and synchronize on exit."""
+        """Use the saved device and stream inside a `with` block, and synchronize on exit."""
         self._device.use()
         with self._stream:
             yield

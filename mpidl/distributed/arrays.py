@@ -61,7 +61,7 @@ class Taken:
 
 
 def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
-    """Wrap an array that is copied but not reduced, and may therefore be boolean."""
+    """Wrap an array for a collective that only copies data, and so also accepts booleans."""
     array = as_array(given)
     is_bool = getattr(array, "dtype", None) == np.bool_ and not isinstance(array, np.generic)
     return Taken(array.view(np.uint8) if is_bool else array, what, name)

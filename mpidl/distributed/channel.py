@@ -1,9 +1,9 @@
 """Asynchronous operations of a group: a thread runs them in order and fuses small all-reduces.
 
 Handing an operation to another thread costs more than reducing a small array. Queued all-reduces
-are therefore fused into one message, as in Horovod (Sergeev and Del Balso, 2018). The ranks agree
-on how many: each offers the all-reduces of one kind at the head of its queue, and the minimum over
-the ranks is taken.
+are therefore fused into one message, as in Horovod (Sergeev and Del Balso, 2018). All ranks must
+fuse the same number of all-reduces. Each rank counts the compatible all-reduces at the front of its
+queue, and the smallest count of any rank is used.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class Channel:
                 self._finished.wait()
 
     def raise_failed(self) -> None:
-        """Raise the first error whose handle was never waited for."""
+        """Raise the error of the oldest failed operation whose handle was never waited for."""
         for handle in list(self.failed):
             self.failed.pop(handle, None)
             raise _unseen(handle) from handle._error
@@ -244,11 +244,11 @@ class Channel:
         self._finish(batch)
 
     def _reduce_fused(self, reductions: list[Reduction]) -> bool:
-        """Reduce several arrays in one message.
+        """All-reduce several arrays in one message.
 
         Returns:
-            False, with all arrays unchanged, where an infinity of one array could hide that
-            another one overflowed.
+            True on success. False, leaving all arrays unchanged, if a float16 result is not finite:
+            an infinity in one input array could then hide an overflow in another array.
         """
         flats = [reduction.flat for reduction in reductions]
         sizes, first = [flat.size for flat in flats], reductions[0]
@@ -287,9 +287,10 @@ class Channel:
 
 
 def _batch(waiting: deque[Handle | None]) -> list[Handle]:
-    """Return the leading all-reduces of one kind that fit one message and do not overlap.
+    """Return the all-reduces at the front of the queue that can be fused into one message.
 
-    They are of one kind, and do not overlap in memory.
+    They must have the same `Reduction.kind` and fit in the fusion buffer. If any of their arrays
+    overlap in memory, only the first all-reduce is returned.
     """
     batch: list[Handle] = []
     spans: list[tuple[int, int]] = []

@@ -74,7 +74,8 @@ class ProcessGroup:
     Attributes:
         ranks: The members' ranks in the world.
         rank: Rank of this process in the group, -1 if it is not a member.
-        active: (P,) booleans: which ranks of a joinable world had not joined at the last exchange.
+        active: (P,) booleans: True for each rank that had not called `join` when the ranks last
+            announced an operation. Applies to a joinable world group.
     """
 
     def __init__(
@@ -288,7 +289,7 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
 
 
 def group_of_members(members: Sequence[int], name: str) -> ProcessGroup:
-    """Create a group like `new_group`, but collectively among its members only."""
+    """Create a group like `new_group`, except that only the members need to call this function."""
     everyone = world().group().comm
     chosen = everyone.Get_group().Incl(members)
     comm = everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)

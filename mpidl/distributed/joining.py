@@ -1,7 +1,8 @@
-"""Support for uneven data: a rank that runs out calls `join` and contributes identity elements.
+"""Support for uneven inputs: a rank that runs out of data calls `join`.
 
-With `init(joinable=True)`, every all-reduce starts with a small all-gather that announces each
-rank's next operation.
+A rank that has joined keeps taking part in all-reduces, and contributes identity elements such as
+zeros for a sum. With `init(joinable=True)`, every all-reduce starts with a small all-gather in
+which each rank announces its next operation.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
     Meanwhile, the other ranks may call only synchronous all-reduces on the world group.
 
     Args:
-        stand_in: Callback that takes part in each step that other ranks announce with
-            `announce_step`.
+        stand_in: Callback that runs this rank's communication for each training step that the other
+            ranks announce with `announce_step`.
 
     Returns:
         The last rank to join (the highest if several joined last). The same on all ranks.
@@ -55,13 +56,13 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
 
 
 def announce_step(number: int) -> None:
-    """Announce step `number`, so that joined ranks take part through their `stand_in`."""
+    """Announce a training step, so that ranks waiting in `join` run their `stand_in` callback."""
     everyone = world()
     _exchange(everyone, everyone.group(), (STEP, number, 0, 0))
 
 
 def begin_joining(joins: bool) -> None:
-    """Make the world group joinable from now on. Collective.
+    """Allow ranks of the world group to call `join` from now on. Collective.
 
     Args:
         joins: Whether this rank has run out of data.
@@ -74,7 +75,7 @@ def begin_joining(joins: bool) -> None:
 
 
 def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
-    """Announce an all-reduce to joined ranks, and return the number of active ranks.
+    """Announce an all-reduce to ranks waiting in `join`; return how many ranks still have data.
 
     Raises:
         CollectiveError: The array or operation cannot be reduced.
@@ -91,7 +92,7 @@ def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
 
 
 def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
-    """Run an all-reduce to which joined ranks contribute identity elements.
+    """Run an all-reduce in which ranks waiting in `join` contribute identity elements.
 
     Args:
         array: (n,), changed in place.

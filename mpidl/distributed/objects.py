@@ -177,7 +177,7 @@ def _taken(array: Any, name: str) -> Taken | CollectiveError:
 
 
 def _kind(entry: Taken | CollectiveError) -> Kind:
-    """Return an entry's shape, dtype and error, for comparison among ranks."""
+    """Return the shape, dtype and validation error of an array, so that ranks can compare them."""
     if isinstance(entry, CollectiveError):
         return "no usable array", "", ErrorRecord.of(entry)
     return str(tuple(entry.view.shape)), str(entry.flat.dtype), None

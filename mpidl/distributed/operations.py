@@ -69,7 +69,7 @@ def all_reduce(
 
 
 def _joinable(group: ProcessGroup, async_op: bool) -> bool:
-    """Return whether the group is joinable, in which case `async_op` is rejected."""
+    """Return whether the group allows `join`. Such a group rejects asynchronous all-reduces."""
     if group.joinable and async_op:
         raise CollectiveError(
             "asynchronous all-reduce is not supported with joinable=True",

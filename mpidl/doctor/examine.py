@@ -194,7 +194,7 @@ def check_mpirun(library: vendor.MpiVersion) -> Finding:
 
 
 def check_launcher(library: str) -> list[Finding]:
-    """Report the batch system, and whether the ranks that it starts can connect.
+    """Report the batch scheduler, and whether processes that it launches can form one MPI job.
 
     Args:
         library: Version string of the MPI library, or empty if the probe failed.

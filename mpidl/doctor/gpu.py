@@ -31,7 +31,7 @@ def _examine(device: int) -> list[Finding]:
 
 
 def describe(verdict: GpuVerdict) -> list[Finding]:
-    """Convert self-test results to report lines. Passing kernels share one line."""
+    """Convert self-test results to report lines, with a single line for all kernels that passed."""
     kernels = [trial for trial in verdict.findings if trial.name.startswith("kernel ")]
     sound = [trial for trial in kernels if not trial.reason]
     agree = f"{len(sound)} of {len(kernels)} agree with plain NumPy"

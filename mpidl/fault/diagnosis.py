@@ -1,4 +1,4 @@
-"""Infers why a job ended from its ranks' flight records. Uses no files and no MPI."""
+"""Infers why a job ended from its ranks' flight recorder data, without file access or MPI."""
 
 from __future__ import annotations
 
@@ -101,13 +101,13 @@ def _ended(last: Event) -> Verdict:
 
 
 def _took_part(suspect: Flight, waits: Flight) -> bool:
-    """Return whether a rank has entered the collective that rank `waits` is blocked in."""
+    """Return whether rank `suspect` has entered the collective in which rank `waits` is blocked."""
     call = waits.call
     if call is None:
         return False
 
     def begun(flight: Flight) -> int:
-        """How many such collectives in this step."""
+        """Count a rank's collectives with the same name, size and step as the blocked call."""
         wanted = call.what, call.nbytes, call.step
         return sum((each.what, each.nbytes, each.step) == wanted for each in flight.collectives)
 
@@ -115,7 +115,10 @@ def _took_part(suspect: Flight, waits: Flight) -> bool:
 
 
 def _killed(flights: Sequence[Flight]) -> list[Flight]:
-    """Return the ranks that left no end record, if other ranks left one or received SIGTERM."""
+    """Return the ranks that were killed, which neither recorded their end nor received SIGTERM.
+
+    If that is true of every rank, return an empty list.
+    """
     notified = [flight for flight in flights if flight.end or signal.SIGTERM in flight.signals]
     silent = [flight for flight in flights if flight not in notified]
     return silent if notified else []
@@ -132,7 +135,7 @@ def _frozen(flights: Sequence[Flight], newest: float, late: float = LATE) -> lis
 
 
 def _behind(flights: Sequence[Flight], newest: float, late: float) -> list[Flight]:
-    """Return the ranks that are outside any collective while others have long been waiting."""
+    """Return the ranks that are not in a collective while others have long been waiting in one."""
     waiting = [flight for flight in flights if flight.call and newest - flight.call.begun > late]
     absent = [flight for flight in flights if not flight.call and newest - flight.last.time > late]
     return absent if waiting else []
@@ -148,7 +151,11 @@ def _error(flight: Flight, flights: Sequence[Flight]) -> Verdict:
 
 
 def _failed_in(flight: Flight) -> Event:
-    """Return the phase in which an error arose; it is raised only in a later collective."""
+    """Return the training phase in which a rank's error originated.
+
+    An error is raised only in a later collective, so the "reduce" and "update" phases are skipped
+    in favor of the preceding phase of the same step.
+    """
     later = ("reduce", "update")
     if flight.last.phase not in later:
         return flight.last
@@ -160,7 +167,7 @@ def _failed_in(flight: Flight) -> Event:
 def _blame(
     what: str, blamed: Sequence[Flight], flights: Sequence[Flight], then: float = math.inf
 ) -> Verdict:
-    """Return the verdict that attributes the failure to `blamed`, as of time `then`."""
+    """Return a verdict that names the ranks `blamed` as the cause of a failure at time `then`."""
     last = min((flight.phase_at(then) for flight in blamed), key=lambda event: event.time)
     did = {
         "killed": "ended without a message (killed, out of memory, or its node was lost)",

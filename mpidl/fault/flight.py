@@ -118,7 +118,7 @@ PATIENCE = 1.0  # seconds within which a live rank updates its heartbeat, even u
 
 @dataclass(frozen=True)
 class Event:
-    """The start of a phase on one rank.
+    """The moment at which a rank entered a training phase, such as the forward pass.
 
     Attributes:
         time: Seconds since 1970, by the clock of rank 0 when the job started.
@@ -297,9 +297,10 @@ def read_all(folder: Path) -> list[Flight]:
 
 
 def delay(ranks: int, nodes: int) -> float:
-    """Return the interval in seconds at which ranks flush their records for other nodes.
+    """Return how often ranks flush their flight records so that other nodes can read them.
 
-    It is 0 on a single node, and grows with the number of ranks to limit file server load.
+    The interval is in seconds. It is 0 on a single node, and grows with the number of ranks to
+    limit the load on the file server.
     """
     return max(2.0, ranks / 100) if nodes > 1 else 0.0
 
@@ -307,8 +308,8 @@ def delay(ranks: int, nodes: int) -> float:
 def look(folder: Path) -> tuple[list[Flight], bool]:
     """Return a job's flight records and whether the job is still running.
 
-    The job counts as running if any heartbeat changes during a short wait, so no clocks are
-    compared.
+    The job counts as running if any rank's heartbeat changes during a short wait. This avoids
+    comparing the clocks of different nodes.
     """
     first = flights = read_all(folder)
     deadline = time.monotonic() + PATIENCE

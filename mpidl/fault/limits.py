@@ -1,8 +1,8 @@
-"""Adaptive watchdog timeouts for each part of a run.
+"""Adaptive watchdog timeouts for the parts of a run, such as set-up, a step or an evaluation.
 
-A single timeout is either too short for an hour-long evaluation or lets a job with short steps hang
-for a long time. Each part's timeout is therefore derived from its longest duration so far, which is
-saved in the run folder for resumed jobs.
+A single timeout would either be too short for an hour-long evaluation, or let a job with short
+steps hang for a long time. The timeout of each part is therefore derived from the longest time that
+this part has taken so far. These times are saved in the run folder for resumed jobs.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Limits:
         self._begun = clock()
 
     def entered(self, phase: str, step: int) -> None:
-        """Record the duration of the part that ends when `phase` starts."""
+        """Record how long the preceding step, evaluation, etc. took when `phase` starts."""
         if phase in WITHIN:
             return
         if phase == "read":
@@ -76,14 +76,15 @@ class Limits:
         self.part, self._begun = part, now
 
     def allowed(self) -> float:
-        """Return the timeout of the current part in seconds."""
+        """Return the timeout in seconds for the current activity, such as a training step."""
         seen = self.longest[self.part]
         return max(FLOORS[self.part], min(FACTOR * seen, seen + MORE))
 
     def least(self) -> float:
-        """Return the lower bound in seconds that applies even if the user sets a shorter timeout.
+        """Return the minimum timeout in seconds, which overrides a shorter timeout set by the user.
 
-        During set-up, one rank may have much more data to verify than the others.
+        A minimum is needed during set-up, when one rank may have much more data to verify than the
+        others.
         """
         return FLOORS["setup"] if self.part == "setup" else 0.0
 
@@ -124,7 +125,7 @@ def _allowed() -> float:
 
 
 def least() -> float:
-    """Return `Limits.least` of the current run, or 0 if there is none."""
+    """Return the current run's minimum timeout in seconds (`Limits.least`), or 0 without a run."""
     return _current.least() if _current is not None else 0.0
 
 

@@ -29,8 +29,8 @@ class Member(msgspec.Struct, frozen=True):
         process: Rank in `MPI.COMM_WORLD`, which never changes.
         rank: Rank among the training processes; -1 for a spare.
         pid: Process ID on its node.
-        place: Initial training rank, inherited from the replaced process for a former spare; -1 for
-            a spare.
+        place: The training rank that this process had at the start; -1 for a spare. A spare that
+            replaces a failed process inherits the value of that process.
     """
 
     process: int
@@ -137,7 +137,7 @@ class Pool:
 
     Args:
         fits: Function that returns how many of n ranks can train together; 0 if none.
-        patience: Function that returns the seconds that ranks may take to regroup after a failure.
+        patience: Function that returns how many seconds ranks may take to regroup after a failure.
 
     Attributes:
         comm: Communicator of all surviving ranks.

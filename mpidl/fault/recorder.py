@@ -114,7 +114,7 @@ class Recorder:
         place[2] = code
 
     def _add_time(self, now: float) -> None:
-        """Add the time since the last phase began to that phase."""
+        """Add the time elapsed in the most recent phase to that phase's total."""
         if count := self._count[0]:
             at = AT_RING + (count - 1) % KEPT * LENGTH
             begun, _, code = flight.PHASE.unpack_from(self._memory, at)
@@ -141,7 +141,7 @@ class Recorder:
         flight.COUNT.pack_into(self._memory, flight.AT_MEMORY, used)
 
     def _watchdog_reports(self, text: str, causes: Sequence[int]) -> None:
-        """Dump this rank's stacks on a watchdog timeout, and record any report."""
+        """Dump the stacks after a watchdog timeout, and record any `text` as the exit reason."""
         self._stacks.write()
         if text:
             self.end("watchdog", text, causes)
@@ -199,7 +199,11 @@ def _terminate(number: int, frame: FrameType | None) -> None:
 
 
 def _map(path: Path) -> Any:
-    """Create and map a zeroed file. Its blocks are reserved, or a full disk would cause SIGBUS."""
+    """Create a zero-filled file and memory-map it.
+
+    The disk space is preallocated, because writing to the mapping on a full disk would cause
+    SIGBUS.
+    """
     path.write_bytes(bytes(flight.SIZE))
     reserve(path, flight.SIZE)
     with path.open("rb+") as file:

@@ -147,10 +147,10 @@ class Monitor(threading.Thread):
             return True
 
     def _look_for_missing(self) -> None:
-        """Kill ranks that have not reacted to a failure within the timeout.
+        """Kill ranks that have not reacted to a rank failure within the timeout.
 
-        Other ranks on the same node kill such a rank. A hung rank that is alone on its node kills
-        itself; if it is stopped and cannot, the job is aborted.
+        An unresponsive rank is killed by the other ranks on its node. If it is alone on its node,
+        it kills itself. If it cannot do so because its process is stopped, the job is aborted.
         """
         late = time.monotonic() - self._since - self._ranks.patience()
         if late < 0:
@@ -198,14 +198,15 @@ class SurvivableWork(Protocol[T_co]):
     """Collective work that can continue after some ranks fail."""
 
     def fits(self, ranks: int) -> int:
-        """Return how many of `ranks` ranks can do the work, or 0. The rest become spares."""
+        """Return how many of the available `ranks` can be used, or 0. The rest become spares."""
 
     def patience(self) -> float:
         """Return the seconds that ranks may need to detect a failure."""
 
     def rescue(self, everyone: Context, training: list[int]) -> None:
-        """After a failure and before `train`, save the state of ranks that stop training.
-        Collective.
+        """Save the state of the ranks that will stop training. Collective.
+
+        This method is called after a rank failure and before `train`.
 
         Args:
             everyone: All surviving ranks, including spares.

@@ -177,7 +177,7 @@ def read_history(path: Path) -> History:
 
 
 def _repeat(records: list[dict[str, Any]], resume: dict[str, Any]) -> Repeat:
-    """Return the work that was logged after the step at which the run resumed."""
+    """Return the work lost at a resume: the steps logged beyond the checkpoint that was loaded."""
     start, newest = resume["step"], records[-1] if records else resume
     timed = [record for record in records if type(record.get("seconds")) in (int, float)]
     until = [record["seconds"] for record in timed if record["step"] <= start]
@@ -201,8 +201,9 @@ def find_final_test(records: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """Return the records of a metrics.jsonl file in order, with the latest record of repeated
-    steps.
+    """Return the records of a metrics.jsonl file in order.
+
+    If a step was repeated after a resume, only its latest record is returned.
     """
     return read_history(path).records
 

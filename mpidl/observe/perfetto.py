@@ -102,9 +102,10 @@ class _Line:
 
 
 class _Events:
-    """Encodes event packets without their timestamps, with interned names.
+    """Encodes event packets without their timestamps, replacing repeated names with ids.
 
-    All ranks wait while tens of events per step are encoded, so identical packets are cached.
+    Identical packets are cached for speed: each step has tens of events, and all ranks wait while
+    the events are encoded.
 
     Args:
         process: The process id, which is also used as the packet sequence id.

@@ -222,7 +222,7 @@ def _nines(share: Any) -> Any:
 
 
 def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Plot the loss over time, samples and bytes, and the staleness, for `mpidl compare`."""
+    """Plot the results of `mpidl compare`: loss against time, samples and bytes, and staleness."""
     figure, axes = subplots(2, 2, size=(12, 8))
     *by_cost, staleness = axes.flat
     split = name_split(record for row in rows for record in row["records"])

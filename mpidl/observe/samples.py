@@ -77,7 +77,7 @@ def _numbers(fields: Mapping[str, Field], arrays: Arrays, index: int) -> str:
 
 
 def _rows(name: str, field: Field, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any]]:
-    """Return the plot rows of a field as (label, values, drawing function)."""
+    """Return (label, values, drawing function) for each row of subplots of a dataset field."""
     while array.ndim > 2 and array.shape[-1] == 1:
         array = array[..., 0]
     if array.ndim == 1 or array[0].size == 1:
@@ -97,7 +97,7 @@ def _rows(name: str, field: Field, array: NDArray[Any]) -> list[tuple[str, NDArr
 
 
 def _slices(name: str, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any]]:
-    """Return rows for the first channels, using the middle slice of a volume."""
+    """Return a row of subplots for each of the first channels. A volume shows its middle slice."""
     channels = array.shape[-1] <= FEW
     while array.ndim > (4 if channels else 3):
         middle = array.shape[1] // 2

@@ -23,7 +23,8 @@ class Machine:
         node_gb_s: Rate of a single message inside a node.
         memory_gb_s: Aggregate bandwidth of all messages within a node, which share the memory bus.
         reduce_gb_s: Rate of adding one buffer to another while all ranks of the node do so.
-        shared_latency_us: Latency of a shared-memory all-reduce, per doubling of its ranks.
+        shared_latency_us: Latency that a shared-memory all-reduce gains each time the number of
+            ranks doubles.
         shared_gb_s: Bandwidth of a shared-memory all-reduce: buffer size divided by time.
         gflops: Matmul throughput of one rank in GFLOP/s, while all ranks of its node compute.
         wait_us: Extra time of a collective within a node after a compute phase, spent waiting for
@@ -73,11 +74,12 @@ class Machine:
         return tuple(rank // self.ranks_per_node for rank in range(size))
 
     def thinning(self, node: int, other: int) -> float:
-        """Return the factor by which oversubscription slows messages from `node` to `other`.
+        """Return the factor by which oversubscription slows messages from `node` to node `other`.
 
-        The factor assumes that all nodes of a switch send equally far. In a ring only one node per
-        switch uses the uplink and gets full bandwidth, so the first node, whose neighbor is on the
-        same switch, is representative.
+        The model assumes that all nodes on a switch send over the same distance. A ring is an
+        exception: only one node per switch uses the uplink, so it gets the full bandwidth. The
+        first node also gets the full bandwidth, because its neighbor is on the same switch, so
+        evaluating the first node is correct for a ring too.
         """
         apart = node // self.nodes_per_switch != other // self.nodes_per_switch
         return self.oversubscription if apart else 1.0

@@ -119,7 +119,7 @@ def measure_gflops() -> float:
 
 
 def _count_cores(group: Group, ranks: int) -> int:
-    """Return the smallest core count of any node if it is below `ranks`, otherwise 0."""
+    """Return the core count of the smallest node, or 0 if every node has at least `ranks` cores."""
     allowed = objects.allgather(group.comm, binding.allowed_cores(), tuple[int, ...])
     every = (
         (node, core) for node, cores in zip(group.nodes, allowed, strict=True) for core in cores

@@ -60,7 +60,7 @@ class Links:
         return self.sizes[axis] > self._machines[axis].ranks_per_node
 
     def waiting(self, axis: str) -> float:
-        """Return the seconds spent waiting for the last rank of an axis to reach a collective."""
+        """Return the seconds spent waiting for a mesh axis's last rank to reach a collective."""
         return self._wait * (self.sizes[axis] - 1)
 
     def seconds(self, axis: str, kind: Kind, elements: int, itemsize: int = 4) -> float:
@@ -287,10 +287,11 @@ class _Plan:
         return 0 < self.machine.cores_per_node < ranks
 
     def _compute(self, stage: Stage) -> tuple[float, float]:
-        """Return the compute time of the forward and of the backward pass of one micro-batch.
+        """Return the compute times of one micro-batch's forward pass and backward pass.
 
         Both passes read the parameters. The backward pass also writes the gradients and adds them
-        to the accumulator. `reduce_seconds` covers three sweeps over memory.
+        to the accumulator. The time of one sweep over memory is taken as a third of
+        `reduce_seconds`, because a reduction makes three sweeps.
         """
         ranks = self.mesh.data * self.mesh.model
         slower = 1 + self.job.spread * expected_slowest(ranks)
@@ -302,7 +303,7 @@ class _Plan:
         return slower * forward, slower * backward
 
     def _communication(self, stage: Stage) -> tuple[float, float]:
-        """Return the communication time within the forward and within the backward pass."""
+        """Return the layers' communication times in the forward pass and in the backward pass."""
         forward = sum(message.forward * self._exchange(message) for message in stage.messages)
         return forward, sum(
             message.backward * self._exchange(message) for message in stage.messages
@@ -344,16 +345,17 @@ class _Plan:
         )
 
     def _sums(self, stage: Stage) -> Iterator[tuple[str, int]]:
-        """Yield each axis with the number of gradient elements all-reduced along it per step."""
+        """Yield each mesh axis with the gradient elements all-reduced along it per step."""
         yield "sequence", stage.parameters
         yield "expert", stage.parameters - stage.own_experts
         yield "data", stage.parameters
 
     def _gradients(self, stage: Stage) -> float:
-        """Return the gradient communication time that the last backward pass does not hide.
+        """Return the gradient communication time that does not overlap with the last backward pass.
 
-        Within a node the cores do the copying, so nothing is hidden. Tied parameters add two
-        messages: values to the copy, and gradients back.
+        Within a node there is no overlap, because the cores that compute also copy the data. Tied
+        parameters add two messages: the owning stage sends their values to the stage that holds a
+        copy, and receives the gradients of that copy.
         """
         seconds = {axis: self.links.seconds(axis, "sum", n) for axis, n in self._sums(stage)}
         hidden = self._compute(stage)[1] if self.links.leaves_node("data") else 0.0
@@ -388,7 +390,7 @@ class _Plan:
         return max(per_stage, key=lambda memory: memory.total)
 
     def _sent(self) -> dict[str, float]:
-        """Return the bytes per axis of the stage that sends the most."""
+        """Return the bytes sent along each mesh axis by the pipeline stage that sends the most."""
         every = []
         for number, stage in enumerate(self.stages):
             sent = dict.fromkeys(vars(self.mesh), 0.0)

@@ -67,7 +67,7 @@ def _columns(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _gathered(layer: Any, shape: Shape) -> LayerMessage:
-    """Count the all-gather of the output, whose last shard is padded to full size."""
+    """Describe the all-gather of a layer's sharded output; the last shard is padded."""
     size, ranks = layer.size, layer.group.size
     elements = math.prod(layer.output_shape(shape)) // size * ranks * -(-size // ranks)
     return LayerMessage("tensor", "gather", elements, int(not layer.leaves_apart), 0)
@@ -86,7 +86,10 @@ def _experts(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _ring(layer: Any, shape: Shape) -> LayerMessage:
-    """Count ring attention's keys and values. Their gradients need one more hop."""
+    """Describe the messages in which ring attention passes keys and values between ranks.
+
+    In the backward pass, the gradients of the keys and values travel one additional hop.
+    """
     if not isinstance(layer.attention, RingAttention):
         return LayerMessage("sequence", "pass", 0, 0, 0)
     size = layer.attention.group.size
@@ -95,7 +98,7 @@ def _ring(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _halo(layer: Any, shape: Shape) -> LayerMessage:
-    """Count the halo rows sent to each neighbor, which do not shrink with the shard."""
+    """Describe a layer's halo exchange, whose size does not depend on the size of the shard."""
     ways = int(layer.before > 0) + int(layer.behind > 0)
     rows = (layer.before + layer.behind) / max(ways, 1)
     elements = rows * math.prod(shape[1:]) * layer.group.size
@@ -111,7 +114,10 @@ def _group_norm(layer: Any, shape: Shape) -> LayerMessage:
 
 
 def _modes(layer: Any, shape: Shape) -> LayerMessage:
-    """Count the complex modes. The first axis of a 2-D field also has negative frequencies."""
+    """Describe the all-reduce of a spectral layer's complex Fourier modes.
+
+    For 2-D inputs, the first axis has negative frequencies too, which doubles the number of modes.
+    """
     kept = layer.modes if len(shape) == 2 else 2 * layer.modes**2
     return LayerMessage("sequence", "sum", 2 * kept * shape[-1] * layer.group.size, 1, 1)
 
@@ -168,7 +174,7 @@ def messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
 
 @dataclass(frozen=True)
 class Blueprint:
-    """A description of a model from which fresh layers can be built.
+    """A model description from which new instances of the model's layers can be built.
 
     Attributes:
         make: Returns new layers on every call, because partitioning modifies them.
@@ -223,7 +229,7 @@ class Divider:
         self._cuts: dict[int, list[range]] = {}  # by number of stages
 
     def stages(self, mesh: Mesh) -> list[Stage]:
-        """Return the work of the first rank of each stage, which has the largest shard.
+        """Return the work of each pipeline stage on its first rank, which has the largest shard.
 
         Raises:
             ConfigError: The model cannot be partitioned over this mesh.
@@ -240,7 +246,7 @@ class Divider:
         return [_stage(layers, declared, shapes, part, division.samples) for part in parts]
 
     def _cut(self, count: int) -> list[range]:
-        """Return the layer ranges of `count` stages, using FLOP counts instead of timings."""
+        """Return the layer ranges of `count` pipeline stages, balanced by FLOPs, not timings."""
         if count not in self._cuts:
             blueprint = self.blueprint
             config, shape, layers = blueprint.config, blueprint.shape, blueprint.make()

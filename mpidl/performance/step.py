@@ -208,7 +208,7 @@ def plan_unequal_step(
 
 
 def rank_counts(first: int, last: int) -> list[int]:
-    """Return `first`, its doublings below `last`, and `last`."""
+    """Return the rank counts `first`, 2 * `first`, 4 * `first`, ..., ending with `last`."""
     counts = []
     while first < last:
         counts.append(first)

@@ -41,9 +41,9 @@ def measure_sizes(group: Group, largest: int) -> list[tuple[int, dict[str, float
 
 
 def fastest_by_size(rows: list[tuple[int, dict[str, float]]]) -> list[tuple[int, str]]:
-    """Return [(minimum bytes, algorithm)] in ascending order of size.
+    """Return the fastest algorithm by message size, as ascending (minimum bytes, algorithm) pairs.
 
-    In a near tie, the algorithm of the next smaller size is kept.
+    The algorithm chosen for the previous size is kept if it is almost as fast as the fastest.
     """
     table: list[tuple[int, str]] = []
     for nbytes, times in rows:

@@ -26,7 +26,7 @@ DASHES = ("", "7 3", "2 3", "9 3 2 3")
 
 
 def draw_run(facts: RunFacts) -> Iterator[str]:
-    """Draw the loss, the metric, the terms of a custom step, the learning rate and the speed."""
+    """Draw charts of the loss, metric, learning rate, speed, and a custom step's logged values."""
     for name in dict.fromkeys(("loss", facts.metric, *facts.terms)):
         steps, tests = facts.of_kind("step", name), facts.of_kind("evaluation", name)
         lines = [
@@ -57,7 +57,7 @@ def _line(
 
 
 def _best(facts: RunFacts, name: str) -> Mark | None:
-    """Return the mark of the best evaluation, if that evaluation has the metric `name`."""
+    """Return the chart marker for the best evaluation, or None if it lacks the metric `name`."""
     if facts.best is None or not is_plain_number(facts.best.get(name)):
         return None
     value = facts.best[name] * (100 if is_share(name) else 1)
@@ -67,7 +67,7 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
 
 
 def draw_comparison(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
-    """Draw the validation loss and metric of several runs, or training values if there are none.
+    """Draw the validation loss and metric of several runs, falling back to training values.
 
     Args:
         runs: The runs, best first. Only the first `MOST_RUNS` get a color.

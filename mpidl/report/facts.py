@@ -1,4 +1,4 @@
-"""Read the settings, metrics and timings of a run, even if it is running or was killed."""
+"""Read the settings, metrics and timings of a run, including one that is active or was killed."""
 
 from __future__ import annotations
 
@@ -307,7 +307,7 @@ class RunFacts:
     data: Mapping[str, Manifest] = field(default_factory=dict)
 
     def of_kind(self, kind: str, *names: str) -> list[Record]:
-        """Return the records of a kind that have a finite value for each of `names`."""
+        """Return the records of type `kind` that have a finite value for each key in `names`."""
         if (kind, names) not in self._cache:
             matching = [record for record in self.records if record["kind"] == kind]
             for name in names:
@@ -327,17 +327,17 @@ class RunFacts:
 
     @property
     def is_custom(self) -> bool:
-        """Return whether the run has a custom step, as far as its checkpoint shows."""
+        """Return whether the run's checkpoint shows that it uses a custom `training_step`."""
         return self.meta is not None and self.meta.inputs.get("task") == "custom"
 
     @property
     def has_module_optimizers(self) -> bool:
-        """Return whether `configure_optimizers` takes the place of `[optim]`."""
+        """Return whether the module's `configure_optimizers` replaces the `[optim]` settings."""
         return self.meta is not None and "rate.torch" in self.meta.shared
 
     @property
     def terms(self) -> list[str]:
-        """Return the names of the terms of a custom step, and of the metrics of callbacks."""
+        """Return the names of the values logged by a custom `training_step` or by callbacks."""
         kinds = ("step", "evaluation", "callback") if self.is_custom else ("callback",)
         records = (record for record in self.records if record["kind"] in kinds)
         names = {name for record in records for name in record}

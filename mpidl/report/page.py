@@ -50,7 +50,10 @@ def changed_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _defaults(chosen: Mapping[str, str], wanted: Collection[str] = ()) -> dict[str, Any]:
-    """Return the default settings given the choices in `chosen`, limited to `wanted` if set."""
+    """Return the default value of each setting, given that the settings in `chosen` are applied.
+
+    If `wanted` is not empty, only the settings that it names are returned.
+    """
     tree: dict[str, dict[str, Any]] = {"data": {"train": "data"}}
     for name, value in chosen.items():
         section, _, key = name.partition(".")

@@ -91,7 +91,7 @@ def spark(values: Sequence[float], width: int) -> str:
 
 
 def _ranks(status: RunStatus, width: int, room: int) -> Any:
-    """Return a table of the `room` ranks with the longest compute time."""
+    """Return a table of the ranks with the longest compute time, limited to `room` ranks."""
     table = load_extra("rich.table", "a live screen").Table(box=None, pad_edge=False)
     wide = width >= WIDE
     names = ["rank", "step", "phase", "compute", "memory", "node"]
@@ -172,7 +172,7 @@ def _keys() -> Iterator[Callable[[float], str]]:
 
 
 def _sleep(seconds: float) -> str:
-    """Wait without reading a key, if stdin is not a terminal."""
+    """Sleep instead of waiting for a key press; used when stdin is not a terminal."""
     time.sleep(seconds)
     return ""
 

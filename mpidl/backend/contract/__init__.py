@@ -1,1 +1,1 @@
-"""The backend operations by family, implemented on top of the kernel table."""
+"""The backend operations, grouped by topic. They call the kernels of `mpidl.backend.table`."""

@@ -35,7 +35,7 @@ class AugmentOps(Launcher):
             x: (n, d, h, w, c), uint8 or the dtype of `out`.
             out: (n, od, oh, ow, c), floating point.
             g: An `augment_geometry` record with the ranges of the random transforms.
-            fill: Output value outside the sample, for edges of kind EDGE_FILL.
+            fill: Value for output pixels outside the sample, if the edge mode is EDGE_FILL.
         """
         name = "augment_gather_u8" if x.dtype == np.uint8 else "augment_gather"
         self.launch(name, x, out, *drawn, g, scale, shift, fill)
@@ -45,7 +45,8 @@ class AugmentOps(Launcher):
 
         Args:
             x: (n, od, oh, ow, c). A component u is stored as u * scale + shift.
-            vectors: (pairs, 2) int64 channel indices of the components along h and along w.
+            vectors: (pairs, 2) int64. For each vector field, the channels that hold its h and w
+                components.
             g: The geometry that was passed to `augment_gather`.
         """
         samples, seed, epoch = drawn
@@ -97,7 +98,7 @@ class AugmentOps(Launcher):
 
         Args:
             x: (n, ..., c) normalized images.
-            black: The normalized value of a raw 0.
+            black: The value that a raw pixel value of 0 has after normalization.
             spreads: Ranges for brightness, contrast and saturation. Each factor is drawn uniformly
                 from [1 - spread, 1 + spread].
         """

@@ -45,7 +45,7 @@ class Launcher(ABC):
         """
 
     def include(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a Python function, and add the call to the current recording if there is one.
+        """Call a Python function. If `Ops.record` is recording, also record the call for replay.
 
         Args:
             function: Function that reads or modifies arrays of this backend.
@@ -124,11 +124,12 @@ class PointwiseOps(Launcher):
     def dropout(self, x: Array, out: Array, keep: float, drawn: Array, stream: int) -> None:
         """Compute out = x / keep with probability `keep`, else 0 (Srivastava et al., 2014).
 
-        The backward pass is the same call on the gradient. The mask depends only on (element, seed,
-        step, stream + part), through Philox4x32-10 (Salmon et al., 2011).
+        For the backward pass, call this method again with the gradient as x. The mask is generated
+        by Philox4x32-10 (Salmon et al., 2011) and depends only on the element index, `drawn` and
+        `stream`.
 
         Args:
-            drawn: (3,) int64: seed, step, part.
+            drawn: (3,) int64: the seed, the step number, and an offset that is added to `stream`.
             stream: Random stream id, different for each layer of a model.
         """
         self.launch("dropout", x, out, x.size, keep, drawn, stream)
@@ -150,7 +151,8 @@ class DenseOps(PointwiseOps):
 
     Attributes:
         fused_activations: Activations that `dense_activated` fuses into the matmul.
-        fused_gradients: Activations whose backward `matmul_back` can fuse into the matmul.
+        fused_gradients: Activations whose backward pass can be fused into the matmul by
+            `matmul_back`.
         factor_types: 16-bit dtypes to which matmul operands can be rounded while activations and
             parameters stay float32; see `rounding`.
         matrix_modes: Fourier transforms that keep at most this many modes per axis are computed as
@@ -264,7 +266,7 @@ class DenseOps(PointwiseOps):
 
         Args:
             matrix: (m, n) operand of several matmuls.
-            others: Size of the third dimension of these matmuls.
+            others: The matmul dimension that `matrix` does not have: p in (m, n) @ (n, p).
         """
         return matrix
 

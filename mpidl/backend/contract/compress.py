@@ -1,8 +1,9 @@
-"""Gradient compression: packing gradients into packets and unpacking them.
+"""Gradient compression: packing gradients into compressed buffers ("packets") and unpacking them.
 
-Full-size arrays (n,) are float32 on the backend. Packets, indices and their values are host arrays,
-so a GPU copies only compressed data to the host. All backends produce bitwise identical packets,
-except that the NumPy fallback uses other random numbers and breaks ties differently.
+Uncompressed arrays (n,) are float32 and are stored on the backend's device. Packets and the top-k
+indices and values are host arrays, so a GPU copies only compressed data to the host. All backends
+produce bitwise identical packets, except that the NumPy fallback uses different random numbers and
+breaks ties differently.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ class CompressOps(Launcher):
     """
 
     def int8_pack(self, x: Array, block: int, seed: int, scales: HostArray, q: HostArray) -> None:
-        """Quantize x to q (n,) int8 and scales (blocks,) float32, with stochastic rounding.
+        """Quantize x to int8 with stochastic rounding, using one scale per `block` elements.
 
-        A block with a non-finite value gets a NaN scale.
+        The outputs are q (n,) int8 and scales (blocks,) float32. A block that contains a non-finite
+        value gets a NaN scale.
         """
         self._pack(
             lambda s, codes: self.launch(
@@ -41,15 +43,16 @@ class CompressOps(Launcher):
     def int8_unpack(
         self, scales: HostArray, q: HostArray, block: int, y: Array, sign: int = 0
     ) -> None:
-        """Dequantize q into y, or add sign times the result to y if sign is not 0."""
+        """Dequantize q. If sign is 0, store the result in y; otherwise add sign * result to y."""
         given = self._unpack(scales, q.view(np.uint8))
         self.launch("int8_unpack", *given, y, y.size, block, scales.size, sign)
 
     def sign_pack(self, x: Array, block: int, scales: HostArray, bits: HostArray) -> None:
-        """Compress x to sign bits (n / 8,) uint8 and scales (blocks,) float32, the mean |x| per
-        block.
+        """Compress x to one sign bit per element and one scale per `block` elements.
 
-        A bit is 1 if the element is not negative. The lowest bit comes first.
+        The outputs are bits (n / 8,) uint8 and scales (blocks,) float32. A scale is the mean of |x|
+        over its block. A bit is 1 if the element is not negative. The lowest bit of a byte comes
+        first.
         """
         self._pack(
             lambda s, codes: self.launch(
@@ -62,7 +65,7 @@ class CompressOps(Launcher):
     def sign_unpack(
         self, scales: HostArray, bits: HostArray, block: int, y: Array, sign: int = 0
     ) -> None:
-        """Expand sign bits into y, or add sign times the result to y if sign is not 0."""
+        """Decode sign bits. If sign is 0, store the result in y; otherwise y += sign * result."""
         given = self._unpack(scales, bits)
         self.launch("sign_unpack", *given, y, y.size, block, scales.size, bits.size, sign)
 
@@ -99,8 +102,9 @@ class CompressOps(Launcher):
     def topk_pack(self, index: HostArray, value: HostArray, packet: HostArray) -> None:
         """Encode ascending indices (k,) and their values in `packet` (2, room) uint16.
 
-        The packet holds index deltas minus one and bfloat16 values. A delta that exceeds 16 bits is
-        split by filler entries with value zero. Unused entries are zero.
+        For each entry, the packet stores the distance from the previous index minus one, and the
+        value as bfloat16. A distance that does not fit in 16 bits is bridged by filler entries
+        whose value is zero. Unused entries are zero.
         """
         self.launch("topk_pack", index, value, packet, index.size, packet.shape[1])
 
@@ -119,14 +123,14 @@ class CompressOps(Launcher):
         self.launch("half_pack", x, out.view(np.uint16), x.size, int(out.dtype == BFLOAT16))
 
     def half_unpack(self, half: HostArray, y: Array, sign: int = 0) -> None:
-        """Convert `half` (n,) into y, or add sign * half to y if sign is not 0."""
+        """Convert `half` (n,) to float32: y = half if sign is 0, otherwise y += sign * half."""
         is_bfloat16 = int(half.dtype == BFLOAT16)
         self.launch("half_unpack", half.view(np.uint16), y, y.size, is_bfloat16, sign)
 
     def _pack(self, kernel: Callable[[Array, Array], None], *packet: HostArray) -> None:
-        """Run a kernel that writes the two parts of a packet."""
+        """Call `kernel` to fill the two host arrays that make up a compressed packet."""
         kernel(*packet)
 
     def _unpack(self, *packet: HostArray) -> tuple[Array, ...]:
-        """Return the parts of a packet in memory that kernels can read."""
+        """Make the host arrays of a compressed packet accessible to kernels, and return them."""
         return packet

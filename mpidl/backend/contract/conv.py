@@ -196,9 +196,11 @@ class ConvOps(DenseOps):
     def maxpool2d_backward(
         self, dy: Array, x: Array, y: Array, out: Array, k: int, *, relu: bool
     ) -> None:
-        """Route dy to the first maximum of each window in out (n, h, w, c), and zero the rest.
+        """Compute the input gradient of `maxpool2d_forward` into out (n, h, w, c).
 
-        With `relu`, also apply the backward of the ReLU that produced x.
+        Each element of dy goes to the position of the first maximum in its pooling window. All
+        other positions get zero. If `relu` is true, also apply the backward pass of the ReLU that
+        produced x.
         """
         self.launch("maxpool2d_backward", dy, x, y, out, _tiles(x, k), int(relu))
 
@@ -214,7 +216,7 @@ class ConvOps(DenseOps):
         self.launch("maxpool_forward", x, out, place, g.record(len(x)))
 
     def maxpool_backward(self, dy: Array, place: Array, out: Array, g: PoolGeometry) -> None:
-        """Accumulate each dy at the position of its maximum in out (n, h, w, c)."""
+        """Compute the input gradient out (n, h, w, c), adding dy at the argmax indices `place`."""
         self.launch("maxpool_backward", dy, place, out, g.record(len(dy)))
 
     def avgpool_forward(self, x: Array, out: Array, g: PoolGeometry) -> None:

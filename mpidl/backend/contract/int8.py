@@ -19,14 +19,14 @@ MOST_INPUTS = 1 << 16  # this many products of up to 255 * 127 fit an int32 sum
 
 @dataclass(frozen=True)
 class Int8Weights:
-    """A (k, cols) weight matrix in the kernels' layout, zero-padded to whole panels.
+    """A (k, cols) int8 weight matrix, stored as zero-padded panels of 32 columns each.
 
     Attributes:
-        panels: int8 (panels, groups, 32, 4).
+        panels: int8 (panels, groups, 32, 4), where a group is 4 consecutive inputs.
         base: int32 (panels * 32): -128 times the sums of the columns.
         scales: float32 (panels * 32): the quantization scale of each column.
-        k: Inputs.
-        cols: Outputs.
+        k: Number of input features.
+        cols: Number of output features.
         runs: Number of separately padded input ranges; see `pack_int8`.
     """
 
@@ -58,7 +58,8 @@ def pack_int8(numbers: NDArray[np.int8], scales: NDArray[np.float32], runs: int 
         numbers: (k, cols), from -127 to 127.
         scales: (cols).
         runs: Number of equal, contiguous memory ranges that make up the k inputs: 1 for a dense
-            layer, `ConvGeometry.runs` for a convolution. Each is padded to whole groups.
+            layer, `ConvGeometry.runs` for a convolution. Each range is padded to a multiple of 4
+            inputs.
     """
     k, cols = numbers.shape
     run, panels = k // runs, -(-cols // COLUMNS)

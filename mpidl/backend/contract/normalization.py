@@ -92,9 +92,9 @@ class NormOps(Launcher):
     def segment_dots(
         self, dy: Array, x: Array, y: Array | None, mean: Array, sum_dy: Array, sum_dyx: Array
     ) -> None:
-        """Compute sum_dy, sum_dyx (segments, cols) = sums of dy and of dy * (x - mean).
+        """Sum dy and dy * (x - mean) over the rows, into sum_dy and sum_dyx (segments, cols).
 
-        With y, dy is first set to 0 where y <= 0, in place.
+        If the ReLU output y is given, dy is first set to 0 in place wherever y <= 0.
         """
         self.launch("segment_dots", dy, x, y, mean, sum_dy, sum_dyx, *x.shape)
 
@@ -111,7 +111,7 @@ class ChannelNorm:
     """The arguments and saved state of one forward and backward pass of batch norm.
 
     Attributes:
-        weight: (cols,), like bias, running_mean and running_var.
+        weight: (cols,) scale. bias, running_mean and running_var have the same shape.
         space: Workspace allocator, called with a name, shape and dtype.
         reduce: In-place all-reduce of a float64 array, for synchronized batch norm. If None,
             statistics are local to this rank.
@@ -174,14 +174,14 @@ class BatchNormOps(NormOps):
 
         Args:
             norm: The object that was passed to the forward pass.
-            dy: Output gradient, shaped like x. If there is an addend, dy is overwritten with its
-                gradient.
+            dy: Output gradient, shaped like x. If `norm.addend` (a residual) is set, dy is
+                overwritten with the gradient of that residual.
             x: (1, rows, cols).
             out: Output of the forward pass.
             gradients: Overwritten with the gradients of weight and bias, (cols,) each.
             to_input: Whether to compute the gradient of x.
-            dx: Destination of the gradient of x. None means dy, which requires that there is no
-                addend.
+            dx: Output array for the gradient of x. If None, the gradient overwrites dy, which is
+                allowed only if `norm.addend` is not set.
         """
         mean, rstd, weight, count, center, train = norm.kept
         sum_dy = norm.space("sum_dy", center.shape, center.dtype)
@@ -256,7 +256,7 @@ class GroupNormPass:
     """The arguments and saved state of one forward and backward pass of group norm.
 
     Attributes:
-        weight: (channels,), like bias.
+        weight: (channels,) scale. bias has the same shape.
         groups: Number of channel groups.
         space: Workspace allocator, called with a name, shape and dtype.
         ranks: Number of ranks over which the positions of each sample are evenly sharded.
@@ -335,7 +335,7 @@ class GroupNormOps(NormOps):
         self.segment_dx(dy, x, scale, tilt, level, dy)
 
     def _sample_moments(self, norm: GroupNormPass, x: Array) -> tuple[Pair, int]:
-        """Return (mean, m2) per sample and channel, and the position count."""
+        """Return each sample's per-channel (mean, sum of squared deviations) and position count."""
         mean, m2 = norm.pair("mean", "m2", x)
         self.segment_moments(x, mean, m2)
         rows = x.shape[1]

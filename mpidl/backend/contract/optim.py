@@ -18,13 +18,21 @@ StepRate = float | Array
 
 
 def rate_of(lr: StepRate) -> float | Array:
-    """Return the learning rate in `lr`, as a float or a one-element device array."""
+    """Return the learning rate from `lr`, as a float or a one-element device array.
+
+    `lr` is either a number or a control array, which holds the scalars of one optimizer step in GPU
+    memory.
+    """
     at = codes("CONTROL")["rate"]
     return lr if isinstance(lr, float | int) else lr[at : at + 1]
 
 
 def scale_rate(lr: StepRate, factor: float) -> StepRate:
-    """Return `lr` with its learning rate multiplied by `factor`. A control array is copied."""
+    """Return `lr` with its learning rate multiplied by `factor`.
+
+    If `lr` is a control array (the scalars of an optimizer step in GPU memory), a modified copy is
+    returned.
+    """
     if isinstance(lr, float | int):
         return lr * factor
     scaled = lr.copy()
@@ -122,28 +130,29 @@ class OptimOps(Launcher):
         weight_decay: float,
         step: int,
     ) -> None:
-        """Write the AdamW update, not yet scaled by the learning rate, to `out`, and advance m and
-        v.
+        """Update the moments m and v, and write the AdamW update direction to `out`.
 
-        `lr` is used only on a GPU, where a control array can skip the update.
+        The direction is not multiplied by the learning rate. `lr` is used only on a GPU, where it
+        may be an array of step scalars with a flag that skips the update.
         """
         numbers = (beta1, beta2, eps, weight_decay, 1 - beta1**step, 1 - beta2**step)
         self.launch("adam_direction", p, g, m, v, out, p.size, *numbers)
 
     def sparse_sgd(self, p: Array, g: Array, lr: float) -> None:
-        """Compute p -= lr * g, writing only elements with a nonzero gradient (on a CPU, blocks of
-        16).
+        """Compute p -= lr * g, without writing to elements whose gradient is zero.
+
+        A CPU skips elements only in blocks of 16.
         """
         self.launch("sparse_sgd", p, g, p.size, lr)
 
     def descend(self, p: Array, step: Array, lr: StepRate) -> None:
-        """Compute p -= step, unless `lr` is a GPU control array that skips the update."""
+        """Compute p -= step, unless `lr` is a GPU array of step scalars with the skip flag set."""
         self.xp.subtract(p, step, out=p)
 
     def slot_squares(self, x: Array, slots: Slots, out: Array) -> None:
-        """Compute out (slots, float64) = sums of squares of the ranges of x."""
+        """Compute the sum of squares of x over each index range in `slots`, into out (float64)."""
         self.launch("slot_squares", x, slots.starts, slots.stops, out, slots.count)
 
     def slot_scale(self, x: Array, slots: Slots, factors: Array) -> None:
-        """Multiply the ranges of x by factors (slots, float64)."""
+        """Multiply each index range `slots` of x by its entry in the float64 array `factors`."""
         self.launch("slot_scale", x, slots.starts, slots.stops, factors, slots.count)

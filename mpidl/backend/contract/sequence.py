@@ -149,7 +149,8 @@ class SequenceOps(Launcher):
         """Compute one step of an LSTM cell (Hochreiter and Schmidhuber, 1997).
 
         Args:
-            gates: (n, 4 hidden): i, f, g, o, from pre-activations to activations, in place.
+            gates: (n, 4 hidden) pre-activations of the gates i, f, g, o. Overwritten with the
+                activations.
             c_before: (n, hidden) previous cell state.
             c: Cell state, overwritten.
             h: Hidden state, overwritten.

@@ -34,7 +34,7 @@ class Tiling(NamedTuple):
 def tiling(
     rows: int, cols: int, depth: int, copies: int, *, exact: bool = False, each: int = 1
 ) -> Tiling:
-    """Choose the widest tiles that keep the device busy, and use split-K if there are too few.
+    """Choose the widest tiles that keep the GPU busy; use split-K if there are too few tiles.
 
     Args:
         rows: Rows of the result.

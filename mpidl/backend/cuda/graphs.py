@@ -76,7 +76,7 @@ class Graphs:
                 gc.enable()
 
     def _retire(self, pool: Any) -> None:
-        """Free the pool of a dropped graph. Pools that still hold live arrays are retried later."""
+        """Free a destroyed graph's memory pool, or retry later if its arrays are still in use."""
         self._retired.append(pool)
         if self._recording:
             return

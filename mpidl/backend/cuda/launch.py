@@ -51,7 +51,10 @@ class KernelLauncher:
 
     @cached_property
     def tickets(self) -> Any:
-        """Block counters that are 0 between kernels. Kernels using them must not overlap."""
+        """Device counters with which a kernel counts its thread blocks.
+
+        The counters are 0 between launches, so kernels that use them must not run concurrently.
+        """
         return cp.zeros(TICKETS, np.uint32)
 
     def __call__(self, name: str, *args: Any) -> None:
@@ -203,7 +206,7 @@ def _picker(positions: list[int]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]
 
 
 def _fix(arguments: tuple[Argument, ...], args: tuple[Any, ...]) -> Iterator[tuple[int, Any]]:
-    """Yield the position and CuPy value of each null pointer, struct, size and code."""
+    """Yield (position, CuPy value) for each argument that is None, a struct or an integer."""
     for position, (argument, arg) in enumerate(zip(arguments, args, strict=True)):
         if arg is None:
             yield position, np.uint64(0)

@@ -166,7 +166,7 @@ class DeviceGroupNormOps(GroupNormOps):
         slopes: Pair | None,
         strips: int,
     ) -> None:
-        """Compute the parameter gradients, and b and c for `segment_dx`, from partial sums."""
+        """Turn partial sums into parameter gradients and the coefficients b, c of `segment_dx`."""
         samples, rows, cols = x.shape
         count = samples * norm.groups
         warps = (count if slopes else 0) + (8 * -(-cols // 32) if gradients else 0)

@@ -36,7 +36,12 @@ class Pieces(Slots):
 
 
 class DeviceOptimOps(OptimOps):
-    """Optimizer operations whose `lr` may be a control array in device memory."""
+    """Optimizer operations on a GPU.
+
+    The argument `lr` may be a number or a control array. A control array holds the scalars of one
+    step in device memory: the learning rate, the gradient scale, the bias corrections, and a flag
+    that skips the update.
+    """
 
     @abstractmethod
     def stage(self, host: NDArray[Any], slot: str) -> Array: ...
@@ -163,7 +168,7 @@ class DeviceOptimOps(OptimOps):
         self.launch("step_control", *arrays, beta1, beta2, interval)
 
     def _control(self, lr: StepRate, fix1: float = 1.0, fix2: float = 1.0) -> Array:
-        """Return `lr` as a control array, building one if `lr` is a number."""
+        """Return a device array of step scalars: `lr` itself, or a new one if `lr` is a number."""
         if not isinstance(lr, float | int):
             return lr
         control = np.zeros(_CONTROL["size"])

@@ -47,10 +47,11 @@ class Numbers:
 
 
 class PinnedStaging:
-    """Copies inputs to the device on a separate stream, double-buffered per slot.
+    """Copies inputs to the device on a separate stream, alternating between two buffers per input.
 
-    A buffer is refilled only after the kernels that were queued before the slot's previous `send`
-    have finished, so the copy can overlap with the most recent launches.
+    Each input is identified by its `slot`. Before a buffer is refilled, the copy waits only for
+    kernels that were queued before the previous `send` to that slot. The copy can therefore overlap
+    with kernels that were launched later.
     """
 
     def __init__(self) -> None:

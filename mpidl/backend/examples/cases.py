@@ -323,7 +323,7 @@ def slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def control(k: int) -> np.ndarray:
-    """Return a control array that applies the update, or skips it if k is a multiple of 3."""
+    """Return the scalars of an optimizer step; the update is skipped if k is a multiple of 3."""
     return np.array([k % 3 > 0, 0.5, 0.01, 0.3, 0.4])
 
 

@@ -68,7 +68,10 @@ def gap(wanted: NDArray[Any], got: NDArray[Any], dtype: Any) -> float:
 
 
 def try_kernel(ops: Any, name: str, dtype: Any, draw: Draw) -> float:
-    """Run a kernel on example arguments and return its `gap` from NumPy. Above 1 is a failure."""
+    """Run a kernel on example arguments and return its error against the NumPy reference.
+
+    The error is a multiple of the rounding tolerance, so a value above 1 is a failure.
+    """
     *sizes, seed = draw
     args = CASES[name](np.random.default_rng(seed), *sizes)
     device = on_device(ops, name, args, dtype)

@@ -58,7 +58,7 @@ Operation = Callable[[ExampleInputs, int], Work]
 
 
 def product(make: ExampleInputs, size: int) -> Work:
-    """Build the three matmuls of a dense layer, which cover all operand layouts."""
+    """Return a test workload with a dense layer's three matmuls, covering all operand layouts."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
     x, w, dy = make.normal(rows, inputs), make.normal(inputs, outputs), make.normal(rows, outputs)
     b = make.normal(outputs, dtype=accumulator(make.dtype))
@@ -74,7 +74,7 @@ def product(make: ExampleInputs, size: int) -> Work:
 
 
 def rounded_product(make: ExampleInputs, size: int) -> Work:
-    """Build a TF32 matmul whose operands are exact in a 10-bit mantissa."""
+    """Return a test workload with a TF32 matmul whose operands need no rounding."""
     a, b = (make.normal(64 * size, 64 * size, dtype=np.float16) for _ in range(2))
     a, b = a.astype(np.float32), b.astype(np.float32)
     out, ops = make.ops.xp.empty((64 * size, 64 * size), np.float32), make.ops
@@ -88,7 +88,7 @@ def rounded_product(make: ExampleInputs, size: int) -> Work:
 
 
 def exchange(make: ExampleInputs, size: int) -> Work:
-    """Build an NCCL all-reduce over the GPUs of this machine."""
+    """Return a test workload that runs an NCCL all-reduce over the GPUs of this machine."""
     x, ranks = make.normal(1000 * size, dtype=np.float32), 4
 
     def work() -> Sequence[Any]:
@@ -98,7 +98,7 @@ def exchange(make: ExampleInputs, size: int) -> Work:
 
 
 def dense(make: ExampleInputs, size: int) -> Work:
-    """Build the forward and backward pass of dense layers with fused bias and activation."""
+    """Return a test workload that runs fused dense layers forward and backward."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
     x, w, b = make.normal(rows, inputs), make.normal(inputs, outputs), make.normal(outputs)
     # No sum is so close to 0 that rounding decides whether the ReLU lets its gradient pass
@@ -135,7 +135,10 @@ def _gradient(
 
 
 def convolution(make: ExampleInputs, size: int) -> Work:
-    """Build two 3x3 convolutions with backward: one with many pixels, one with many channels."""
+    """Return a test workload that runs two 3x3 convolutions forward and backward.
+
+    One convolution has many pixels, and the other has many channels.
+    """
     few = min(size, 8)
     works = [
         _convolve(make, 2 * size, 7 * few, 8 * few),
@@ -160,7 +163,7 @@ def _convolve(make: ExampleInputs, images: int, side: int, channels: int) -> Wor
 
 
 def batch_norm(make: ExampleInputs, size: int) -> Work:
-    """Build batch norm with ReLU and its backward, with and without a residual."""
+    """Return a test workload for batch norm + ReLU and its backward, with and without residual."""
     works = [_normalize(make, 2000 * size, added=added) for added in (False, True)]
     return lambda: [result for work in works for result in work()]
 
@@ -189,7 +192,7 @@ def _normalize(make: ExampleInputs, rows: int, *, added: bool) -> Work:
 
 
 def group_norm(make: ExampleInputs, size: int) -> Work:
-    """Build group norm with ReLU and its backward."""
+    """Return a test workload that runs group norm with ReLU forward and backward."""
     samples, rows, cols, space = 3 * size, 500, 48, make.ops.workspace()
     shape = samples, rows, cols
     # No output is so close to 0 that rounding decides whether the ReLU lets its gradient pass
@@ -208,7 +211,7 @@ def group_norm(make: ExampleInputs, size: int) -> Work:
 
 
 def field_loss(make: ExampleInputs, size: int) -> Work:
-    """Build a relative L2 loss over a few large fields."""
+    """Return a test workload that computes the relative L2 loss of a few large samples."""
     count = 200_000 * size
     x, target = make.normal(2, count), make.normal(2, count, dtype=accumulator(make.dtype))
     loss, dx = make.sums(2), make.empty(2, count)
@@ -221,7 +224,7 @@ def field_loss(make: ExampleInputs, size: int) -> Work:
 
 
 def caching(make: ExampleInputs, size: int) -> Work:
-    """Build a write of keys and values to a floating-point KV cache."""
+    """Return a test workload that writes keys and values to a floating-point KV cache."""
     x, at = make.normal(40 * size, 3, 2, 32), make.ops.to_device(np.arange(40 * size)[::-1].copy())
     keys, values = (make.empty(40 * size, 1, 2, 32) for _ in range(2))
     cache = CacheView(keys, values, at)
@@ -234,7 +237,7 @@ def caching(make: ExampleInputs, size: int) -> Work:
 
 
 def attention(make: ExampleInputs, size: int) -> Work:
-    """Build the forward and backward pass of causal attention."""
+    """Return a test workload that runs causal attention forward and backward."""
     tokens, heads, dim = 40 * size, 2, 64
     shape = min(size, 8), tokens, heads, dim
     q, k, v, dout = (make.normal(*shape) for _ in range(4))
@@ -250,7 +253,7 @@ def attention(make: ExampleInputs, size: int) -> Work:
 
 
 def transform(make: ExampleInputs, size: int) -> Work:
-    """Build a real 2-D FFT and its inverse, as used by `SpectralConv`."""
+    """Return a test workload that runs a real 2-D FFT and its inverse, as `SpectralConv` does."""
     x, fft = make.normal(2, 12 * size, 10 * size, 3, dtype=np.float32), make.ops.xp.fft
 
     def work() -> Sequence[Any]:
@@ -261,7 +264,7 @@ def transform(make: ExampleInputs, size: int) -> Work:
 
 
 def few_modes(make: ExampleInputs, size: int) -> Work:
-    """Build a low-pass filter that keeps the lowest Fourier modes of real images."""
+    """Return a test workload that keeps only the lowest Fourier modes of real images."""
     modes, x = 4, make.normal(2, 12 * size, 10 * size, 3, dtype=np.float32)
     y, fft, space = make.ops.xp.empty_like(x), make.ops.xp.fft, make.ops.workspace()
     waves = Waves(make.ops, x.shape[1:3], modes, np.float32)
@@ -280,7 +283,7 @@ def few_modes(make: ExampleInputs, size: int) -> Work:
 
 
 def largest(make: ExampleInputs, size: int) -> Work:
-    """Build top-k selection, packing and unpacking of a gradient."""
+    """Return a test workload that selects, packs and unpacks the top-k elements of a gradient."""
     x, y = (make.normal(3000 * size, dtype=np.float32) for _ in range(2))
 
     def work() -> Sequence[Any]:
@@ -294,7 +297,7 @@ def largest(make: ExampleInputs, size: int) -> Work:
 
 
 def whole_sum(make: ExampleInputs, size: int) -> Work:
-    """Build whole-array sums that span many thread blocks."""
+    """Return a test workload that sums arrays large enough to need many thread blocks."""
     x, sums = make.normal(30_000 * size, dtype=np.float32), make.sums(2)
     pixels = make.ops.to_device(np.arange(20_000 * size, dtype=np.uint8))
 
@@ -307,7 +310,7 @@ def whole_sum(make: ExampleInputs, size: int) -> Work:
 
 
 def rounding(make: ExampleInputs, size: int) -> Work:
-    """Build the conversion of master weights to their 16-bit copy."""
+    """Return a test workload that converts master weights to their 16-bit copy."""
     x, y = make.normal(3000 * size, dtype=accumulator(make.dtype)), make.empty(3000 * size)
 
     def work() -> Sequence[Any]:
@@ -321,7 +324,7 @@ def rounding(make: ExampleInputs, size: int) -> Work:
 
 
 def graph(make: ExampleInputs, size: int) -> Work:
-    """Build a CUDA graph that is captured once and replayed on changed inputs."""
+    """Return a test workload that captures a CUDA graph and replays it on changed inputs."""
     x, w = make.normal(32 * size, 32), make.normal(32, 32)
     h, y = make.empty(32 * size, 32), make.empty(32 * size, 32)
 

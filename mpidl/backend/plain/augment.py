@@ -31,7 +31,7 @@ def _below(words: NDArray[np.uint64], count: int) -> Indices:
 def _place(
     g: Any, samples: Indices, seed: int, epoch: int
 ) -> tuple[list[Indices], Indices, Indices, Indices]:
-    """Return the random shifts of d, h and w, and the flags for swap h/w, flip h and flip w."""
+    """Return each sample's random shifts along d, h and w, and its transpose and flip flags."""
     move = _draw(samples, seed, epoch, _MOVE)
     shifts = [
         int(g[f"low_{a}"]) + _below(move[:, k], g[f"spread_{a}"]) for k, a in enumerate("dhw")

@@ -81,7 +81,7 @@ def step_control(
     beta2: float,
     interval: int,
 ) -> None:
-    """Compute the control array of a step; see `DeviceOptimOps.control_step`."""
+    """Compute the scalars of an optimizer step; see `DeviceOptimOps.control_step`."""
     updates, halted, scale, good = held
     missing = float(sums[4]) / float(sums[7]) if sums[7] > 0 else 1.0  # as StepScalars.correction
     norm = np.sqrt(squares[0]) / scale * missing
@@ -109,7 +109,7 @@ def controlled_sgd(
     weight_decay: float,
     nesterov: int,
 ) -> None:
-    """Run `sgd_step` with the learning rate and gradient scale of a control array."""
+    """Run `sgd_step`, reading the learning rate and gradient scale from the array `control`."""
     applies, factor, lr = control[:3]
     if applies:
         sgd_step(p, p.dtype.type(factor) * g, v, n, lr, momentum, weight_decay, nesterov)
@@ -128,7 +128,7 @@ def controlled_adam(
     decay: float,
     decoupled: int,
 ) -> None:
-    """Run `adam_step` with the scalars of a control array."""
+    """Run `adam_step`, reading the scalars of this step from the array `control`."""
     applies, factor, lr, fix1, fix2 = control
     if applies:
         grad = p.dtype.type(factor) * g
@@ -148,7 +148,7 @@ def controlled_direction(
     eps: float,
     decay: float,
 ) -> None:
-    """Run `adam_direction` with the scalars of a control array."""
+    """Run `adam_direction`, reading the scalars of this step from the array `control`."""
     applies, factor, _, fix1, fix2 = control
     if applies:
         adam_direction(
@@ -157,7 +157,7 @@ def controlled_direction(
 
 
 def controlled_descent(p: NDArr, u: NDArr, control: NDArr, n: int) -> None:
-    """Compute p -= u, unless the control array skips the update."""
+    """Compute p -= u, unless the apply flag in the array `control` is 0."""
     if control[0]:
         p -= u
 

@@ -41,7 +41,7 @@ def check_login(scheduler: Scheduler, partitions: dict[str, Partition]) -> list[
 
 
 def check_own_folders(data: str) -> list[Finding]:
-    """Check the home and data folders from the login node, if no compute node was probed."""
+    """Check the home and data folders on the login node; used when no compute node was probed."""
     return [
         check_file_system(folder)
         for folder in look_at_folders(data)
@@ -142,7 +142,7 @@ def examine_cluster(
 
 
 def add_measured(profile: ClusterProfile, partition: str, report: Report) -> ClusterProfile:
-    """Return `profile` with the measured cores and GPUs, if the scheduler does not report them.
+    """Fill in measured core and GPU counts that the scheduler does not report; return the profile.
 
     Args:
         partition: Partition on which the probe ran; empty for the default.
@@ -206,7 +206,10 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
 
 
 def _mark(path: Path) -> list[str]:
-    """Create a marker file to test whether compute nodes share the folder. Return [name] or []."""
+    """Create a marker file, which compute nodes look for to test whether they share its folder.
+
+    Return a list with the file's name, or an empty list if the file cannot be created.
+    """
     try:
         path.touch()
     except OSError:

@@ -115,9 +115,9 @@ SIDE = 2048  # of the matrices
 
 
 def pairs(size: int) -> Iterator[list[tuple[int, int]]]:
-    """Yield rounds of disjoint rank pairs that cover every pair once (round-robin circle method).
+    """Yield rounds of disjoint rank pairs, such that every pair occurs exactly once.
 
-    The circle method of round-robin tournaments.
+    This is the circle method for scheduling round-robin tournaments.
     """
     places = size + size % 2
     for turn in range(places - 1):
@@ -149,7 +149,10 @@ def measure_links(context: Context) -> list[Link]:
 
 
 def _one_way(context: Context, other: int, nbytes: int, *, leads: bool) -> float:
-    """Return the median one-way message time in seconds. The leader decides when to stop."""
+    """Return the median one-way time of a ping-pong with rank `other`, in seconds.
+
+    The rank for which `leads` is true decides when to stop.
+    """
     comm: Any = context.comm
     buffer = np.zeros(nbytes, np.uint8)
     times: list[float] = []

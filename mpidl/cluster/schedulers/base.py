@@ -104,7 +104,7 @@ class Partition(Section, frozen=True):
     threads: Annotated[int, Meta(ge=1)] = 1
 
     def with_nodes(self, nodes: Counter[tuple[int, int]]) -> Partition:
-        """Return these limits, completed from the partition's nodes.
+        """Return a copy with the node, core and GPU counts filled in from the partition's nodes.
 
         Args:
             nodes: Number of nodes with each (cores, GPUs) combination.
@@ -229,12 +229,13 @@ class Scheduler(ABC):
         return limits
 
     def check(self) -> None:
-        """Raise PlatformError if the submit command belongs to another scheduler with the same
-        name.
-        """
+        """Raise PlatformError if the submit command on the PATH belongs to another scheduler."""
 
     def signals(self, request: JobRequest) -> bool:
-        """Return whether the scheduler signals before the time limit. If not, a timer is used."""
+        """Return whether the scheduler sends the job a signal shortly before its time limit.
+
+        If it does not, a timer is used instead.
+        """
         return False
 
     @abstractmethod

@@ -40,7 +40,7 @@ FIELDS = "jobid jobindex stat exit_code exit_reason delimiter='|'"
 
 
 class Lsf(Scheduler):
-    """LSF 10, where a slot is a core."""
+    """The LSF 10 scheduler. One LSF job slot corresponds to one core."""
 
     NAME = "lsf"
     COMMAND = "bsub"
@@ -57,7 +57,7 @@ class Lsf(Scheduler):
     )
 
     def prepare(self, launcher: str) -> str:
-        """Make Intel MPI honor the `per_node` option."""
+        """Return shell lines that make Intel MPI respect the requested number of ranks per node."""
         return "export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off"
 
     def directives(self, request: JobRequest) -> list[str]:
@@ -87,12 +87,12 @@ class Lsf(Scheduler):
         return f"{name}-{job}{f'_{index}' if task else ''}.out"
 
     def launch(self, request: JobRequest) -> str:
-        """Pass the ranks per node explicitly, since the host file lists slots rather than ranks."""
+        """Return a launch command that sets the ranks per node, as LSF's host file lists cores."""
         nodes = f'--hostfile "$LSB_DJOB_HOSTFILE" $(per_node {request.ranks})'
         return mpirun(request, nodes)
 
     def again(self, script: str) -> str:
-        """Rely on the `-Q 75` directive, which requeues the job on exit status 75."""
+        """Return a line that only logs: the `-Q 75` directive requeues jobs that exit with 75."""
         return 'echo "time limit: saved; LSF runs this job again (exit status 75)"'
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:

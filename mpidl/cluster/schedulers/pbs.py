@@ -46,7 +46,7 @@ TERMINATED = (256 + 15, 256 + 9)  # by a signal, as of qdel
 
 
 class Pbs(Scheduler):
-    """PBS with `-l select=`, which Torque does not have."""
+    """PBS versions that support `-l select=`. Torque does not support that option."""
 
     NAME = "pbs"
     COMMAND = "qsub"
@@ -63,7 +63,11 @@ class Pbs(Scheduler):
     )
 
     def prepare(self, launcher: str) -> str:
-        """Change to the submission directory, and make Intel MPI honor the `per_node` option."""
+        """Return the shell lines that run first in a job.
+
+        They change to the submission directory, and make Intel MPI respect the requested number of
+        ranks per node.
+        """
         return 'cd "$PBS_O_WORKDIR" || exit\nexport I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off'
 
     def check(self) -> None:
@@ -107,7 +111,7 @@ class Pbs(Scheduler):
         return mpirun(request, f'--hostfile "$PBS_NODEFILE" $(per_node {request.ranks})')
 
     def again(self, script: str) -> str:
-        """Submit a new job, since only operators can requeue PBS jobs."""
+        """Return shell lines that submit a new job, since only PBS operators can requeue a job."""
         return (
             'echo "time limit: saved, submitting a job that continues"\n'
             f'number=$(qsub -v MPIDL_TASK="$task" {script}) &&\n'

@@ -93,7 +93,10 @@ class Slurm(Scheduler):
         return limits
 
     def signals(self, request: JobRequest) -> bool:
-        """Return False for short jobs, because SLURM may signal up to a minute early."""
+        """Return whether SLURM should signal the job before its time limit.
+
+        The result is False for short jobs, because SLURM may send the signal up to a minute early.
+        """
         return request.seconds >= SHORT
 
     def directives(self, request: JobRequest) -> list[str]:
@@ -127,7 +130,11 @@ class Slurm(Scheduler):
         return mpirun(request, count="" if request.spares else '"$SLURM_NTASKS"')
 
     def again(self, script: str) -> str:
-        """Requeue by array ID and index, since one task's SLURM_JOB_ID is the whole array's ID."""
+        """Return shell lines that requeue this job.
+
+        An array task is addressed by array ID and index. Its SLURM_JOB_ID cannot be used, because
+        for one of the tasks that ID refers to the whole array.
+        """
         return (
             "name=$SLURM_JOB_ID\n"
             '[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task\n'
@@ -146,7 +153,7 @@ class Slurm(Scheduler):
         return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
-        """Query sacct, and squeue, which forgets jobs a few minutes after they end."""
+        """Query both squeue and sacct, because squeue drops jobs a few minutes after they end."""
         user = getpass.getuser()
         states: dict[str, JobState] = {}
         listed = ",".join(jobs)

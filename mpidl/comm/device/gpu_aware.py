@@ -33,7 +33,7 @@ for length in (1 << 10, 1 << 20):
 
 
 def wanted() -> bool | None:
-    """What MPIDL_GPU_AWARE says; None where it is not set."""
+    """Return True if MPIDL_GPU_AWARE is 1, False if it is 0, and None otherwise."""
     return GPU_AWARE.value == "1" if GPU_AWARE.value in ("0", "1") else None
 
 

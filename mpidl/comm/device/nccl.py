@@ -99,7 +99,7 @@ class Communicator:
         self._comm.broadcast(where, where, array.nbytes, BYTE, root, stream)
 
     def reduce_scatter(self, array: Any, op: str) -> None:
-        """Reduce in place, leaving block r of P equal blocks on rank r."""
+        """Reduce-scatter in place: of P equal blocks, rank r receives the result for block r."""
         where, stream = _pointers(array)
         code, each = TYPES[array.dtype.num]
         count, block = array.size // self.size, where + self.rank * array.nbytes // self.size
@@ -127,7 +127,7 @@ class Communicator:
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Fuse the calls in the block into one NCCL group."""
+        """Fuse the NCCL calls inside the `with` block into one NCCL group call."""
         self._nccl.groupStart()
         try:
             yield

@@ -1,1 +1,1 @@
-"""Experiment trackers: a process next to rank 0 sends them the records of metrics.jsonl."""
+"""Experiment tracking: a separate process on rank 0's node sends metrics.jsonl to the tracker."""

@@ -1,4 +1,4 @@
-"""MLflow and Weights & Biases behind one interface. Runs in the tracker's process only."""
+"""A common interface to MLflow and Weights & Biases, used only in the tracker subprocess."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class MetricPoint(NamedTuple):
     """The metrics of one record.
 
     Attributes:
-        number: How many records of the run were sent before it.
+        number: Number of records of this run that were sent before this record.
     """
 
     number: int
@@ -54,14 +54,15 @@ class TrackerClient(Protocol):
 
     Attributes:
         run_id: The tracker's identifier of the run.
-        is_buffered: Points may be lost until `finish` returns.
+        is_buffered: Whether the client buffers metrics, which may then be lost until `finish`
+            returns.
     """
 
     run_id: str
     is_buffered: bool
 
     def send(self, points: Sequence[MetricPoint]) -> None:
-        """Log points."""
+        """Log the metrics in `points` to the tracker."""
 
     def finish(self, outcome: Outcome) -> None:
         """Record how the job has ended."""
@@ -89,7 +90,7 @@ class MlflowRun:
         self._log_parameters(spec.parameters, run.data.params)
 
     def _log_parameters(self, parameters: Mapping[str, Any], logged: Mapping[str, str]) -> None:
-        """Log new parameters; MLflow forbids changing one, so a changed value becomes a tag."""
+        """Log new parameters. Changed values become tags, as MLflow parameters are immutable."""
         strings = {_mlflow_key(name): str(value)[:6000] for name, value in parameters.items()}
         new = [self._entities.Param(*item) for item in strings.items() if item[0] not in logged]
         changed = [
@@ -115,7 +116,7 @@ class MlflowRun:
 
 
 def _mlflow_key(name: str) -> str:
-    """Replace what MLflow rejects in a name: some characters, and paths that are not normalized."""
+    """Return a name that MLflow accepts, replacing invalid characters and non-normalized paths."""
     parts = re.sub(r"[^/\w.\- :]", "_", name).split("/")
     return "/".join(part if part.strip(".") else "_" for part in parts)[:240]
 
@@ -144,7 +145,7 @@ class WandbRun:
         self._run.define_metric("*", step_metric="global_step")
 
     def send(self, points: Sequence[MetricPoint]) -> None:
-        """Log points. W&B drops a step that the run has passed, so a repetition is harmless."""
+        """Log metrics. Resending is harmless: W&B ignores steps older than its current step."""
         for point in points:
             values = {**point.values, "global_step": point.step}
             self._run.log(values, step=point.number, commit=True)

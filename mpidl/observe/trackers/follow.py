@@ -1,12 +1,12 @@
-"""The process that follows metrics.jsonl and sends each record to a tracker once.
+"""The subprocess that tails metrics.jsonl and sends each record to an experiment tracker once.
 
-It is separate from rank 0, because the clients block during outages, start threads, and draw from
-the global random generators. Standard input has a `TrackerSpec` and later the outcome of the job,
-one line each. Standard output has warnings for the user.
+It is separate from rank 0 because tracker clients block during outages, start threads, and use the
+global random number generators. It reads two lines from standard input: first a `TrackerSpec`, and
+later the outcome of the job. It writes warnings for the user to standard output.
 
-A ledger in the run directory lists the checksums of the records that were sent. Steps that a
-resumed job repeats have the same values, so they are not sent twice, and records that an outage has
-kept back are sent by a later job.
+A ledger file in the run directory lists the checksums of the records that were sent. Steps that a
+resumed job repeats have the same checksums, so they are not sent twice. Records that could not be
+sent during an outage are sent by a later job.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _OMITTED = ("step", "seconds", "sent_bytes")  # the last two start at 0 in each 
 
 
 class MetricsFollower:
-    """Sends the records of a run that its ledger does not list."""
+    """Sends a run's metric records to a tracker, skipping those recorded as already sent."""
 
     def __init__(self, spec: TrackerSpec, client: TrackerClient) -> None:
         self._client = client
@@ -50,7 +50,7 @@ class MetricsFollower:
         self._offset = 0
 
     def send_new(self) -> None:
-        """Send what was appended since the last successful call."""
+        """Send the records that were appended to metrics.jsonl since the last successful call."""
         while lines := list(islice(self._read_lines(), BATCH_RECORDS)):
             points: dict[str, MetricPoint] = {}
             for step, values in filter(None, map(_read_metrics, lines)):
@@ -93,7 +93,7 @@ def _read_metrics(line: bytes) -> tuple[int, dict[str, float]] | None:
 
 
 class _Job(threading.Thread):
-    """Waits for the end of the job, and ends this process if it takes too long after that."""
+    """Thread that exits this process `timeout` seconds after the training job has ended."""
 
     def __init__(self, timeout: float) -> None:
         super().__init__(daemon=True)

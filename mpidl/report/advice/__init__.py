@@ -96,7 +96,7 @@ def spread(samples: int, most: int) -> list[tuple[int, int]]:
 
 
 def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
-    """Return each feature's shared variance with the label: R², or eta² for class labels.
+    """Return the variance that each feature shares with the label: R², or eta² for class labels.
 
     Args:
         x: Features, shape (n, columns).
@@ -347,7 +347,7 @@ def overfits(facts: RunFacts) -> Advice | None:
 
 
 def smooth_losses(facts: RunFacts) -> list[float]:
-    """Return the mean training loss in each of up to `STRETCHES` equal windows."""
+    """Split the logged training losses into up to `STRETCHES` equal ranges; return their means."""
     if "phase0_loss" in facts.terms:  # the losses of several optimizers may oppose each other
         return []
     values = [record["loss"] for record in facts.of_kind("step", "loss")]

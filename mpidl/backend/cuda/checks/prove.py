@@ -41,7 +41,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def finding(self) -> TrialResult:
-        """The test result in an end record."""
+        """The `TrialResult` in this record, which was printed after the test finished."""
         numbers = {"gap": self.gap, "seconds": self.seconds, "without": self.without}
         return TrialResult(name=self.end, problem=self.problem, **numbers)
 

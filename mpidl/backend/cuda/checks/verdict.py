@@ -80,7 +80,7 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def problem(self) -> str:
-        """The first failure of code without a fallback, or empty if the GPU is usable."""
+        """The first failure in code that has no fallback, or "" if the GPU is usable."""
         spared = {f"kernel {kernel}" for way in WAYS.values() for kernel in way.kernels}
         spared |= {f"way {name}" for name in WAYS} | {COMPILING}
         for finding in self.findings:

@@ -116,7 +116,10 @@ class DeviceDenseOps(DenseOps):
 
     @property
     def matrix_modes(self) -> int:  # type: ignore[override]
-        """The mode limit, at which the matmul costs about a few reads of the field."""
+        """The maximum number of Fourier modes for which a transform is computed as a matmul.
+
+        At this limit, the matmul takes about as long as reading its input a few times.
+        """
         return 128 if self.ways["matrix_modes"] else 0
 
     def matmul_each(

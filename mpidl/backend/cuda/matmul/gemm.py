@@ -196,7 +196,7 @@ class Products:
         return workspace
 
     def is_worth_copying(self, x: Any, count: int) -> bool:
-        """Return whether padding the rows of `x` speeds up `count` multiplications."""
+        """Return whether copying `x` to aligned rows pays off for `count` multiply-adds."""
         has_tensor_cores = x.itemsize == 2 or (
             x.itemsize == 4 and self._single != Compute.COMPUTE_32F
         )
@@ -235,8 +235,9 @@ def _copy(source: Any, target: Any) -> None:
 
 
 def _keeps_nan(start: Start, a: Any, b: Any, out: Any, matrix: Any) -> bool:
-    """Return whether the fused ReLU propagates NaN, which must not be hidden. Overwrites `out` and
-    `matrix`.
+    """Test whether the fused ReLU propagates NaN instead of hiding it.
+
+    The test overwrites `out` and `matrix`.
     """
     if cp.cuda.get_current_stream().is_capturing():
         return False

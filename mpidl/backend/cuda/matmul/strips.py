@@ -41,14 +41,14 @@ Launch = Callable[..., None]
 
 @lru_cache(4096)
 def count_strips(rows: int, cols: int, segments: int, itemsize: int) -> int:
-    """Return how many strips to split each of `segments` (rows, cols) matrices into."""
+    """Return the number of row ranges ("strips") to sum in parallel per (rows, cols) matrix."""
     groups = -(-cols * itemsize // (32 * 16))  # blocks side by side
     wanted = min(BLOCKS // max(groups * segments, 1), rows * min(cols, 512 // itemsize) // SMALLEST)
     return max(min(wanted, rows), 1)
 
 
 def empty_strips(x: Array, strips: int, count: int) -> tuple[Array, Array]:
-    """Allocate two (strips, count) buffers for partial sums of x."""
+    """Allocate two (strips, count) buffers for the partial sums over ranges of the rows of x."""
     shape, dtype = (strips, count), accumulator(x.dtype)
     return cp.empty(shape, dtype), cp.empty(shape, dtype)
 
