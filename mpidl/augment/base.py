@@ -43,17 +43,17 @@ class Samples:
 
     @property
     def space(self) -> Shape:
-        """Spatial shape of an input; empty for series."""
+        """Return the spatial shape of an input before augmentation; empty for a time series."""
         return self.shape[:-1] if self.layout == "image" else ()
 
     @property
     def taken(self) -> Shape:
-        """Spatial shape of an augmented input."""
+        """Return the spatial shape of an input after augmentation."""
         return self.window or self.space
 
     @property
     def taken_shape(self) -> Shape:
-        """Shape of an augmented input."""
+        """Return the full shape of an input after augmentation."""
         return (*self.window, self.channels) if self.window else self.shape
 
     def taken_target(self, shape: Shape) -> Shape:
@@ -139,7 +139,7 @@ class Moving(Augmentation):
 
     @abstractmethod
     def place(self, record: Any) -> None:
-        """Write this augmentation's parameters into an `augment_geometry` kernel record."""
+        """Write this augmentation's parameters into the argument struct of `augment_geometry`."""
 
 
 class Pointwise(Augmentation):

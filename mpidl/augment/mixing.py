@@ -20,7 +20,10 @@ _STEPS = 1 << 16  # of the integral
 
 
 class Mixing(Augmentation):
-    """Base class of augmentations that mix each sample with the next sample of its data lane."""
+    """Base class of augmentations that mix each sample with a partner.
+
+    The partner is the sample at the same position of the global batch in the next step.
+    """
 
     class Options(Section, frozen=True):
         """Options of mixing.
@@ -37,7 +40,7 @@ class Mixing(Augmentation):
 
     @property
     def chance(self) -> int:
-        """The probability in the kernels' fixed-point format."""
+        """Return the probability of mixing a sample, in the kernels' fixed-point format."""
         return round(self.options.probability * CHANCE)
 
     @property
@@ -72,7 +75,7 @@ class Mixing(Augmentation):
         """
 
     def mix_fields(self, ops: Ops, y: Array, other: Array, table: Array, drawn: Drawn) -> bool:
-        """Mix dense targets in place like their inputs, or return False to mix linearly."""
+        """Mix dense targets in place like their inputs, or return False to mix them linearly."""
         return False
 
 

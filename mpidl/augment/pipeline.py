@@ -56,9 +56,9 @@ class Pipeline:
         return self.ops.to_device(np.array(pairs, np.int64)) if pairs else None
 
     def _record(self, count: int, channels: int) -> Any:
-        """Return the `augment_geometry` kernel record for a batch size and channel count.
+        """Return the argument struct of `augment_geometry` for a batch size and channel count.
 
-        One record is kept for each size of a batch: CUDA kernels may still read it.
+        Each batch size keeps its own struct, because queued CUDA kernels may still be reading it.
         """
         record = self._records.get((count, channels))
         if record is None:

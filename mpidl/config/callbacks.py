@@ -93,6 +93,6 @@ def read_callback(given: str | Mapping[str, Any], place: Place) -> dict[str, Any
 
 
 def callback_code(entry: Mapping[str, Any]) -> Code:
-    """Return the code that an entry names, as it was when the settings were read."""
+    """Return the code that a callback entry refers to, as it was when the settings were read."""
     name, sha256 = entry["name"], entry.get("code", "")
     return _codes.get((name, sha256)) or find_code(name, sha256, CALLBACKS)

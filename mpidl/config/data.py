@@ -51,8 +51,9 @@ class DataConfig(Section, frozen=True):
             "auto" normalizes floats per channel and bytes per field.
         mean: Mean for input normalization, (x - mean) / std. Default: the dataset's mean.
         std: Standard deviation for input normalization. Default: stored with the dataset.
-        exact: Fields that a model with several inputs gets without normalization. By default these
-            are masks, and integers that the model accepts as such, except 8-bit images.
+        exact: Input fields that are not normalized, for a model with several inputs. By default
+            these are masks, and integer fields that the model accepts as integers, except 8-bit
+            images.
         legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
             several inputs, and subtract the first channel's mean if only std is set. By default a
             run follows the checkpoint that it resumes or takes its weights from.
@@ -73,13 +74,15 @@ class DataConfig(Section, frozen=True):
             is a class.
         workers: Number of worker processes per rank that prefetch a custom dataset. 0 reads in the
             main process. Does not affect results.
-        ragged: How a custom step gets a stored field NAME of variable size. "pad": with zeros, plus
-            NAME_lengths and NAME_mask; "concatenate": plus NAME_lengths, NAME_offsets, NAME_batch.
+        ragged: How a custom step receives a stored variable-size field NAME. "pad" pads it with
+            zeros and adds NAME_lengths and NAME_mask to the batch. "concatenate" joins the samples
+            and adds NAME_lengths, NAME_offsets and NAME_batch.
         channels: Whether the images or volumes of a custom dataset without a custom step have their
             channels "first" or "last"; "auto": first for tensors and for custom models.
         source: The dataset object of which `mpidl.fit` has stored a copy in data.train. Set
             automatically.
-        code: SHA-256 of the code that this section names, by setting. Set automatically.
+        code: SHA-256 of the user code that each setting of this section refers to. Set
+            automatically.
     """
 
     train: str | tuple[str, ...]
@@ -113,10 +116,10 @@ class DataConfig(Section, frozen=True):
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        """Read the section, and add the checksums of the code that it names. Execute no code.
+        """Read the section, and record the checksum of each code file that it refers to.
 
-        Code that has a checksum already is looked for only when it is opened, so a trained model
-        loads without the file of its dataset.
+        No code is executed. A file whose checksum is already recorded is not looked up until it is
+        used, so a trained model can be loaded without the file that defines its dataset.
         """
         section, checksums = super().read(tree, place), {}
         for key, name in section.code_names.items():
@@ -127,12 +130,12 @@ class DataConfig(Section, frozen=True):
 
     @property
     def code_names(self) -> dict[str, str]:
-        """Return the settings of this section that name code, with their values."""
+        """Return the settings of this section that refer to user code, with their values."""
         values = {key: getattr(self, key) for key in DATA_CODE_KEYS} | {"train": self.folders[0]}
         return {key: name for key, name in values.items() if names_dataset(name)}
 
     def find(self, key: str, name: str) -> Code:
-        """Return the code that a setting names, in the version of its checksum.
+        """Return the user code that a setting refers to, which must match its recorded checksum.
 
         Raises:
             ConfigError: The code is missing or has changed, or the user has not allowed it.
@@ -143,14 +146,14 @@ class DataConfig(Section, frozen=True):
         return code
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings, without the unused ones of custom datasets."""
+        """Return the settings as a dict, omitting custom-dataset settings left at default."""
         defaults = DataConfig(self.train)
         unused = {key for key in CUSTOM_KEYS if getattr(self, key) == getattr(defaults, key)}
         return {key: value for key, value in super().to_tree().items() if key not in unused}
 
     @property
     def splits(self) -> dict[str, str]:
-        """Return the (first) training dataset and the held-out datasets by their settings."""
+        """Return the first training dataset and the held-out datasets, keyed by setting name."""
         return {"train": self.folders[0], **{str(k): v for k, v in self.held_out.items()}}
 
     @property
@@ -160,7 +163,7 @@ class DataConfig(Section, frozen=True):
 
     @property
     def stored(self) -> tuple[str, ...]:
-        """Return the locations of the stored datasets: for training, then the held-out ones."""
+        """Return the locations of the datasets on disk: training sets first, then held-out sets."""
         places = *self.folders, *self.held_out.values()
         return tuple(place for place in places if not is_custom_dataset(place))
 
@@ -171,7 +174,7 @@ class DataConfig(Section, frozen=True):
 
     @property
     def held_out(self) -> dict[Split, str]:
-        """Return the datasets that are not trained on. The first one selects the model."""
+        """Return the validation and test datasets. The first one selects the best checkpoint."""
         is_same = (self.test, self.test_args) == (self.validation, self.validation_args)
         test = None if is_same else self.test
         splits: dict[Split, str | None] = {"validation": self.validation, "test": test}
@@ -219,7 +222,7 @@ class DataConfig(Section, frozen=True):
             )
 
     def _check_custom(self, place: Place) -> None:
-        """Reject settings that contradict a custom dataset, or that need one."""
+        """Reject settings that conflict with a custom dataset, or that are set without one."""
         if len(self.folders) > 1 and any(map(is_custom_dataset, self.folders)):
             what = "data.train cannot mix a custom dataset with other datasets"
             remedy = "join them in one dataset, such as a ConcatDataset, or run 'mpidl shard' on it"

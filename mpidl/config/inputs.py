@@ -37,7 +37,7 @@ EXPANDED = tuple(dict.fromkeys((*INPUTS, "train.output", *SECURITY_PATHS)))
 
 
 def find_beside(tree: dict[str, Any], path: Path, note: Callable[[str], None]) -> dict[str, Any]:
-    """Return the settings with absolute paths for inputs found only next to the configuration file.
+    """Make input paths absolute if they exist only relative to the configuration file.
 
     A relative path that exists in the working directory is left unchanged.
 
@@ -126,12 +126,12 @@ def _exists(path: Path | str) -> bool:
 
 
 def names_code(text: str, setting: str) -> bool:
-    """Return whether the value of a setting is "FILE.py:NAME" or a name, and not a path."""
+    """Return whether a setting's value refers to code ("FILE.py:NAME" or a name), not a path."""
     return setting in CODE or (setting.startswith("data.") and names_dataset(text))
 
 
 def _source(text: str, setting: str) -> str:
-    """Return the file path in a setting's value, or "" for a registered name or an identity."""
+    """Return the file path in a setting's value; "" for a component name or an identity."""
     if names_code(text, setting):
         source = text.rpartition(":")[0]
         return source if source.endswith(SUFFIX) else ""

@@ -210,7 +210,7 @@ class Config(Section, frozen=True):
         return config
 
     def list_code(self) -> list[Code]:
-        """Return all user code that the settings name.
+        """Return all user code that the settings refer to.
 
         Raises:
             ConfigError: The file of a dataset is missing, has changed, or is not allowed.
@@ -355,7 +355,10 @@ def _run_checkpoint(folder: Path) -> Path | None:
 
 
 def _apply_patch_defaults(tree: dict[str, Any]) -> None:
-    """Use the legacy model defaults with patches, which have no absolute position."""
+    """Use the legacy model defaults if the run trains on random patches (`augment.patch`).
+
+    A patch has no absolute position within its sample.
+    """
     given, augment = tree.get("model"), tree.get("augment")
     if isinstance(given, dict) and isinstance(augment, dict) and "patch" in augment:
         tree["model"] = add_former_defaults(given)
@@ -410,13 +413,13 @@ def build_config(
 
 
 def _seed_imports(data: Any) -> AbstractContextManager[None]:
-    """Seed the execution of the model's file, which may also define the run's datasets."""
+    """Return a context that seeds imports, since the model's file may also define the datasets."""
     names = data.values() if isinstance(data, dict) else ()
     return seeded_imports() if any(map(names_dataset, names)) else nullcontext()
 
 
 def guard_code(security: SecurityConfig) -> AbstractContextManager[None]:
-    """Return a block that reads code after the configuration, with the same signature checks."""
+    """Return a context that applies the run's signature checks to code that is loaded later."""
     return guarded(partial(_signed, security.to_tree(), Place()))
 
 

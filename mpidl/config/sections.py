@@ -235,7 +235,7 @@ class OptimConfig(Choice, frozen=True):
 
     @property
     def buffer_count(self) -> int:
-        """Return the number of optimizer buffers with the size of the trained parameters."""
+        """Return how many optimizer state buffers are as large as the trainable parameters."""
         return len(self.chosen.buffers) + bool(self.ema)
 
     @property

@@ -1,4 +1,4 @@
-"""Sharded datasets: reading, sampling and loading. The subpackages import and write them."""
+"""Imports, writes, reads, samples and loads sharded datasets."""
 
 from mpidl.compat import with_former_names
 from mpidl.data.loading.loader import Batch, Loader

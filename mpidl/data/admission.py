@@ -1,6 +1,6 @@
-"""Checks signatures, encryption and access policy of datasets, as the settings require.
+"""Checks the signatures, encryption and access policy of datasets.
 
-Each where the settings ask for it.
+Each check runs only if the security settings require it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from mpidl.storage import Access, SecurityConfig, unseal_bytes
 
 
 class Admission(Access):
-    """The checks of `Access`, and the verification of signed datasets."""
+    """Extends the access checks of `Access` with the verification of signed datasets."""
 
     def data_set(self, folder: Path | str) -> str:
         """Verify that a trusted key has signed a dataset's manifest and the checksums in it.
@@ -80,7 +80,7 @@ def admit_data(
     """Check access to datasets and verify their signatures, on rank 0. Collective.
 
     Args:
-        folders: The dataset folders, as named by the policy.
+        folders: The dataset folders, under the paths that the access policy uses.
         verify: The setting `data.verify`.
         copies: Staged copies that are read instead of `folders`.
 
@@ -119,7 +119,7 @@ def open_signed(
     """Open a dataset, enforcing the required signature and encryption. Collective.
 
     Args:
-        folder: The dataset folder, as named by the policy.
+        folder: The dataset folder, under the path that the access policy uses.
         security: Security settings; None for the site's defaults.
         copy: A staged copy that is read instead of `folder`.
         options: Arguments for `Reader`.
@@ -141,7 +141,7 @@ def open_signed(
 
 
 def readers_of(reader: Reader | Mixture) -> tuple[Reader, ...]:
-    """Return the readers of a mixture, or a 1-tuple of a single reader."""
+    """Return the readers inside a `Mixture`, or `(reader,)` for an ordinary reader."""
     return reader.readers if isinstance(reader, Mixture) else (reader,)
 
 

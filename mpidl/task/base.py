@@ -56,19 +56,22 @@ class Task(ABC):
     Attributes:
         losses: Names of the supported losses. The first is the default.
         best: The metric that selects the best checkpoint, or "loss".
-        maximize: Whether larger values of `best` are better.
+        maximize: Whether larger values of the metric `best` are better.
         counts_correct: Whether training steps count correct predictions.
         needs_label: Whether the dataset must have a label.
-        draws: Whether training uses random windows of the samples; see `draw`.
+        draws: Whether each training step uses a random part of each sample, such as a time window;
+            see `draw`.
         gives_tokens: Whether the inputs are token ids of shape (t,).
         divisible: Whether model parallelism is supported, which requires a single forward pass per
             sample.
-        has_rows: Whether ranks can evaluate spatial shards of a sample, because the metrics are
-            sums over the rows of a field (see `Metric.join`).
+        has_rows: Whether evaluation supports spatial parallelism, in which each rank holds some
+            rows of a sample's grid. The metrics must be sums over these rows (see `Metric.join`).
         leaves_out: Whether the metrics ignore missing targets.
         declares_metrics: Whether `metric_names` is complete before the first evaluation.
-        maximized: The setting `task.maximize`.
-        soft: The distillation loss, or None if the task does not support distillation.
+        maximized: Names of the custom metrics for which larger is better (the setting
+            `task.maximize`).
+        soft: The loss against a teacher's outputs (soft targets), or None if the task does not
+            support distillation.
     """
 
     class Options(Section, frozen=True):
@@ -176,7 +179,7 @@ class Task(ABC):
 
     @property
     def extra_fields(self) -> list[str]:
-        """Additional fields that the metrics read if the dataset has them."""
+        """Return the additional fields that the metrics read if the dataset has them."""
         return []
 
     # --- the model ---
@@ -188,7 +191,7 @@ class Task(ABC):
     @property
     @abstractmethod
     def output_sizes(self) -> Sequence[int]:
-        """Candidate values of the model's `outputs` argument, tried in order until one fits."""
+        """Return values to try for the model's `outputs` argument until one fits the targets."""
 
     @abstractmethod
     def fits(self, output_shape: Shape) -> bool:
@@ -205,7 +208,7 @@ class Task(ABC):
         return ConfigError(what, setting="model", remedy=remedy)
 
     def _expected_outputs(self) -> tuple[str, str]:
-        """Return the requirement and the remedy for `refuse_model`."""
+        """Return the required output shape and the advice for the error of `refuse_model`."""
         wanted = " or ".join(str((size,)) for size in self.output_sizes)
         remedy = "change the model or its options, or choose another task.name"
         return f"the task {self.spec.task!r} expects {wanted}", remedy
@@ -216,11 +219,11 @@ class Task(ABC):
         return False
 
     def through_steps(self, model: Model) -> Forward:
-        """Return the model as training calls it; a task may wrap it."""
+        """Return the model to call in training steps; possibly a wrapper around `model`."""
         return model
 
     def through_samples(self, model: Model) -> Forward:
-        """Return the model as evaluation and prediction call it; a task may wrap it."""
+        """Return the model to call in evaluation and prediction; possibly a wrapper."""
         return model
 
     def loss_of_sample(self, loss: Loss) -> Loss:
@@ -228,7 +231,7 @@ class Task(ABC):
         return loss
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
-        """Adapt a loss to evaluation data, in which other targets may be missing."""
+        """Adapt a loss to evaluation data, which may lack other targets than the training data."""
         self._has_weights = loss.has_weights
         return loss
 
@@ -236,7 +239,7 @@ class Task(ABC):
     def draw(
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
-        """Select the part of each sample that a step trains on, independent of the number of ranks.
+        """Select the random part of each sample to train on, independently of the rank count.
 
         Args:
             samples: (n,) indices of the samples in the dataset.
@@ -247,7 +250,7 @@ class Task(ABC):
 
     @property
     def input_fields(self) -> Sequence[FieldSpec]:
-        """The specs, including normalization, of the arrays that `features` returns."""
+        """Return the specs, including normalization, of the arrays that `features` returns."""
         return self.spec.features
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
@@ -292,7 +295,7 @@ class Task(ABC):
 
     @property
     def sums(self) -> int:
-        """The length of the accumulator: the loss, the sample count and the sums of all metrics."""
+        """Return the length of the accumulator for the loss, sample count and metric sums."""
         return 2 + sum(metric.size for metric in self.metrics) + self._has_weights
 
     def add(self, sums: Sums, scored: Scored) -> None:

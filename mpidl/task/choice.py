@@ -45,7 +45,8 @@ class TaskConfig(Choice, frozen=True):
         best: Validation metric, or "loss", that selects `best.h5` and drives early stopping
             (`train.patience`). "auto" uses the task's default (docs/reference/models.md), but
             replaces accuracy with macro F1 if one class has three times as many validation samples
-            as another. With a custom step, any term that the validation step returns is allowed.
+            as another. With a custom step, any named value that `validation_step` returns is
+            allowed.
         maximize: Metrics of a custom step or callback for which larger is better, when used in
             `task.best` or `optim.plateau.metric`. By default, standard names such as "accuracy" and
             "r2" are maximized.

@@ -185,7 +185,7 @@ def check_classes(target: TargetSpec, label: Field | None, where: str) -> None:
 
 
 def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
-    """Check that class names have the same indices; each dataset numbers them separately."""
+    """Check that class indices match training, since each dataset numbers its own classes."""
     ours, theirs = target.class_names, label.class_names
     if not ours or not theirs or ours == theirs:
         return

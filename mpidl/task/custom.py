@@ -29,7 +29,7 @@ class CustomTask(Task):
         return TargetSpec()
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
-        """Accept any dataset: the fields that the step reads are not declared."""
+        """Accept any dataset, since the fields that `training_step` reads are unknown."""
 
     @property
     def input_shape(self) -> Shape:
@@ -46,7 +46,7 @@ class CustomTask(Task):
         raise NotImplementedError("a custom step takes whole batches")
 
     def score(self, loss: float, metrics: Mapping[str, float]) -> float:
-        """Return the score of the selected term, or NaN (never the best) if it is absent."""
+        """Return the score of the metric `best`, or NaN (never the best) if it is absent."""
         value = {**metrics, "loss": loss}.get(self.best, math.nan)
         return value if self.maximize else -value
 

@@ -123,8 +123,8 @@ class Metric(ABC):
 
     Attributes:
         size: Number of sums.
-        join: Under spatial parallelism, sums per-sample values (n,) in place over the ranks that
-            hold the other parts of the samples.
+        join: Function that all-reduces per-sample values (n,) in place over the ranks that hold
+            spatial shards of the same samples. Used with spatial parallelism.
     """
 
     size: int

@@ -177,7 +177,9 @@ class RolloutErrors(Metric):
         return details
 
     def _by_frame(self, sums: Sums) -> dict[str, tuple[Sums, Sums]]:
-        """Return (RMSE, relative error) of all variables as "", and of each as "[name]"."""
+        """Return per-frame (RMSE, relative error): overall under "", and per variable under
+        "[name]".
+        """
         rows = sums.reshape(len(self.variables), -1)
         parts = {"": rows.sum(axis=0)}
         if len(rows) > 1:
@@ -398,7 +400,7 @@ class Rollout(Task):
 
     @cached_property
     def _channels(self) -> dict[str, slice]:
-        """Return the channels of each variable in a frame."""
+        """Return which channels of a frame belong to each variable."""
         ends = accumulate(variable.channels for variable in self._variables)
         pairs = zip(self._variables, ends, strict=True)
         return {variable.spec.name: slice(end - variable.channels, end) for variable, end in pairs}

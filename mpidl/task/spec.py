@@ -42,8 +42,8 @@ class FieldSpec(msgspec.Struct, frozen=True):
         present: Fraction of a label's values that are not missing.
         dtype: How a model with several inputs receives the field: normalized ("float"), or as
             stored ("int64" or "bool"). Before the model is built, this is the dtype to try first,
-            and "mask" means integers that are 0 or 1. Empty for a model with one input, or from
-            0.3.0, which also normalized integers.
+            and "mask" means integers that are 0 or 1. Empty for a model with one input, and for
+            models from mpidl 0.3.0, which also normalized integers.
     """
 
     name: str
@@ -153,7 +153,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return FieldShapes(shapes, {field.name: field.dtype or "float" for field in self.features})
 
     def taken_as(self, dtypes: Mapping[str, str]) -> InputSpec:
-        """Return the spec with the dtypes that a model takes; its integers are not normalized."""
+        """Return a copy with a model's input dtypes. Integer inputs are not normalized."""
 
         def settle(field: FieldSpec) -> FieldSpec:
             dtype = field.dtype and dtypes.get(field.name, "float")
@@ -191,7 +191,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def missing(self) -> dict[str, tuple[float, ...]]:
-        """The fill values of each field that may have missing values; NaN for targets."""
+        """Return the values that replace missing elements, by field; NaN for targets."""
         targets = {field.name: (math.nan,) for field in self.target.fields if field.present < 1}
         return targets | {field.name: field.missing for field in self.features if field.missing}
 

@@ -45,7 +45,7 @@ def suggest_custom(
     *,
     has_optimizers: bool,
 ) -> list[Block]:
-    """Return the sections of a custom step, with its most used settings as comments.
+    """Suggest a configuration for a module with `training_step`; common settings are comments.
 
     Args:
         data: The settings "train", and "validation" and "test" if there are such datasets.

@@ -29,7 +29,7 @@ SHARE = 0.9  # fraction of steps that must match: missing values may have been i
 
 
 def leads(series: NDArray[np.floating], labels: NDArray[np.floating]) -> int:
-    """Return the forecast horizon: by how many steps the labels lead the input, or 0.
+    """Return the forecast horizon: how many steps the labels are ahead of the inputs, or 0.
 
     Args:
         series: Inputs of a few samples, (n, steps, channels).
@@ -83,7 +83,8 @@ class DataWish:
         features: Names of the input fields; empty: all.
         labels: Names of the label fields; empty: all.
         ranks: Number of ranks; None: any.
-        joins: Whether the input fields must be joinable; custom code may take each by itself.
+        joins: Whether the input fields must have shapes that can be concatenated. Custom code may
+            instead take each field separately.
     """
 
     task: str = AUTO
@@ -101,13 +102,13 @@ class HeldOut:
     test: Path | None = None
 
     def by_split(self) -> dict[Split, Path]:
-        """Return the datasets that are set."""
+        """Return the validation and test datasets, omitting any that is not set."""
         splits: dict[Split, Path | None] = {"validation": self.validation, "test": self.test}
         return {split: folder for split, folder in splits.items() if folder is not None}
 
 
 def find_splits(folder: Path) -> tuple[Path, HeldOut]:
-    """Return the training set and the held-out splits in a folder, which may be a dataset."""
+    """Return the training and held-out splits in a folder, which may itself be a single dataset."""
     if (folder / NAME).is_file() or not (folder / TRAIN / NAME).is_file():
         return folder, HeldOut()
     splits = {
@@ -308,7 +309,7 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
 
 
 def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> int:
-    """Return by how many steps the labels of a time series lead its inputs."""
+    """Return the forecast horizon: how many steps a time series' labels are ahead of its inputs."""
     if facts.kind != "series" or not facts.has_field_targets or not facts.has_real_inputs:
         return 0
     given = [_sample(readers, *feature, COMPARED) for feature in facts.features.items()]

@@ -43,7 +43,7 @@ def _held_out(facts: Facts) -> list[Setting]:
 
 
 def _names(facts: Facts) -> list[Setting]:
-    """Return the `feature` and `label` settings if the dataset offers a choice."""
+    """Return the `feature` and `label` settings if the dataset has several candidate fields."""
     settings = []
     for key, chosen in (("feature", facts.features), ("label", facts.labels)):
         others = [n for n, f in facts.manifest.fields.items() if f.role == key and n not in chosen]

@@ -1,1 +1,1 @@
-"""Custom datasets: opens a user's map-style dataset, and reads it with seeded generators."""
+"""Opens a user's map-style dataset, and reads it with seeded random number generators."""

@@ -1,4 +1,4 @@
-"""Turns the fields of a stored dataset into the batch of a custom step."""
+"""Collates the fields of a stored dataset into the batch for a user's `training_step`."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ class FieldCollator:
     """Makes a dict of tensors in the stored dtypes, or calls a user's collate function.
 
     Attributes:
-        name: The dataset as error messages name it.
+        name: The name of the dataset in error messages.
         ragged: See `DataConfig.ragged`.
-        collate: Takes a list with a dict of unpadded tensors for each sample.
+        collate: The user's collate function. It receives a list with one dict of unpadded tensors
+            per sample.
     """
 
     fields: Mapping[str, Field]
@@ -34,7 +35,7 @@ class FieldCollator:
     collate: Collate | None = None
 
     def __call__(self, arrays: Arrays, indices: Indices, seed: int = 0, epoch: int = 0) -> Any:
-        """Return the batch of at least one sample. It shares no memory with `arrays`.
+        """Collate a non-empty set of samples into a batch that shares no memory with `arrays`.
 
         Raises:
             DataError: The collate function fails.
@@ -54,7 +55,7 @@ class FieldCollator:
             return collate_samples(self.collate, samples, indices.tolist(), self.name)
 
     def _densify(self, values: Ragged) -> tuple[NDArray[Any], dict[str, NDArray[Any]]]:
-        """Return a ragged field as one array, and the arrays that describe its samples."""
+        """Pad or concatenate a ragged field; also return its lengths and its mask or offsets."""
         sizes = values.sizes
         lengths = sizes[:, 0] if len(values.axes) == 1 else sizes
         if self.ragged == "concatenate":
@@ -68,7 +69,7 @@ class FieldCollator:
 
 
 def _to_tensor(values: Any) -> Any:
-    """Copy an array into a contiguous tensor with PyTorch's alignment; keep strings."""
+    """Copy an array into a contiguous, aligned tensor. Strings are not converted."""
     import torch
 
     if isinstance(values, list | str):

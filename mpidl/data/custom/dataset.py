@@ -37,13 +37,13 @@ _CONTAINERS = list, tuple, range, np.ndarray  # indexing them runs no user code
 
 
 def load_seeded(code: Code) -> Any:
-    """Return the object that `code` names. Its file runs with the same seed on every rank."""
+    """Load the object that `code` refers to, executing its file with the same seed on all ranks."""
     with seeded_imports():
         return code.load(any_object=True)
 
 
 def is_map_style(samples: Any) -> bool:
-    """Return whether an object gives samples by index."""
+    """Return whether an object is a map-style dataset, whose samples are read by index."""
     stream = _torch_class("torch.utils.data", "IterableDataset") or str
     is_indexed = hasattr(samples, "__len__") and hasattr(samples, "__getitem__")
     return is_indexed and not isinstance(samples, str | bytes | stream)
@@ -55,17 +55,18 @@ def is_factory(target: Any) -> bool:
 
 
 class CustomDataset:
-    """Reads any object with `__len__` and `__getitem__`, independently of the order of reads.
+    """Wraps a map-style dataset so that a sample does not depend on the order of reads.
 
     Args:
-        name: The dataset as error messages name it.
+        name: The name of the dataset in error messages.
         setting: The setting that names the dataset.
         collate: Joins a list of samples. By default the dataset's `collate` method, else PyTorch's
             default collation.
 
     Attributes:
-        code: The file that defines the dataset; None for an object of the calling program.
-        progress: Holds the index of the latest read; a worker shares it with its rank.
+        code: The file that defines the dataset; None if the dataset was passed as a Python object.
+        progress: Holds the index of the most recently read sample. A worker process shares this
+            value with the rank that started it.
 
     Raises:
         DataError: `samples` is not a map-style dataset.
@@ -98,8 +99,9 @@ class CustomDataset:
         """Construct a dataset from a class, function or object in a user's file.
 
         Args:
-            source: "data.py:Name" as the user has just typed it, which gives consent to run it.
-                For stored settings, pass the `Code` that `find_code` returns for their checksum.
+            source: A string "data.py:Name" that the user has just typed, which counts as consent to
+                run that file. For a string from stored settings, pass instead the `Code` that
+                `find_code` returns for the stored checksum.
             arguments: Keyword arguments of the class or function.
             seed: Seeds the constructor, so that a random split is the same on all ranks.
 
@@ -138,7 +140,7 @@ class CustomDataset:
         return resolved
 
     def read(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> list[Any]:
-        """Return samples, each read with generators seeded from (seed, epoch, index).
+        """Read samples, seeding the random generators from (seed, epoch, index) for each one.
 
         Raises:
             DataError: The dataset raises; the message has the index and the traceback.
@@ -147,7 +149,7 @@ class CustomDataset:
             return self._read(self._resolve(indices), seed, epoch, reseed)
 
     def batch(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
-        """Read and collate at least one sample. Evaluation uses the default seed and epoch.
+        """Read and collate a non-empty batch. Evaluation uses the default seed and epoch.
 
         Raises:
             DataError: The dataset or the collate function raises.
@@ -157,7 +159,7 @@ class CustomDataset:
     def batches(
         self, groups: Sequence[SampleIndices], *, seed: int = 0, epoch: int = 0
     ) -> list[Any]:
-        """Return `batch` of each group of indices, and None for an empty group."""
+        """Return one collated batch per group of indices, or None for an empty group."""
         lists = list(map(self._resolve, groups))
         if self._is_tensor and self.collate is None:
             return [self.samples[indices].contiguous() if indices else None for indices in lists]

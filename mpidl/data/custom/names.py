@@ -1,4 +1,4 @@
-"""The forms in which a setting names a custom dataset: code, a length, or a program's object."""
+"""Recognizes custom datasets in settings: a code reference, a sample count or a Python object."""
 
 from __future__ import annotations
 
@@ -31,13 +31,16 @@ def names_dataset(text: object) -> bool:
 
 
 def is_length(text: str) -> bool:
-    """Return whether a string is the number of samples of a job without data, and not a folder."""
+    """Return whether a dataset setting is a sample count rather than the name of a folder.
+
+    A job that trains without data specifies only its number of samples.
+    """
     is_number = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
     return is_number and not Path(text).is_dir()
 
 
 def name_object(value: Any) -> str:
-    """Return the text that stands in the settings for an object of the calling program."""
+    """Return the placeholder string that represents an in-memory Python object in the settings."""
     return f"<{getattr(value, '__name__', type(value).__name__).strip('<>')}>"
 
 
@@ -47,13 +50,13 @@ def is_object_name(text: str) -> bool:
 
 
 def is_custom_dataset(text: str) -> bool:
-    """Return whether a setting names anything but a stored dataset."""
+    """Return whether a setting's value is a custom dataset rather than a dataset stored on disk."""
     return names_dataset(text) or is_length(text) or is_object_name(text)
 
 
 @contextmanager
 def offer_objects(objects: Mapping[str, Any]) -> Iterator[None]:
-    """Make a program's objects available within the block, by the settings that they stand for."""
+    """Register Python objects by setting name for the duration of a `with` block."""
     token = _objects.set(objects)
     try:
         yield
@@ -62,12 +65,12 @@ def offer_objects(objects: Mapping[str, Any]) -> Iterator[None]:
 
 
 def find_object(setting: str) -> Any:
-    """Return the object that is offered for a setting, or None."""
+    """Return the object that `offer_objects` has registered for a setting, or None."""
     return _objects.get().get(setting)
 
 
 def require_object(setting: str, name: str) -> Any:
-    """Return the object that is offered for a setting.
+    """Return the object that `offer_objects` has registered for a setting.
 
     Raises:
         ConfigError: The object belonged to another process.

@@ -25,7 +25,7 @@ Stack = Callable[[list[Any], list[int]], Arrays]  # samples, indices -> "feature
 
 
 class ReadJob(NamedTuple):
-    """Groups of samples, each of which becomes a batch. Evaluation uses the default seeds."""
+    """A request to read one batch per group of sample indices. Evaluation uses default seeds."""
 
     groups: Sequence[Indices]
     seed: int = 0
@@ -33,13 +33,13 @@ class ReadJob(NamedTuple):
 
 
 class CustomReader(Reader):
-    """Reads a custom dataset lazily. It has a manifest without files, and is not collective.
+    """Reads a custom dataset lazily. Its manifest lists no files, and no method is collective.
 
     Args:
         identity: Describes the code and the arguments of the dataset, for `digest`.
-        stack: Turns samples into the fields of a built-in task. None: samples are collated for a
-            custom step, and the manifest has no fields.
-        workers: Number of worker processes, which are forked now.
+        stack: Function that turns samples into the fields of a built-in task. If None, samples are
+            collated for a user's `training_step`, and the manifest has no fields.
+        workers: Number of worker processes, which the constructor forks.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class CustomReader(Reader):
 
     @property
     def place(self) -> str:
-        """Return the name of the dataset and its setting: two splits may have the same name."""
+        """Return the dataset's name and its setting, since two splits may share a name."""
         return f"{self.dataset.name} ({self.dataset.setting})"
 
     @property
@@ -77,7 +77,7 @@ class CustomReader(Reader):
 
     @property
     def files_read(self) -> list[str]:
-        """Return no files: only the dataset knows what it opens."""
+        """Return an empty result, because the files that a custom dataset opens are unknown."""
         return []
 
     def locate(self, sample: int) -> tuple[str, int]:
@@ -85,12 +85,14 @@ class CustomReader(Reader):
         return self.dataset.name, sample
 
     def stream(self, jobs: Iterable[ReadJob]) -> Iterator[list[Any]]:
-        """Yield the batches of each job; workers read ahead.
+        """Yield the batches of each job, while the worker processes prefetch later jobs.
 
-        A batch is a collated object (None if its group is empty), or with `stack` the fields.
+        If `stack` is set, a batch consists of the stacked fields. Otherwise it is the collated
+        object, or None for an empty group of samples.
 
         Raises:
-            DataError: A read fails or a worker has died; raised when that job is due.
+            DataError: A read fails or a worker has died. The error is raised when the iteration
+                reaches the affected job.
         """
         ahead: deque[tuple[ReadJob, Callable[[], Any]]] = deque()
         for job in jobs:
@@ -110,7 +112,7 @@ class CustomReader(Reader):
         *,
         threads: int = 1,
     ) -> Arrays:
-        """Return the fields of ranges of samples, with the seeds of evaluation."""
+        """Read ranges of samples as fields, with the random seeds that evaluation uses."""
         assert self.stack is not None and place is None
         indices = np.concatenate([np.arange(*piece) for piece in pieces or [(0, 0)]])
         jobs = (ReadJob([part]) for part in np.array_split(indices, max(len(self._pool), 1)))

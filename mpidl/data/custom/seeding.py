@@ -1,4 +1,4 @@
-"""Seeds the global generators for each call of a user's dataset or collate function."""
+"""Seeds the global random generators for each call of a user's dataset or collate function."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def mix_seed(state: int, value: int) -> int:
 
 
 def stream_seed(stream: int, seed: int, epoch: int) -> int:
-    """Return the state into which `mix_seed` hashes the indices of an epoch."""
+    """Return an epoch's initial hash state, which `mix_seed` then combines with sample indices."""
     return mix_seed(mix_seed(mix_seed(0, stream), seed), epoch)
 
 
@@ -45,7 +45,8 @@ def _torch_generators() -> tuple[Any, ...]:
 def private_generators() -> Iterator[Reseed]:
     """Yield a function that seeds PyTorch, NumPy and `random`, and restore all three afterwards.
 
-    Saving the states costs twice as much as seeding, so one block serves many reads.
+    Saving the generator states costs twice as much as seeding, so use one `with` block for many
+    reads.
     """
     generators = _torch_generators()
     states = [generator.get_state() for generator in generators]
@@ -71,13 +72,13 @@ def private_generators() -> Iterator[Reseed]:
 
 
 def is_reading() -> bool:
-    """Return whether a block of `private_generators` is running."""
+    """Return whether a `with private_generators()` block is active."""
     return bool(_in_use)
 
 
 @contextmanager
 def seeded_imports() -> Iterator[None]:
-    """Seed a block that executes a user's file, which may draw or split its data at top level."""
+    """Seed the random generators while a user's file is imported, as it may split data randomly."""
     with private_generators() as reseed:
         reseed(stream_seed(CONSTRUCT, 0, 1))
         yield

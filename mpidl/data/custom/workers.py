@@ -1,8 +1,8 @@
-"""Worker processes that read a custom dataset ahead of their rank.
+"""Worker processes that prefetch samples of a custom dataset for an MPI rank.
 
-Workers are forked, as those of a DataLoader are, so they share the dataset's memory and need not
-construct or pickle it. They never call MPI and leave through `os._exit`, which skips the exit
-handlers of MPI and HDF5.
+Like the workers of a PyTorch DataLoader, they are forked, so they share the dataset's memory and
+need not construct or pickle the dataset. Workers never call MPI. They exit through `os._exit`,
+which skips the exit handlers of MPI and HDF5.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def _rebuild_tensor(buffer: Any, dtype: Any, shape: Any, strides: tuple[int, ...
 
 
 def send_result(connection: socket.socket, result: Any) -> None:
-    """Write an object to a new file and send its descriptor. Does not wait for the receiver."""
+    """Write an object to a new file and send its descriptor, without waiting for the receiver."""
     buffers: list[pickle.PickleBuffer] = []
     stream = io.BytesIO()
     _TensorPickler(stream, 5, buffer_callback=buffers.append).dump(result)
@@ -82,7 +82,7 @@ def send_result(connection: socket.socket, result: Any) -> None:
 
 
 def receive_result(connection: socket.socket) -> Any:
-    """Wait for the next object of `send_result`.
+    """Wait for the next object sent by `send_result`, and return it.
 
     Raises:
         EOFError: The sender has exited.
@@ -128,7 +128,7 @@ DESCRIPTORS = Path("/proc/self/fd")
 
 
 class PendingRead:
-    """The result of a job that a worker has been given."""
+    """A future for the result of a job that was submitted to a worker process."""
 
     def __init__(self, worker: _Worker) -> None:
         self._worker = worker
@@ -149,7 +149,7 @@ class PendingRead:
 
 
 class WorkerPool:
-    """Calls a function in forked processes, in turn. One thread creates and uses the pool.
+    """Calls a function in forked processes, round-robin. One thread creates and uses the pool.
 
     Args:
         function: Reads `dataset`. Its arguments and its result must be picklable.
@@ -248,7 +248,7 @@ def _file_offsets() -> dict[int, int]:
 
 
 def _detach(parent: int, offsets: dict[int, int]) -> None:
-    """Separate a new worker from the state of its rank, and tie it to the rank's life."""
+    """Give a forked worker its own signal handlers and file offsets; it dies with its parent."""
     gc.freeze()  # the rank's garbage may have destructors that call MPI or close its files
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

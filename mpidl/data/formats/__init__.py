@@ -74,12 +74,14 @@ def open_source(
     Args:
         label: Names of the label fields or columns; inferred by default.
         features: Names of the features; inferred by default.
-        known: A trained model's input columns or fields, with their `Field.reference`. Other table
-            columns are not needed, and images are preprocessed as in training.
+        known: The input columns or fields of a trained model, each with its `Field.reference`. If
+            given, a table needs no other columns, and images are preprocessed as they were in
+            training.
         format: A name in `IMPORTERS`; None detects it from the first path.
         channels: Position of the channels in images; "first" transposes (c, h, w) to (h, w, c).
         missing: Allow missing feature values, to be imputed by the mean.
-        plan: The reading plan from the user or a trained model.
+        plan: How to interpret the columns and arrays, as specified by the user or stored with a
+            trained model.
         options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`
             and `training` (see `Roles`), and `context` (the ranks that read together).
 
@@ -197,7 +199,7 @@ def _several_formats(
 
 
 def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Reject --axes that fit no array, and add a note for options on unknown arrays."""
+    """Reject --axes if no array has that many axes; add a note if options name unknown arrays."""
     plan = source.plan or OPEN
     counts = {len(array.axes) for array in plan.arrays.values()}
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
@@ -223,7 +225,7 @@ def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source
 
 
 def _user_roles(plan: ReadingPlan, role: Role) -> list[str]:
-    """Return the arrays to which the user, not a trained model, assigned this role."""
+    """Return the arrays that the user (not a trained model's plan) has given the role `role`."""
     return [name for name, array in plan.arrays.items() if array.role == role and not array.why]
 
 
@@ -282,7 +284,7 @@ def _check_roles(roles: Roles, where: str) -> None:
 
 
 def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
-    """Return the source with the roles that the user names, and without dropped fields."""
+    """Return the source with the user's choice of features and labels, minus dropped fields."""
     source = _without_fields(
         source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
     )
@@ -293,7 +295,7 @@ def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
 
 
 def _with_roles(source: Source, roles: Roles, where: str) -> Source:
-    """Return the source with the named roles, and with the strings of a label as classes."""
+    """Apply the user's choice of features and labels, and convert string labels to classes."""
     source = with_named_roles(source, roles, where)
     source = _with_missing_values(without_missing(source, roles.plan), roles.plan)
     amounts = roles.training.label_kind == "number"
@@ -308,7 +310,7 @@ def _with_roles(source: Source, roles: Roles, where: str) -> Source:
 
 
 def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
-    """Record `--missing-value` in the plan of the source, so that it applies to new files too."""
+    """Record `--missing-value` in the source's reading plan, so it also applies to new files."""
     arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
     arrays = {name: array for name, array in arrays.items() if array.missing}
     if not arrays and not said.missing:

@@ -126,7 +126,7 @@ class Hdf5Importer(Importer):
 
 
 def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | None:
-    """Return how samples must be read one at a time; None if they are rows of dense datasets.
+    """Return what makes up a sample if samples must be read individually; None for dense rows.
 
     Args:
         rows: Whether the user has specified that samples are rows.
@@ -170,7 +170,7 @@ def _static_features(path: Path, roles: Roles) -> tuple[str, ...]:
 
 
 def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
-    """Return the source with the features of `roles`, of which each file has one, repeated."""
+    """Add the static features in `roles`, repeating each file's value for all of its samples."""
     if not roles.features:
         return source
     files = Hdf5Samples(paths, "file", replace(roles, labels=roles.features[:1]), None)
@@ -190,7 +190,7 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
 
 
 def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> bool | None:
-    """Return whether a dataset is one sample; None if neither axes nor a trained model decide."""
+    """Return whether an HDF5 dataset is a single sample; None if neither axes nor model decide."""
     name, shape = path.rpartition("/")[2], variable.layout.shape
     plan = read_axes(name, len(shape), roles.plan, str(file)) or variable.plan
     if plan.axes:
@@ -200,7 +200,7 @@ def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> b
 
 
 def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
-    """Drop the attributes and axis names that the release which read the training data ignored."""
+    """Drop the attributes and axis names that an older release ignored in the training data."""
     if not training.unplanned:
         return file
     variables = {}
@@ -230,7 +230,8 @@ class _Chosen(NamedTuple):
     """The HDF5 datasets to read from a file.
 
     Attributes:
-        paths: Field name by HDF5 path; empty to read all that have a sample axis.
+        paths: Maps each HDF5 path to its field name. If empty, all HDF5 datasets with a sample axis
+            are read.
         whole: Whether arrays are loaded whole, because their sample axis is not the first.
         parts: Names of the splits in the file.
         others: HDF5 datasets of other splits, or dropped by the user.
@@ -269,7 +270,7 @@ def _choose(path: Path, roles: Roles, part: str | None) -> _Chosen:
 
 
 def _array_plan(name: str, roles: Roles) -> ArrayPlan:
-    """Return the plan of an HDF5 dataset, looked up by its path or its last component."""
+    """Return the reading plan of an HDF5 dataset, looked up by full path or by base name."""
     plan = roles.plan.array(name)
     return roles.plan.array(name.rpartition("/")[2]) if plan == ArrayPlan() else plan
 
@@ -284,7 +285,7 @@ def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles
 
 
 def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> Source:
-    """Load whole arrays whose sample axis is not the first, or that are one sample each."""
+    """Load arrays entirely if they are single samples or their sample axis is not the first."""
     parts, plans = [], {}
     for path in paths:
         usable, arrays = list_variables(path)[0], {}
@@ -336,7 +337,7 @@ def _field_name(path: str, others: Collection[str]) -> str:
 
 
 def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
-    """Return the top-level HDF5 datasets, and `words`, that have one value per sample."""
+    """Return the HDF5 datasets with one value per sample, among top-level ones and `words`."""
     with reading(examined.path), open_file(examined.path) as file:
         links = {name: file.get(name, getlink=True) for name in file if isinstance(name, str)}
         items = {

@@ -47,17 +47,19 @@ SUFFIXES = (".h5", ".hdf5", ".hdf")
 
 
 class Hdf5Samples:
-    """Samples that are read one at a time, with one file open; see `SampleStore`. Collective.
+    """A `SampleStore` that reads HDF5 samples one at a time, keeping one file open. Collective.
 
     Args:
         paths: Files, or folders that contain them.
-        roles: If it names features, only these and the labels are fields.
-        raw: Whether packed numbers stay as they are stored and strings are omitted, as for `index`.
+        roles: The requested features and labels. If it names features, only these features and the
+            labels become fields.
+        raw: If true, `scale_factor` and `add_offset` are not applied and strings are omitted, as
+            `mpidl index` requires.
 
     Attributes:
         files: Paths of the files.
         datasets: Field -> path of its dataset within a sample's group.
-        variables: Field -> its attributes and axes in the first sample, unless it is a scalar.
+        variables: Maps each non-scalar field to its attributes and axes in the first sample.
 
     Raises:
         DataError: The files have no such samples.
@@ -103,7 +105,7 @@ class Hdf5Samples:
         return self._members[number] if self._members else ("",)
 
     def file_numbers(self) -> NDArray[np.int64]:
-        """Return the number of each sample's file."""
+        """Return, for each sample, the index of the file that contains it."""
         return np.repeat(np.arange(len(self.files)), np.diff(self._starts))
 
     def locate(self, index: int) -> str:
@@ -205,7 +207,7 @@ class Hdf5Samples:
         return decode(stored.reshape(-1)).reshape(stored.shape)
 
     def _find_groups(self, number: int) -> list[str]:
-        """Return the outermost groups that directly hold a dataset, or the first feature's path."""
+        """Return the outermost groups that hold an HDF5 dataset or the first feature's path."""
         path = self.files[number]
         wanted = next((name.strip("/") for name in self._roles.features if "/" in name), "")
         groups, seen = [], set()
@@ -228,7 +230,7 @@ class Hdf5Samples:
         return sorted(groups, key=_natural_key)
 
     def _choose_fields(self) -> None:
-        """Choose the fields by the datasets of the first sample."""
+        """Choose the fields from the HDF5 datasets of the first sample."""
         path, group, roles = Path(self.files[0]), self.groups(0)[0], self._roles
         variables, left_out = list_variables(path, group)
         usable: dict[str, Hdf5Variable | None] = dict(variables)
@@ -255,7 +257,7 @@ class Hdf5Samples:
             self.notes.append(f"cannot be fields: {list_names(omitted)}")
 
     def _list_members(self, number: int, group: str) -> set[str]:
-        """Return the members of those groups of a sample that hold fields."""
+        """List the members of each HDF5 group in which a sample stores fields."""
         parents = {path.rpartition("/")[0] for path in self.datasets.values()}
         file = self._file(number)
         return {f"{p}/{name}".strip("/") for p in parents for name in file[f"/{group}/{p}"]}
@@ -295,7 +297,7 @@ class Hdf5Samples:
         return ReadingPlan(arrays={name: plan for name, plan in plans.items() if plan.axes})
 
     def source(self, context: Context | None) -> Source:
-        """Return the samples as a source, after a pass over their shapes. Collective."""
+        """Scan the shapes of all samples, and return the samples as a `Source`. Collective."""
         source = source_of_samples(self, name_files(self.files), context)
         with together(context, f"opening {self.files[0]}"):
             plan = self.plan()

@@ -44,10 +44,11 @@ class FolderOptions(ImageOptions, frozen=True):
 
 
 class ImagesImporter(Importer):
-    """Imports a folder of class folders, whose names in alphabetical order are the classes.
+    """Imports images from one subfolder per class. Classes are numbered in alphabetical order.
 
-    Nested folders belong to their class, and hidden files and folders are skipped. For a trained
-    model, images need no classes: they may be directly in the folder or be listed as paths.
+    Images in nested folders belong to the enclosing class folder. Hidden files and folders are
+    skipped. Images that are read for a trained model need no class: they may be directly in the top
+    folder, or be listed as paths.
     """
 
     INPUT = "a folder that has a folder of images for each class (needs Pillow)"
@@ -117,7 +118,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
 
 
 def _name_files(folder: Path) -> str:
-    """Return the remedy for a folder that holds non-image files, such as tables, or ""."""
+    """Return a hint to pass the files themselves if a folder has only non-image files, else ""."""
     suffixes = {path.suffix for path in folder.iterdir() if path.is_file() and path.suffix}
     if not suffixes or any(suffix.lower() in IMAGE_SUFFIXES for suffix in suffixes):
         return ""

@@ -1,4 +1,4 @@
-"""Imports NetCDF-4 files: decodes CF packing and missing values, and concatenates the files."""
+"""Imports and concatenates NetCDF-4 files, applying CF scale, offset and fill attributes."""
 
 from __future__ import annotations
 

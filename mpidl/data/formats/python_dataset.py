@@ -73,7 +73,7 @@ def _leaves(value: Any, path: str, dropped: Collection[str]) -> Iterator[tuple[s
 
 
 def _members(value: Any, *, is_sample: bool) -> Mapping[Any, Any] | None:
-    """Return the members of a container by name; None for a value that becomes one field."""
+    """Return a container's members by name, or None if the value is a leaf, stored as one field."""
     if isinstance(value, Mapping):
         return value
     if dataclasses.is_dataclass(value):
@@ -144,7 +144,7 @@ def open_python_dataset(
 
 
 def _note_random(dataset: CustomDataset, dropped: Collection[str]) -> list[str]:
-    """Return a note if the first sample differs between two epochs."""
+    """Return a note if the dataset is random: its first sample differs between two epochs."""
     first, second = (_DatasetSamples(dataset, dropped, epoch).load(0, ()) for epoch in (0, 1))
     if all(array.tobytes() == second.get(n, array).tobytes() for n, array in first.items()):
         return []

@@ -84,10 +84,11 @@ def encode_texts(
     Args:
         tokenizer: A `tokenizers.Tokenizer`.
         dtype: Token dtype, large enough for the vocabulary.
-        every: Stride in tokens of the returned byte offsets.
+        every: Number of tokens between two of the returned byte offsets.
 
     Returns:
-        The tokens, and the end offset in the concatenated files of every `every`-th token.
+        The tokens, and one byte offset per `every` tokens. Each offset is the position in the
+        concatenated files at which that token ends.
 
     Raises:
         DataError: On all ranks, if a file is unreadable or not UTF-8.
@@ -215,10 +216,12 @@ Read = Callable[[int, int], NDArray[Any]]
 
 
 class TextImporter(Importer):
-    """Imports windows of text as `tokens` (window + 1,) and `bytes`, the size of the targets.
+    """Imports text as fixed-length token windows for language modeling.
 
-    The files are concatenated, so a window may span two files. Consecutive windows share one token,
-    so every token but the first is a target once. Tokens after the last full window are dropped.
+    A sample has two fields: `tokens`, of shape (window + 1,), and `bytes`, the size in bytes of the
+    text of its target tokens. The files are concatenated, so a window may span two files.
+    Consecutive windows share one token, so every token but the first is a target once. Tokens after
+    the last full window are dropped.
     """
 
     INPUT = "text files, as bytes or tokenized by a Hugging Face tokenizer (needs tokenizers)"

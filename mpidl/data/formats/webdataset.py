@@ -87,7 +87,7 @@ class _Member:
 
 @dataclass(frozen=True)
 class _Sample:
-    """The two files of a sample.
+    """The data file and the label file of one sample in a tar archive.
 
     Attributes:
         path: The archive.
@@ -161,7 +161,7 @@ def _array(sample: _Sample, images: ImageReader) -> NDArray[Any]:
 
 
 class _Labels:
-    """The classes of samples. The first sample decides whether they are indices or names.
+    """Reads class labels. The first sample determines whether all labels are indices or names.
 
     Args:
         key: Key of the class in JSON objects.

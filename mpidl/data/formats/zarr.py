@@ -143,7 +143,7 @@ def _plain(path: Path, arrays: Group) -> Source:
 
 
 def _note_absent_chunks(arrays: Group) -> tuple[str, ...]:
-    """Return notes on absent chunks, which Zarr reads as the fill value even if they were lost."""
+    """Return notes on absent chunks: Zarr silently reads a lost chunk as the fill value."""
     return tuple(
         f"{array.nchunks - array.nchunks_initialized} of {array.nchunks} chunks of {name!r} are "
         f"absent and read as {array.fill_value}"

@@ -1,4 +1,4 @@
-"""The loader of a custom dataset: reads each batch when it is due, or ahead in workers."""
+"""The data loader for custom datasets, which reads on demand or prefetches in worker processes."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from mpidl.errors import DataError
 
 @dataclass(frozen=True)
 class CollatedBatch(Batch):
-    """A batch for a custom step. It has no `arrays`.
+    """A batch of collated objects for a user's `training_step`. Its `arrays` are not used.
 
     Attributes:
-        micro_batches: The collated object of each micro-batch; None for one without samples.
+        micro_batches: The collated object of each micro-batch; None for an empty micro-batch.
     """
 
     micro_batches: tuple[Any, ...] = ()
@@ -120,7 +120,7 @@ class CustomLoader(Loader):
 
 
 def _window_samples(pieces: tuple[tuple[int, int], ...]) -> Callable[[Indices], Indices]:
-    """Return the function that maps rows of the concatenated pieces to sample indices."""
+    """Return a function that maps positions in the concatenated sample ranges to sample indices."""
     if len(pieces) == 1:
         return partial(sample_numbers, pieces)
     rows = np.arange(sum(stop - start for start, stop in pieces))

@@ -1,11 +1,14 @@
-"""Computes the samples of each lane as a stateless function of (seed, epoch, lane, step).
+"""Computes which samples are drawn, as a stateless function of (seed, epoch, lane, step).
 
-An epoch has E slots. A stratum (a dataset or a class) with n samples fills C of them, and its
-occurrences 0..C-1 are spread evenly over the slots. With global batch size B, lane l owns the slots
-[l E / B, (l + 1) E / B) and thus the occurrences a..b of each stratum. These draw from the part [a
-n / C, b n / C) of the stratum, so that each rank reads only its own shards. A lane cycles through
-its part across epochs: every sample is drawn once before any is repeated. The draws of each window
-of steps are then shuffled within the lane.
+A lane is one position in the global batch, followed through all steps of an epoch. A stratum is a
+set of samples with its own sampling weight: a dataset or a class.
+
+An epoch has E slots, one per draw. A stratum with n samples fills C slots, and its occurrences
+0..C-1 are spread evenly over the epoch. With global batch size B, lane l owns the slots [l E / B,
+(l + 1) E / B), and thus some occurrences a..b of each stratum. These occurrences draw from the
+samples [a n / C, b n / C) of the stratum, called the lane's part, so that each rank reads only its
+own shards. A lane cycles through its part across epochs: every sample is drawn once before any is
+repeated. Finally, the draws are shuffled within each lane and each window of consecutive steps.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class Strata:
         return self.members is None and len(self.sizes) == 1 and self.draws[0] == self.sizes[0]
 
     def before(self, slots: Indices) -> Indices:
-        """Return, for each i, the occurrences of each stratum in the first slots[i] slots.
+        """Count the draws from each stratum among an epoch's first slots[i] draws, for each i.
 
         The result has shape (n, strata). Row i sums to slots[i], and each column is non-decreasing
         in slots[i].
@@ -76,7 +79,7 @@ class Strata:
         return np.asarray(certain + np.clip(rest - earlier, 0, tied))
 
     def slots(self, start: int, stop: int) -> tuple[Indices, Indices]:
-        """Return the stratum and the occurrence number of each slot in [start, stop)."""
+        """Return the stratum of each draw in [start, stop), and its index within that stratum."""
         first, last = self.before(np.array([start, stop]))
         counts = last - first
         stratum = np.repeat(np.arange(len(counts)), counts)
@@ -109,13 +112,16 @@ def apportion(total: int, weights: Sequence[float] | NDArray[np.float64]) -> Ind
 
 @dataclass(frozen=True)
 class LaneDraws:
-    """One entry for each (lane, stratum) pair with at least one draw, sorted by lane and stratum.
+    """The draws that each lane (position in the global batch) takes from each stratum.
+
+    The arrays have one entry per (lane, stratum) pair with at least one draw, sorted by lane and
+    stratum.
 
     Attributes:
         lane: Position of the lane among the requested lanes.
         stratum: Index of the stratum.
-        first: First occurrence of the stratum in the epoch that the lane takes.
-        count: Number of consecutive occurrences that the lane takes.
+        first: Index of the lane's first draw among the epoch's draws from this stratum.
+        count: Number of consecutive draws that the lane takes from this stratum.
     """
 
     lane: Indices
@@ -125,10 +131,11 @@ class LaneDraws:
 
 
 class SlotAllocation:
-    """Assigns the slots [start, stop) of an epoch to strata, for `lanes` lanes.
+    """Determines the stratum (dataset or class) of each of an epoch's draws [start, stop).
 
-    If a (lanes, strata) table would be larger than the number of slots, the slots are listed
-    instead.
+    The draws, also called slots, are split among `lanes` positions of the global batch. If a table
+    of counts of shape (lanes, strata) would have more entries than there are slots, the slots are
+    enumerated individually instead.
     """
 
     def __init__(self, strata: Strata, start: int, stop: int, lanes: int) -> None:
@@ -138,7 +145,7 @@ class SlotAllocation:
         self._listed = strata.slots(start, stop) if wide else None
 
     def between(self, low: Indices, high: Indices) -> LaneDraws:
-        """Return the draws of each lane i in the slots [low[i], high[i])."""
+        """Return the draws per stratum that lane i takes in the epoch's slots [low[i], high[i])."""
         if self._listed is None:
             before = self.strata.before(low)
             counts = self.strata.before(high) - before
@@ -165,20 +172,21 @@ class DrawnLanes(Protocol):
 
     @property
     def is_whole(self) -> bool:
-        """Return whether each lane simply draws its own sample range once."""
+        """Return whether each lane (batch position) draws each sample of its range once."""
 
     def owned(self) -> Indices:
-        """Return all samples that these lanes draw in any epoch, in ascending order."""
+        """Return the sorted samples that these lanes (batch positions) draw in any epoch."""
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
         """Return the samples of the steps [low, high); see `Drawing.window`."""
 
 
 class Drawing:
-    """The samples that consecutive `lanes` draw in one epoch.
+    """The samples that consecutive `lanes` (positions in the global batch) draw in one epoch.
 
     Attributes:
-        is_whole: Whether each sample is drawn once and the whole epoch is one window.
+        is_whole: Whether each sample is drawn once and the whole epoch is loaded and shuffled at
+            once.
     """
 
     def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
@@ -205,7 +213,11 @@ class Drawing:
         self._prepare_blocks()
 
     def _prepare_blocks(self) -> None:
-        """Shuffle the blocks of each part, once for each cycle through the part in this epoch."""
+        """Shuffle the order in which each lane visits its blocks of consecutive samples.
+
+        A lane draws from its own sample range of each stratum, and gets a new block order for each
+        cycle through that range in this epoch.
+        """
         window, steps = self.order.window, -(-self.order.samples // self.order.global_batch)
         entries, drawn = self._draws, self._draws.count
         share = self.strata.draws[entries.stratum] * min(window or 1, steps) // self.order.samples
@@ -258,7 +270,7 @@ class Drawing:
         return starts, order
 
     def _samples(self, owner: Indices, position: Indices) -> Indices:
-        """Return the samples at `position` (counted over all epochs) in the parts `owner`."""
+        """Return the samples drawn at `position` (over all epochs) from the ranges `owner`."""
         size, block, blocks = self._size[owner], self._block[owner], self._blocks[owner]
         number, place = np.divmod(position, size)
         number -= self._pass[owner]

@@ -15,7 +15,7 @@ from mpidl.data.schema.ranges import Indices
 
 @dataclass(frozen=True)
 class FormerSampler(LaneSampler):
-    """A sampler that shuffles lanes with NumPy generators."""
+    """The `LaneSampler` of mpidl 0.1.0, which shuffles with NumPy random generators."""
 
     @classmethod
     def like(cls, sampler: LaneSampler, sample_bytes: int, window_bytes: int) -> FormerSampler:
@@ -24,7 +24,8 @@ class FormerSampler(LaneSampler):
         Args:
             sampler: A sampler that draws each sample once per epoch.
             sample_bytes: Size of one sample over all fields.
-            window_bytes: `data.window_bytes`, which 0.1.0 applied to each window separately.
+            window_bytes: The setting `data.window_bytes`. In 0.1.0 it was the memory budget of each
+                loaded window of samples separately.
         """
         known = {field.name: getattr(sampler, field.name) for field in fields(sampler)}
         if sampler.window is not None:
@@ -53,7 +54,7 @@ class _Drawn:
 
 
 def _shuffle(order: FormerSampler, epoch: int, lane: int) -> Indices:
-    """Return the samples of a lane in the order of an epoch."""
+    """Return the samples of one lane (batch position) in the order in which an epoch draws them."""
     start, stop = order.lane(lane)
     length, window = stop - start, order.window
     if not order.shuffle:

@@ -1,4 +1,4 @@
-"""The training data loader: background threads prefetch windows of samples in batch order."""
+"""The training data loader, whose threads prefetch the samples of several steps at a time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class Batch:
         step: Zero-based step within the epoch.
         count: Number of samples n on this rank.
         global_count: Number of samples over all ranks.
-        pieces: The (start, stop) sample ranges of the window that the batch comes from.
+        pieces: The (start, stop) sample ranges that were loaded into memory together, and that
+            contain this batch.
         rows: Row of each sample within the concatenation of `pieces`.
         partner: The samples to mix with (mixup, CutMix), if the sampler pairs samples.
     """
@@ -65,10 +66,11 @@ class Batch:
 
 @dataclass(frozen=True)
 class _LoadedWindow:
-    """A window in memory.
+    """The samples of consecutive steps (an `EpochWindow`), loaded into memory.
 
     Attributes:
-        place: Row in `arrays` of each row of the concatenated pieces; None for the identity.
+        place: For each sample of the window's concatenated ranges, its row in `arrays`; None if the
+            order is unchanged.
         in_order: Whether `arrays` contains the batches consecutively.
     """
 
@@ -83,6 +85,8 @@ _Pending = Future[_LoadedWindow | None]
 
 class Loader:
     """Iterates over the batches of a dataset in a sampler's order, with prefetching.
+
+    Data are loaded in windows; a window holds the samples of several consecutive steps.
 
     If this rank's data fit into one window, they are read once and cached for all epochs. Otherwise
     background threads read the next two windows into recycled memory while the current one is used.
@@ -226,7 +230,7 @@ class Loader:
         return future
 
     def _load(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> None:
-        """Load the next window for the future that has waited longest."""
+        """Load the next window of samples as the result of the oldest pending future."""
         with self._lock:  # windows in order, whichever thread comes first
             future = waiting.popleft()
             try:
@@ -296,10 +300,10 @@ def _buffer(buffers: Arrays, name: str, array: NDArray[Any], count: int) -> NDAr
 
 
 def _batch_order(window: EpochWindow) -> Indices | None:
-    """Return the position in batch order of each row of the concatenated pieces.
+    """Return the position of each loaded sample when the window's batches are laid out in order.
 
-    Rows in no batch (after resuming in mid-epoch) come last. Returns None if a row is in several
-    batches.
+    Samples that are in no batch (after resuming in mid-epoch) come last. Returns None if a sample
+    is in several batches.
     """
     total = sum(stop - start for start, stop in window.pieces)
     wanted = np.concatenate([np.empty(0, np.int64), *window.rows])

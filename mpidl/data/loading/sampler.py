@@ -38,10 +38,11 @@ class EpochWindow:
     Attributes:
         last_step: End of the step range (exclusive).
         pieces: Ascending (start, stop) ranges of samples to read.
-        rows: rows[s] are the rows of the concatenated pieces that form this rank's batch at step
-            first_step + s.
-        partners: Rows of each sample's mixup partner: the sample that its lane draws in the next
-            step, wrapping around within the window. Empty unless the sampler pairs samples.
+        rows: rows[s] selects this rank's batch at step first_step + s, as positions in the
+            concatenation of `pieces`.
+        partners: Position of each sample's mixup partner in the concatenation of `pieces`. The
+            partner is the sample at the same batch position (lane) in the next step, wrapping
+            around within the window. Empty unless the sampler pairs samples.
     """
 
     first_step: int
@@ -52,7 +53,7 @@ class EpochWindow:
 
 
 def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indices:
-    """Return the dataset indices of rows of the concatenated pieces."""
+    """Convert positions in the concatenated sample ranges `pieces` to dataset indices."""
     if len(pieces) == 1:
         return rows + pieces[0][0]
     ends = np.cumsum([stop - start for start, stop in pieces], dtype=np.int64)
@@ -138,7 +139,7 @@ class LaneSampler:
 
     @property
     def lanes(self) -> range:
-        """Return the lanes that this rank owns."""
+        """Return the lanes (positions in the global batch) that this rank owns."""
         if self.borders is not None:
             return range(self.borders[self.rank], self.borders[self.rank + 1])
         return range(
@@ -147,7 +148,7 @@ class LaneSampler:
         )
 
     def lane(self, index: int) -> tuple[int, int]:
-        """Return the (start, stop) sample range of a lane."""
+        """Return the (start, stop) range of samples that one lane (batch position) draws from."""
         start = index * self.samples // self.global_batch
         return start, (index + 1) * self.samples // self.global_batch
 
@@ -174,7 +175,7 @@ class LaneSampler:
         return [bisect_left(present, border) for border in borders]
 
     def _borders(self, parts: int) -> list[int]:
-        """Return the lanes at which this rank's micro-batches begin, and the end lane."""
+        """Return the global batch positions where this rank's micro-batches begin, and the end."""
         if parts % self.size:
             return [self.lanes.start, self.lanes.stop]
         local, lanes = parts // self.size, self.lanes
@@ -194,11 +195,11 @@ class LaneSampler:
         return epochs * self.samples + rest * self.global_batch
 
     def draw_lanes(self, epoch: int, lanes: Indices) -> DrawnLanes:
-        """Return the draws of consecutive `lanes` in one epoch."""
+        """Return the samples that consecutive `lanes` (batch positions) draw in one epoch."""
         return Drawing(self, epoch, lanes)
 
     def lane_order(self, epoch: int, index: int) -> Indices:
-        """Return the samples of lane `index` in the order of an epoch."""
+        """Return the samples that batch position `index` draws in an epoch, in step order."""
         depth = self.depth
         lanes, parts = np.array([index]), []
         drawn = self.draw_lanes(epoch, lanes)
@@ -209,11 +210,11 @@ class LaneSampler:
 
     @property
     def depth(self) -> int:
-        """Return the number of steps per window."""
+        """Return the number of steps whose samples are loaded into memory together."""
         return self.steps if self.window is None else min(self.window, self.steps)
 
     def windows(self, epoch: int, first_step: int = 0) -> Iterator[EpochWindow]:
-        """Yield the windows of an epoch, starting at `first_step`."""
+        """Yield the groups of steps whose samples are loaded together, starting at `first_step`."""
         drawn = self.draw_lanes(epoch, np.arange(self.lanes.start, self.lanes.stop))
         kept = drawn.owned() if self.window is None and not drawn.is_whole else None
         depth = self.depth
@@ -259,7 +260,7 @@ class LaneSampler:
 def window_steps(
     samples: int, global_batch: int, sample_bytes: int, window_bytes: int
 ) -> int | None:
-    """Return the steps per window that fit a memory budget, or None if all samples fit.
+    """Return how many steps' samples fit into a memory budget, or None if all samples fit.
 
     Args:
         window_bytes: Approximate memory budget, summed over all ranks.

@@ -41,7 +41,8 @@ class ClassMembers:
     """Sample indices grouped by class.
 
     Attributes:
-        counts: Sample counts of shape (parts, classes). A part is one dataset, or all of them.
+        counts: Sample counts of shape (parts, classes). There is one part per dataset if the
+            datasets are grouped separately, and otherwise a single part.
         members: Sample indices, sorted by part, then class, then index.
     """
 
@@ -128,7 +129,7 @@ def _count(labels: NDArray[Any], part: Range, classes: int) -> Counts:
 
 
 def _place(labels: NDArray[Any], members: NDArray[Any], part: Range, counts: Counts) -> None:
-    """Fill a part of `members` by a counting sort that needs memory for only one block."""
+    """Counting-sort a range of samples by class into `members`, `BLOCK` samples at a time."""
     following = part[0] + np.cumsum(counts) - counts  # the next place of each class
     for low, high in _blocks(*part):
         order = np.argsort(labels[low:high], kind="stable")
@@ -160,7 +161,7 @@ def _count_classes(readers: Sequence[Reader], label: str) -> int:
 def _read_labels(
     readers: Sequence[Reader], label: str, classes: int, share: Range
 ) -> Iterator[tuple[int, NDArray[Any]]]:
-    """Yield (first sample index, validated labels) for each block of the range `share`."""
+    """Read the labels of the sample range `share` in chunks; yield (first index, valid labels)."""
     starts = [0, *accumulate(map(len, readers))]
     for index, low, high in overlaps(starts, *share):
         with Reader(readers[index].folder, driver="posix", verify=False, fields=[label]) as reader:
@@ -229,7 +230,7 @@ class Draw:
     label: str | None = None
 
     def strata(self, reader: Reader | Mixture, context: Context | None = None) -> Strata:
-        """Return the strata that an epoch draws from. Collective if `context` is given.
+        """Return the datasets or classes to draw from. Collective if `context` is given.
 
         Raises:
             DataError: A dataset or a class has no sample, or `sort_by_class` raises it.
@@ -242,7 +243,7 @@ class Draw:
             return self._strata(readers, members)
 
     def _strata(self, readers: Sequence[Reader], members: ClassMembers | None) -> Strata:
-        """Return one stratum per part (a dataset, or all of them), or per class of each part."""
+        """Return the sets of samples to draw from, split by dataset and by class as required."""
         sizes = np.array([len(reader) for reader in readers])
         samples = int(sizes.sum())
         total = self.epoch_samples or samples
@@ -269,7 +270,7 @@ class Draw:
         return Strata(np.concatenate(draws), members.counts.reshape(-1), members.members)
 
     def _draws(self, share: int, counts: Counts, reader: Reader) -> Indices:
-        """Split a part's `share` of draws among its classes."""
+        """Split `share` draws among the classes of one dataset, or of all datasets together."""
         if share and not counts.all():
             names = reader.manifest.fields[str(self.label)].class_names or ()
             missing = int(np.argmin(counts))
@@ -324,10 +325,10 @@ def build_sampler(
 
 
 def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
-    """Add the statistics of continuous labels that manifests of 0.1.0 lack. Collective.
+    """Compute the statistics of continuous labels, which manifests of 0.1.0 lack. Collective.
 
-    Regression needs them to normalize its targets. Rank 0 computes them, so that they do not depend
-    on the number of ranks.
+    Regression needs the statistics to normalize its targets. Rank 0 computes them, so that they do
+    not depend on the number of ranks.
     """
     computed = context.on_root(
         lambda: _label_statistics(reader, names),

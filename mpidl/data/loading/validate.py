@@ -78,7 +78,7 @@ def check_values(
 
 
 def _all_finite(array: NDArray[Any]) -> bool:
-    """Return whether all elements are finite. Works in blocks so that `max` hits the cache."""
+    """Return whether all elements are finite. Checks chunks that fit into the CPU cache."""
     if array.dtype.kind != "f":
         return True
     flat = array.reshape(-1)

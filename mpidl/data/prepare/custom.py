@@ -29,15 +29,16 @@ class PairStacker:
     """Stacks samples (x, y), or x alone, into arrays with the channels last.
 
     Attributes:
-        name: The dataset as error messages name it.
-        channels_first: Whether images and volumes have PyTorch's layout; None: if x is a tensor.
+        name: The name of the dataset in error messages.
+        channels_first: Whether images and volumes have their channels first, as in PyTorch. None
+            assumes channels first if x is a tensor.
     """
 
     name: str
     channels_first: bool | None = None
 
     def __call__(self, samples: list[Any], indices: list[int]) -> Arrays:
-        """Return the feature and the label of at least one sample.
+        """Stack a non-empty list of samples into a feature array and a label array.
 
         Raises:
             DataError: A sample is not numeric, or has another shape than the first.
@@ -88,7 +89,7 @@ def _to_array(value: Any) -> NDArray[Any]:
 
 
 def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str, Field]:
-    """Return the fields of the first sample, without classes and statistics.
+    """Infer the fields from the first sample, without class counts or statistics.
 
     Args:
         real_labels: Convert integer labels to floats, for a regression.
@@ -103,12 +104,12 @@ def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str
 
 
 def scan_fields(reader: CustomReader, context: Context) -> dict[str, Field]:
-    """Return the reader's fields with classes and statistics. Collective.
+    """Read the dataset, and return its fields with class counts and statistics. Collective.
 
-    The ranks share the reads, and the result does not depend on their number.
+    The ranks split the reading, and the result does not depend on the number of ranks.
 
     Raises:
-        DataError: A sample cannot be read or trained on; on every rank.
+        DataError: On every rank, if a sample cannot be read or trained on.
     """
     fields = reader.fields
     tallies = {name: Tally.of(field) for name, field in fields.items()}

@@ -1,4 +1,4 @@
-"""Determines a dataset's fields: roles and dtypes from the first sample, classes and statistics."""
+"""Infers the roles and dtypes of a dataset's fields, and computes their classes and statistics."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ class Tally:
     """One rank's running statistics of a field.
 
     Attributes:
-        moments: Mean and variance of the current segment, if the field has statistics.
-        segments: Moments of the finished segments by their numbers. They are merged in this order,
-            so that rounding does not depend on which rank read which segment.
+        moments: Mean and variance of the current segment (a range of consecutive samples), if the
+            field has statistics.
+        segments: Moments of each finished segment, by segment index. They are merged in index
+            order, so that rounding does not depend on which rank read which segment.
         missing: Number of NaN values.
         lowest: Minimum of an integer label, at most 0.
         highest: Maximum of an integer label; -1 before the first sample.
@@ -56,7 +57,7 @@ class Tally:
         return cls(Moments.empty(channels_of(field.shape) or 1) if has_statistics(field) else None)
 
     def add(self, array: NDArray[Any], role: str) -> None:
-        """Count the elements of some samples."""
+        """Update the running statistics with an array of samples."""
         if self.moments is not None:
             before = self.moments.count.sum()
             self.moments.add(array)
@@ -88,7 +89,7 @@ class Tally:
 
 
 def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, tuple[int, int]]:
-    """Partition samples independently of the number of ranks, and return one rank's segments.
+    """Split the samples into ranges that do not depend on the rank count; return one rank's ranges.
 
     Args:
         step: Samples that are read at a time. Segments are at least about this long.
@@ -109,7 +110,7 @@ def has_statistics(field: Field) -> bool:
 
 
 def infer_fields(source: Source) -> dict[str, Field]:
-    """Return a source's storable fields from its first sample, without classes and statistics.
+    """Infer a source's storable fields from its first sample, without class counts or statistics.
 
     Raises:
         DataError: There are no samples, or a field cannot be stored.
@@ -206,7 +207,7 @@ def complete_fields(
 
 
 def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
-    """Note if no field is a feature or a label."""
+    """Report to the user if there is no feature field or no label field."""
     if not any(field.role == "feature" for field in fields.values()):
         logger.info(
             MessageText(
@@ -229,7 +230,7 @@ def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
 
 
 def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
-    """Return the field with its statistics and, if `missing`, its imputed values."""
+    """Return the field with its statistics and, if `missing` is true, the values to impute."""
     segments = {number: part for tally in tallies for number, part in tally.segments.items()}
     moments = [segments[number] for number in sorted(segments)]
     elements = sum(each.count for each in moments)
@@ -280,7 +281,7 @@ def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
 
 
 def _report_empty(name: str, field: Field, elements: Any) -> None:
-    """Reject a field or column without any value; only warn for a channel of an array."""
+    """Reject a field or column whose values are all missing; for an array channel, only warn."""
     place = int(np.argmin(elements))
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
     what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values in any sample"

@@ -67,7 +67,8 @@ class IndexOptions:
         missing: Allow missing feature values, to be imputed by the mean.
         plan: Additional missing values from the user.
         overwrite: Replace an existing dataset.
-        sample_per: What makes up one sample. None means a row, with a note if that is doubtful.
+        sample_per: What makes up one sample. None means a row, and gives the user a note if files
+            or groups might be the samples instead.
     """
 
     features: Sequence[str] = ()
@@ -198,7 +199,7 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
 def _plan_groups(
     paths: Sequence[Path], per: SamplePer, options: IndexOptions, context: Context
 ) -> _Plan:
-    """Plan a dataset of one sample per file or group. Collective."""
+    """Examine files in which each file or HDF5 group is one sample. Collective."""
     roles = Roles(tuple(options.features), tuple(options.labels), plan=options.plan)
     samples = Hdf5Samples(paths, per, roles, context, raw=True)
     source = samples.source(context)
@@ -263,7 +264,7 @@ def _roles(
 
 
 def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan:
-    """Return the plan of the fields' axes, which keeps samples in their stored axis order."""
+    """Return a reading plan that names the fields' axes and keeps their stored order."""
     arrays = {}
     for name, known in fields.items():
         plan = first.variables[name].plan
@@ -283,7 +284,7 @@ def _channels_first(variable: Hdf5Variable) -> bool:
 
 
 def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tuple[int, int, int]]:
-    """Return (file number, start, stop) for each file with samples in a range of all samples."""
+    """Map a global sample range to (file index, start, stop) for each file that it overlaps."""
     start, stop, _ = slice(*rows).indices(sum(counts))
     selected = list(overlaps([0, *accumulate(counts)], start, stop))
     if not selected:
@@ -311,7 +312,7 @@ def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
 
 
 def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> list[tuple[int, int]]:
-    """Return the ranges of rows [start, stop) of `rows` evenly spaced among all samples."""
+    """Pick `rows` evenly spaced samples, and return picks [start, stop) as sample ranges."""
     if rows == samples:
         return [(start, stop)]
     chosen = [index * samples // rows for index in range(start, stop)]
@@ -354,7 +355,9 @@ class _Pass:
     def _read(
         self, names: Sequence[str], rows: int, tallies: dict[str, Tally]
     ) -> dict[str, MissingValues]:
-        """Tally the fields `names` over `rows` evenly spaced samples. Collective."""
+        """Accumulate statistics of the fields `names` over `rows` evenly spaced samples.
+        Collective.
+        """
         local = {name: MissingValues() for name in names}
         reader = Reader(self.folder, context=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:

@@ -85,7 +85,7 @@ class FieldValues:
     classes: dict[int, int] | None = None
 
     def add(self, array: NDArray[Any]) -> None:
-        """Count the elements of some samples."""
+        """Update the running statistics with an array of samples."""
         flat = array.reshape(-1)
         if flat.dtype.kind == "f":
             finite = np.isfinite(flat)
@@ -307,7 +307,7 @@ def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
 
 
 def _is_single_sample(variable: Hdf5Variable) -> bool:
-    """Return whether a variable is a single map without a time axis."""
+    """Return whether a variable is a single spatial grid without a time axis."""
     return variable.is_map and not variable.coordinate
 
 
@@ -357,7 +357,7 @@ def _hdf5_part(
 
 
 def _plan(variables: dict[str, Hdf5Variable], roles: dict[str, Role]) -> ReadingPlan | None:
-    """Return the axes of the HDF5 datasets, if the file names any."""
+    """Return a reading plan with the axes of the HDF5 datasets, if the file names any axes."""
     arrays = {
         name: msgspec.structs.replace(variable.plan, role=roles[name], unit=variable.units)
         for name, variable in variables.items()

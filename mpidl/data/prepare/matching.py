@@ -23,7 +23,7 @@ def load_earlier(folder: Path) -> Manifest:
 
 
 def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
-    """Return the `open_source` options that read files like `earlier`, overridden by `given`."""
+    """Return `open_source` options that read new files like the dataset `earlier`; `given` wins."""
     features, labels = (
         {name: field for name, field in earlier.fields.items() if field.role == role}
         for role in ("feature", "label")

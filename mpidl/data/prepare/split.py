@@ -126,7 +126,7 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
 
 
 def read_groups(source: Source, name: str) -> Indices:
-    """Return each sample's group index by a column or field, or by its file for "file"."""
+    """Return each sample's group index, grouping by the column or field `name`, or by "file"."""
     try:
         return np.unique(read_values(source, name), return_inverse=True)[1]
     except KeyError:

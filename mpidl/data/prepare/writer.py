@@ -174,7 +174,7 @@ def write_parts(
 
 
 def stored_bytes(source: Source, fields: Mapping[str, Field]) -> int:
-    """Return the size of the values of some fields in all samples."""
+    """Return the total size in bytes of the given fields over all samples."""
     rows = {name: int(sizes.prod(axis=1).sum()) for name, sizes in source.sizes.items()}
     return sum(
         rows.get(name, source.samples) * math.prod(field.row_shape) * np.dtype(field.dtype).itemsize
@@ -245,7 +245,9 @@ class _Writer:
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
     def describe(self, writers: Mapping[str, _Writer]) -> Manifest:
-        """Return the manifest once all `writers` have finished, with their classes. Collective."""
+        """Return this split's manifest, with classes counted over all finished `writers`.
+        Collective.
+        """
         others = [
             {name: replace(tally, segments={}) for name, tally in part.items()}
             for writer in writers.values()

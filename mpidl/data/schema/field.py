@@ -54,7 +54,7 @@ class FieldMeaning(Protocol):
 
     @property
     def reference(self) -> Reference | None:
-        """Return the packing, calendar and coordinate system; None if unknown."""
+        """Return the CF scale and offset, calendar and coordinate system; None if unknown."""
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -162,7 +162,7 @@ class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Counts of the samples in which a field has missing values. Only for in-place datasets.
+    """Counts of the samples in which a field has missing values, for files indexed in place.
 
     Attributes:
         samples: Number of samples that contain NaN or infinities.
@@ -181,9 +181,11 @@ class RaggedAxes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The axes of a field whose lengths differ between samples.
 
     Attributes:
-        axes: Their positions in a sample, ascending. `Field.shape` has their longest lengths.
-        mean_rows: Rows per sample (the product of these lengths) in the run of consecutive samples
-            that has the most, rounded up. Sizes the windows of the loader.
+        axes: Positions of the variable-length axes in a sample, ascending. `Field.shape` holds the
+            maximum length of each.
+        mean_rows: Peak moving average, over consecutive samples, of the number of rows per sample,
+            rounded up. A sample's number of rows is the product of its variable lengths. The loader
+            uses this value to estimate how many samples fit into memory.
     """
 
     axes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=16)]
@@ -201,7 +203,8 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         class_names: Class names in index order.
         statistics: Mean and standard deviation of a non-token feature or a continuous label.
         units: Physical unit of the values, as named by the source.
-        reference: Packing, calendar and coordinate reference system of the values; None if unknown.
+        reference: CF scale and offset, calendar and coordinate reference system of the values; None
+            if unknown.
         extent: Minimum and maximum value, if the field has statistics.
         absent: Indices of the classes that have no samples.
         gaps: Counts of samples with missing values; None if there are none.
@@ -235,12 +238,12 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def instead(self) -> tuple[float, ...]:
-        """Return the replacements for missing values: `missing`, or NaN for an incomplete label."""
+        """Return the values that replace missing elements: `missing`, or NaN for a label."""
         return self.missing if self.present == 1 else (math.nan,)
 
     @property
     def sample_bytes(self) -> int:
-        """Return the bytes of one sample; for a ragged field, see `RaggedAxes.mean_rows`."""
+        """Return the bytes of one sample; for a ragged field, an estimate from `mean_rows`."""
         row_bytes = np.dtype(self.dtype).itemsize * math.prod(self.row_shape)
         if self.ragged is UNSET:
             return row_bytes
@@ -258,7 +261,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def longest(self) -> list[int]:
-        """Return the longest length of each variable axis."""
+        """Return the maximum length of each variable-length axis."""
         return [self.shape[axis] for axis in self.axes]
 
     @property
@@ -284,7 +287,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, shape=shape, ragged=ragged)
 
     def decode(self, stored: Any) -> Any:
-        """Return samples of this field as their source had them: booleans, or a list of strings."""
+        """Convert stored samples back to their original type: booleans or a list of strings."""
         if self.encoded == "text":
             return [sample.tobytes().decode(errors="surrogateescape") for sample in stored]
         if self.encoded == "bool" and isinstance(stored, Ragged):
@@ -306,7 +309,7 @@ class FieldMetadata(TypedDict, total=False):
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:
-    """Return a field for these samples, without the attributes that need a full scan.
+    """Return the `Field` that describes an array, without the attributes that need a full scan.
 
     Args:
         array: Samples of shape (n, *shape); n may be 0.
@@ -330,7 +333,7 @@ def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Fie
 
 
 def to_storable(array: Any) -> Any:
-    """Return a dense array or `Ragged` in native byte order, without bool and long double."""
+    """Convert an array or `Ragged` for storage: native byte order, no bool or long double."""
     if isinstance(array, Ragged):
         return Ragged(to_storable(array.values), array.sizes, array.axes)
     if array.dtype.kind == "b":

@@ -34,7 +34,7 @@ Some = Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
 class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The positions of the samples within the stored time steps.
+    """The positions of the samples, which are sliding windows, within a stored time series.
 
     Attributes:
         frames: Number of steps in a feature window.
@@ -76,7 +76,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
-    """Run-length encode ascending first steps as `StoredWindows.runs`."""
+    """Run-length encode the ascending start steps of sliding windows, for `StoredWindows.runs`."""
     steps = np.diff(firsts)
     changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
     runs, start = [], 0
@@ -109,7 +109,7 @@ def cut_windows(
 
 
 class WindowCutter:
-    """Maps samples to the stored steps that they need, and cuts their windows."""
+    """Finds the stored time steps that samples need, and cuts the sliding windows from them."""
 
     def __init__(self, windows: StoredWindows) -> None:
         self.windows = windows
@@ -142,7 +142,7 @@ class WindowCutter:
         places: Indices,
         part: tuple[tuple[int, ...], tuple[int, ...]] | None = None,
     ) -> NDArray[Any]:
-        """Return the samples of a field.
+        """Cut the sliding-window samples of one field out of its time steps.
 
         Args:
             steps: The concatenated step ranges from `cover`, of shape (steps, ...).
@@ -311,7 +311,7 @@ def new_manifest(
     shards: tuple[Shard, ...],
     plan: ReadingPlan | None = None,
 ) -> Manifest:
-    """Return a manifest of the lowest version that can describe these fields and shards."""
+    """Return a manifest of the oldest format version that can describe these fields and shards."""
     samples = sum(shard.samples for shard in shards)
     extended = any(field.ragged or field.encoded for field in fields.values())
     return Manifest(

@@ -33,7 +33,7 @@ def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:
 
 
 def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, bool] | None:
-    """Return the first sentinel far outside the data range, and whether it is surely not data.
+    """Return the first sentinel far outside the data range, and whether it certainly means missing.
 
     Args:
         marks: Sentinel values that occur in the data.
@@ -81,7 +81,7 @@ class MissingValues:
     def add(
         self, array: NDArray[Any], fill: Fill | None, numbers: NDArray[np.int64]
     ) -> NDArray[Any]:
-        """Count the missing values of the samples `numbers` (ascending); return the clean ones."""
+        """Count missing values in the samples `numbers` (ascending); return complete samples."""
         rows = array.reshape(len(array), -1)
         bad = np.zeros(len(rows), dtype=bool)
         if rows.dtype.kind == "f" and not np.isfinite(rows.sum(dtype=np.float64)):

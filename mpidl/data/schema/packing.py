@@ -95,7 +95,7 @@ def find_fill(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
 
 
 def note_ignored_marks(name: str, marks: Marks) -> str:
-    """Return the note for missing-value attributes that are not applied for an older model."""
+    """Return a note that missing-value attributes are ignored, to match an older trained model."""
     return (
         f"{name!r} declares missing values ({marks}), but the model has no reading plan: they are "
         "treated as in the release that trained it, which read some of them as data"
@@ -104,7 +104,7 @@ def note_ignored_marks(name: str, marks: Marks) -> str:
 
 @dataclass(frozen=True)
 class Packing:
-    """How the values of one variable are stored.
+    """How a variable is encoded under the CF conventions: dtype, scale, offset and missing values.
 
     Attributes:
         stored: Dtype in the file.
@@ -134,7 +134,7 @@ class Packing:
         unwritten: Any = None,
         missing: Iterable[str] = (),
     ) -> Packing:
-        """Return the packing that a variable's attributes describe.
+        """Return the scale, offset and missing values that a variable's attributes describe.
 
         Args:
             dtype: Dtype in the file.
@@ -173,7 +173,7 @@ class Packing:
 
     @property
     def fill(self) -> Fill | None:
-        """Return `marks` in manifest form, where a single sentinel is a plain number."""
+        """Return the missing-value markers for the manifest; a single one is a plain number."""
         marks = self.marks
         if marks == NO_MARKS:
             return None
@@ -189,11 +189,11 @@ class Packing:
         return replace(self, marks=msgspec.structs.replace(self.marks, values=known), named=True)
 
     def kept(self, packed: bool) -> Packing:
-        """Return a copy that does not unpack if `packed` is true, otherwise this packing."""
+        """Return a copy that skips scale and offset if `packed` is true, else `self`."""
         return replace(self, unpacked=None) if packed else self
 
     def stays_whole(self, *, label: bool) -> bool:
-        """Return whether decoding keeps the stored integers, sentinels included."""
+        """Return whether `decode` leaves stored integers, including sentinels, unchanged."""
         plain = self.unpacked is None and self.meant.kind != "f"
         return plain and (label or not self.named)
 
@@ -202,12 +202,13 @@ class Packing:
         return array.view(self.meant) if array.dtype != self.meant else array
 
     def decode(self, array: NDArray[Any], *, whole: bool = False) -> NDArray[Any]:
-        """Return the unpacked values, with NaN for missing elements.
+        """Apply scale and offset to stored values, and replace missing elements with NaN.
 
         Args:
             array: Stored values in native byte order.
-            whole: Keep unpacked integers and their sentinels unchanged, as class labels need. This
-                is always done if no missing values are declared.
+            whole: Leave integers that have no scale or offset unchanged, including their sentinel
+                values, as class labels require. Such integers are always left unchanged if no
+                missing values are declared.
         """
         numbers = self.signed(array)
         if self.unpacked is not None:
@@ -238,7 +239,7 @@ class Packing:
         return number
 
     def _unwritten(self, unwritten: Any) -> list[Number]:
-        """Return NetCDF's default fill value if the file uses it; floats are assumed to."""
+        """Return NetCDF's default fill value if the file uses it, which is assumed for floats."""
         default = UNWRITTEN.get(self.stored.str[1:])
         if default is None:
             return []
@@ -309,7 +310,7 @@ def _parse(text: str) -> Number:
 def _unpacked_dtype(
     stored: np.dtype[Any], scale: NDArray[Any], offset: NDArray[Any]
 ) -> np.dtype[np.floating[Any]]:
-    """Return the float dtype that both attributes share, or one that is exact for `stored`."""
+    """Return the float dtype shared by `scale` and `offset`, else one exact for `stored`."""
     wide = stored.itemsize > (2 if stored.kind in "iu" else 4)
     if scale.size and offset.size and scale.dtype == offset.dtype and scale.dtype.kind == "f":
         return np.dtype(np.float64 if wide or scale.dtype.itemsize > 4 else np.float32)

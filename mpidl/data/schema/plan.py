@@ -125,7 +125,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         return (*self.missing, *self.array(name).missing)
 
     def with_words(self, said: ReadingPlan) -> ReadingPlan:
-        """Return this plan, overridden by everything that `said` specifies."""
+        """Return a copy of this plan, overridden by everything that the plan `said` sets."""
         series = self.series
         if said.series is not None:
             series = said.series if series is None else _override(series, said.series)
@@ -190,7 +190,8 @@ class TrainingData:
             ("class"); None if the classes have names.
         unplanned: Whether the data were read before reading plans existed (mpidl 0.1.0 and 0.2.0).
             Those releases took every number as written and applied fewer CF attributes.
-        raw_numbers: Whether they were read without any attribute (mpidl 0.1.0).
+        raw_numbers: Whether the training data were read without applying any file attribute (mpidl
+            0.1.0).
     """
 
     features: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
@@ -200,7 +201,7 @@ class TrainingData:
     raw_numbers: bool = False
 
     def has_shape(self, name: str, shape: tuple[int, ...]) -> bool:
-        """Return whether the field `name` had this sample shape; for a new name, any field."""
+        """Return whether field `name` (any field, if `name` is new) had this sample shape."""
         shapes = {**self.features, **self.labels}
         return shapes[name] == shape if name in shapes else shape in shapes.values()
 

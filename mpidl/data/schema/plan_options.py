@@ -195,7 +195,7 @@ def read_words(
 
 
 def write_option(option: str, name: str, word: str) -> str:
-    """Return the shell-quoted argument `option name=word`, for use in remedies."""
+    """Return the shell-quoted argument `option name=word`, for suggestions in error messages."""
     text = f"{name}={word}"
     if option == "--read" and ("'" in name or '"' in name or _split([text]) != [text]):
         text = shlex.quote(text)
@@ -229,7 +229,7 @@ def _split_assignment(text: str) -> tuple[str, str | None]:
 
 
 def _column_or_array(name: str, said: dict[str, Any]) -> ReadingPlan:
-    """Return a plan with these settings for both a column and an array of this name."""
+    """Return a plan that applies these settings to `name`, whether it is a column or an array."""
     return ReadingPlan({name: ColumnPlan(**said)}, {name: ArrayPlan(**said)})
 
 

@@ -1,4 +1,4 @@
-"""Samples of different sizes in memory: their values joined, and the offset of each sample."""
+"""Variable-size (ragged) samples in memory, stored as concatenated values plus offsets."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Ragged:
 
     @staticmethod
     def from_samples(samples: Sequence[NDArray[Any]], axes: tuple[int, ...] = (0,)) -> Ragged:
-        """Join at least one sample; only the lengths of `axes` may differ."""
+        """Build a `Ragged` from one or more samples, whose shapes may differ only along `axes`."""
         sizes = np.array([[sample.shape[axis] for axis in axes] for sample in samples], np.int64)
         moved = (np.moveaxis(sample, axes, range(len(axes))) for sample in samples)
         rows = [
@@ -51,12 +51,12 @@ class Ragged:
 
     @cached_property
     def offsets(self) -> Integers:
-        """Return (n + 1,): sample i is `values[offsets[i] : offsets[i + 1]]`."""
+        """Return offsets of shape (n + 1,); sample i is `values[offsets[i] : offsets[i + 1]]`."""
         return offsets_of(self.sizes)
 
     @property
     def lengths(self) -> Integers:
-        """Return (n,), the number of rows of each sample."""
+        """Return the number of rows that each sample has in `values`, as an array (n,)."""
         return np.diff(self.offsets)
 
     @property
@@ -149,7 +149,7 @@ def offsets_of(sizes: Integers) -> Integers:
 
 
 def peak_mean_rows(sizes: Integers) -> int:
-    """Return the largest mean number of rows in a run of `RUN` samples, rounded up."""
+    """Return the peak moving average of rows per sample over `RUN` samples, rounded up."""
     offsets, run = offsets_of(sizes), max(1, min(RUN, len(sizes)))
     return -(-int((offsets[run:] - offsets[:-run]).max(initial=0)) // run)
 

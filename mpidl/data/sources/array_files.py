@@ -207,7 +207,7 @@ def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
 
 
 def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan) -> Source:
-    """Attach feature and class names to the source's fields if they fit unambiguously."""
+    """Attach feature and class names to the fields, if it is clear which field they belong to."""
     known: dict[str, FieldMetadata] = {}
     columns = tuple(names.get("features", ()))
     wide = [name for name, field in source.fields.items() if field.shape == (len(columns),)]
@@ -227,7 +227,7 @@ def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan
 
 
 def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) -> tuple[str, ...]:
-    """Return a note on skipped object arrays; raise a `DataError` if there are no `others`."""
+    """Return a note on skipped object arrays; raise `DataError` if there are no other arrays."""
     if names and not others:
         raise DataError(
             f"cannot be read: {names[0]!r} holds Python objects",

@@ -137,8 +137,9 @@ def recognize(dimension: Dimension) -> tuple[Axis, str] | None:
 def find_dimension(name: str, variables: Described) -> Dimension:
     """Return the dimension `name` with the attributes that describe it best.
 
-    These come from its coordinate variable. For an unknown name without one, they come from an
-    auxiliary time or height coordinate along it, or from 2-D latitudes and longitudes.
+    The attributes come from the dimension's coordinate variable. If there is no such variable and
+    the name is not recognized, they come from an auxiliary time or height coordinate along the
+    dimension, or from 2-D latitudes and longitudes.
     """
     coordinate = variables.get(name)
     if coordinate is not None and coordinate[0] == (name,):
@@ -165,7 +166,7 @@ def is_coordinate(attributes: Mapping[str, Any]) -> bool:
 
 
 def auxiliary(variables: Described) -> set[str]:
-    """Return the variables that only describe others: bounds, cell areas, coordinates."""
+    """Return the variables that only describe other variables: bounds, cell areas, coordinates."""
     names = {name for name, (_, attributes) in variables.items() if is_coordinate(attributes)}
     for _, attributes in variables.values():
         for key in ("bounds", "climatology", "grid_mapping", "coordinates", "cell_measures"):
@@ -178,10 +179,10 @@ def auxiliary(variables: Described) -> set[str]:
 
 
 def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
-    """Return the plan of an array's axes, with "other" for unrecognized ones.
+    """Return a plan with the meaning of each axis of an array; unrecognized axes are "other".
 
-    A vertical axis becomes the channel axis of full maps. In a cross section, such as latitude by
-    depth, it stays in place.
+    A vertical axis becomes the channel axis of a full horizontal grid. In a cross section,
+    such as latitude by depth, the vertical axis stays in place.
     """
     names = [entry.name.lower() for entry in dimensions]
     recognized = [recognize(entry) for entry in dimensions]
@@ -270,7 +271,7 @@ def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, .
 
 
 def seems_first(shape: Sequence[int]) -> bool:
-    """Return whether a 3-D sample shape looks channels-first (or steps or levels first)."""
+    """Return whether a 3-D sample shape seems to start with channels, time steps or levels."""
     first, *plane = shape
     if first in (1, 3, 4):
         return min(plane) > 4

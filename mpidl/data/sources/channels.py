@@ -45,7 +45,8 @@ def channels_last(
         channels: "first" if images are (c, h, w); "last" if they are (h, w, c), which also keeps
             levels and bands in place; None to infer the order.
         said: The plan from the user or a trained model. Samples get the model's axis order.
-        training: The sample shapes of a trained model, which decide if no plan does.
+        training: The sample shapes of a trained model. They determine the axis order if no reading
+            plan specifies it.
 
     Raises:
         DataError: The channel order is ambiguous, or there are no images to transpose.
@@ -82,9 +83,10 @@ def channels_last(
 def _with_trained_axes(
     source: Source, first: Arrays, said: ReadingPlan, training: TrainingData
 ) -> Source:
-    """Name the axes that no plan covers so that samples get the shape that a model was trained on.
+    """Choose the order of unspecified axes so that samples get a trained model's input shape.
 
-    Arrays that the model does not use keep their axes, so that no guess can reject them.
+    Arrays that the model does not use keep their axis order, so that an ambiguous order in such an
+    array causes no error.
     """
     has_features = training.features.keys() <= first.keys()
     plans = {}
@@ -141,7 +143,7 @@ def _find_axes(
 
 
 def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
-    """Return a trained model's plan for an array; a model's only array matches any name."""
+    """Return a trained model's plan for an array, ignoring `name` if the model has one array."""
     plan = said.array(name)
     if not plan.axes and len(said.arrays) == 1:
         (plan,) = said.arrays.values()

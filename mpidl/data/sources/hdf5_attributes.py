@@ -38,7 +38,7 @@ def read_attribute(item: Any, name: str) -> float | str | None:
 
 
 def packing_attributes(dataset: Any) -> dict[str, Any]:
-    """Return the packing and missing-value attributes of an HDF5 dataset, with their dtypes."""
+    """Return the CF scale, offset and missing-value attributes of an HDF5 dataset, with dtypes."""
     values = {name: _read(dataset, name, MOST_NUMBERS) for name in PACKING}
     return {name: value for name, value in values.items() if value is not None}
 

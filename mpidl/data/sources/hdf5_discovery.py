@@ -64,7 +64,7 @@ class Hdf5Variable:
 
     @property
     def is_map(self) -> bool:
-        """Return whether the first axis is spatial or channels instead of samples."""
+        """Return whether the first axis is a spatial or channel axis, not the sample axis."""
         return bool(self.plan.axes) and sample_axis(self.plan.axes) != 0
 
     @property
@@ -81,7 +81,7 @@ class Hdf5Variable:
         return str(self.meaning["units"]) if self.meaning.get("units") else None
 
     def describe(self, *, packed: bool) -> FieldMetadata:
-        """Return the field's metadata; `packed` means that values are read without unpacking."""
+        """Return the field's metadata. If `packed`, values are read without scale and offset."""
         aside = {"units", "grid_mapping", *(() if packed else UNPACKED)}  # the second is a path
         return {
             "units": self.units,
@@ -198,7 +198,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
 
 
 def absolute_path(path: Path) -> Path:
-    """Return a path as a manifest stores it. Links are kept, because they may differ on nodes.
+    """Return the absolute path for a manifest. Symlinks are not resolved: they may vary by node.
 
     Raises:
         DataError: It is not UTF-8.
@@ -349,7 +349,7 @@ def choose_datasets(
     wanted: Sequence[str],
     file: Path,
 ) -> dict[str, Variable]:
-    """Return the wanted datasets, each named by its path or by a unique last part of it.
+    """Return the HDF5 datasets in `wanted`, which lists full paths or unique base names.
 
     Raises:
         DataError: A name is missing or ambiguous.
@@ -380,7 +380,7 @@ def choose_datasets(
 
 
 def field_names(paths: Collection[str]) -> list[str]:
-    """Return the field names: the last part of each path, or all of it where that is not unique."""
+    """Return a field name for each HDF5 path: its base name, or the full path if not unique."""
     last = [path.rpartition("/")[2] for path in paths]
     counts = Counter(last)
     return [
@@ -390,7 +390,7 @@ def field_names(paths: Collection[str]) -> list[str]:
 
 
 def _check_readable(dataset: Any, file: Path) -> None:
-    """Check that this HDF5 library has the filters of an HDF5 dataset."""
+    """Check that the installed HDF5 library supports an HDF5 dataset's compression filters."""
     for code, name in filters(dataset).items():
         if not h5py.h5z.filter_avail(code):
             raise DataError(
@@ -435,7 +435,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
 def _check_meaning(
     name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path]
 ) -> None:
-    """Check that a variable's units, grid and packing match the first file's."""
+    """Check that a variable has the same units, grid, scale and offset as in the first file."""
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
         if here != there:
@@ -449,7 +449,7 @@ def _check_meaning(
 
 
 def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
-    """Return a note if files or groups may be the samples, and nothing names the first axis."""
+    """Return a note if rows are taken as samples although each file or group might be a sample."""
     first = files[0]
     variables = first.variables
     named = (var.plan.axes or plan.array(name).axes for name, var in variables.items())
@@ -469,7 +469,7 @@ def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
 
 
 def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
-    """Return a note if variables that are read in place hold packed numbers."""
+    """Return a note if variables that are read in place have a `scale_factor` or `add_offset`."""
     packed = [name for name, variable in variables.items() if variable.packed]
     note = (
         f"{', '.join(packed)}: stored as packed numbers (scale_factor, add_offset), and read as "
@@ -480,7 +480,7 @@ def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
 
 
 def remarks(file: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False) -> list[str]:
-    """Return notes for the user on packed and unusable HDF5 datasets of a file.
+    """Return notes for the user on a file's unusable HDF5 datasets and those with scale or offset.
 
     Args:
         used: Entries of `left_out` that are used anyway.

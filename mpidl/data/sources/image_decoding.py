@@ -65,7 +65,7 @@ class ImageReader:
 
     @property
     def reference(self) -> Reference:
-        """Return the colors, dtype and size of the images read so far, for a later `known`."""
+        """Return the colors, dtype and size of the images so far, to pass as `known` later."""
         if self._first is None:
             return {}
         settings = {
@@ -91,7 +91,7 @@ class ImageReader:
 
     @contextmanager
     def opened(self, path: Path, file: BinaryIO | None = None) -> Iterator[Any]:
-        """Open a single-frame Pillow image, converting errors in the block to `DataError`."""
+        """Open a single-frame Pillow image; errors in the `with` block become `DataError`."""
         try:
             with self._pillow.open(path if file is None else file) as image:
                 frames = getattr(image, "n_frames", 1)

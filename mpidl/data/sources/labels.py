@@ -33,7 +33,8 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
     Args:
         source: A source that is not a table.
         said: The plan from the user or a trained model.
-        trained: Whether a trained model reads the samples. One-hot labels are then not guessed.
+        trained: Whether the samples are read for a trained model. If so, one-hot labels are not
+            detected automatically.
     """
     changes: dict[str, _Change] = {}
     plans: dict[str, ArrayPlan] = {}
@@ -59,7 +60,7 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
 
 
 def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
-    """Add a label's original axes to its plan, since the conversion may drop the last one."""
+    """Record a label's original axes in its plan, since converting it may drop the last axis."""
     shape = source.fields[name].shape
     if not shape or (source.plan or OPEN).array(name).axes:
         return plan
@@ -108,7 +109,7 @@ def _to_real(labels: NDArray[Any], start: int) -> NDArray[Any]:
 
 
 def without_missing(source: Source, said: ReadingPlan) -> Source:
-    """Return the source with the user's missing values as NaN, except in class labels."""
+    """Replace the values that the user declares missing with NaN, except in class labels."""
     changes: dict[str, _Change] = {}
     for name, field in source.fields.items():
         dtype, missing = np.dtype(field.dtype), said.missing_in(name)

@@ -87,9 +87,9 @@ class _Column:
 
 
 def source_of_samples(store: SampleStore, where: str, context: Context | None) -> Source:
-    """Return a source whose fields are ragged if their shapes differ in any sample. Collective.
+    """Return a source in which a field is ragged if its shape varies between samples. Collective.
 
-    The ranks first share one pass over all samples, of which they keep only the shapes.
+    To find the shapes, the ranks first scan all samples, splitting the work among them.
 
     Raises:
         DataError: There are no samples, or their fields, dtypes or numbers of axes differ.
@@ -126,7 +126,7 @@ def source_of_samples(store: SampleStore, where: str, context: Context | None) -
 def _survey(
     store: SampleStore, first: Mapping[str, ValueType], indices: range
 ) -> tuple[dict[str, Integers], dict[str, _FieldSurvey]]:
-    """Return the shapes (n, axes) of each field in some samples, and their summary."""
+    """Scan some samples; return each field's shapes (n, axes) and a summary of its types."""
     shapes = {n: np.empty((len(indices), len(kind.shape)), np.int64) for n, kind in first.items()}
     kinds: dict[str, dict[tuple[str, str], int]] = {name: {} for name in first}
     for row, index in enumerate(indices):
@@ -223,7 +223,7 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
 
 
 def with_variable_axes(source: Source, axes: Mapping[str, tuple[int, ...]]) -> Source:
-    """Return the source with more variable axes, along which its samples happen to be equal."""
+    """Declare more axes as variable-length, although their lengths are equal in all samples."""
     fields, sizes = source.fields, dict(source.sizes)
     axes = {
         name: wanted

@@ -17,7 +17,7 @@ HELD_BYTES = 2 << 30  # largest source that is reordered in memory
 
 
 def subset(source: Source, numbers: Indices) -> Source:
-    """Return the samples with the ascending indices `numbers`, read in long ranges."""
+    """Return a source of the samples with the ascending indices `numbers`, read in long ranges."""
 
     def read(start: int, stop: int) -> Arrays:
         return _gather(source, numbers[start:stop])
@@ -95,7 +95,7 @@ def _gather(source: Source, wanted: Indices) -> Arrays:
 
 
 def order_columns(source: Source, wanted: Mapping[str, tuple[str, ...]]) -> Source:
-    """Return the source with each field's columns in the order `wanted`, if it has them all."""
+    """Reorder each field's columns as in `wanted`, if the field has all of those columns."""
     fields = source.fields
     orders = {
         name: _order(fields[name].columns, columns)

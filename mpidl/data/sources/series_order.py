@@ -131,7 +131,7 @@ def missing_column(source: Source, name: str, where: str) -> DataError:
 
 
 def _find_parts(source: Source, names: Iterable[str], wanted: Sequence[str]) -> tuple[str, ...]:
-    """Return one valid column for each date part in `wanted` that has one, in that order."""
+    """Return the columns that hold the date components `wanted` (such as year), in that order."""
     columns: dict[str, str] = {}
     for name in names:
         part = _part_of(name)
@@ -142,14 +142,14 @@ def _find_parts(source: Source, names: Iterable[str], wanted: Sequence[str]) -> 
 
 
 def _part_of(name: str) -> str | None:
-    """Return the date part that a column name denotes, or None."""
+    """Return the date component (such as year or month) that a column name denotes, or None."""
     name = name.strip()
     short = _EXACT.get(name) or _SHORT.get(name.lower(), name.lower())
     return short if short in _RANGES else None
 
 
 def _is_part(values: NDArray[Any] | None, part: str) -> bool:
-    """Return whether all values are integers in the range of this date part."""
+    """Return whether all values are integers that are valid for a date component, such as month."""
     if values is None or values.ndim != 1 or not len(values):
         return False
     low, high = _RANGES[part]
@@ -190,7 +190,7 @@ GAP = 3.0
 
 @dataclass(frozen=True)
 class Steps:
-    """The order of the steps of all series, concatenated.
+    """The order of the time steps of all time series, with the series concatenated.
 
     Attributes:
         rows: Source row of each step; None if the rows are already in order.
@@ -275,7 +275,7 @@ def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
 def _infer_series(
     source: Source, clock: Sequence[str], times: NDArray[np.float64], where: str
 ) -> tuple[tuple[str, ...], Indices | None]:
-    """Return the fewest columns within which each time is unique, and the series indices."""
+    """Return the fewest columns that identify series with unique times, and each row's series."""
     if _restarts(source, times):
         return (FILE,), _series_ids(source, (FILE,), where)
     if len(np.unique(times)) == len(times):
@@ -300,8 +300,9 @@ def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:
     Args:
         codes: Series index of each row.
         instants: Time index of each row.
-        sure: Whether the columns are categorical. A measured value can separate equal times by
-            chance, so otherwise the median series must cover half of all times.
+        sure: Whether the columns that identify the series are categorical. If not, the median
+            series must also cover half of all times, because a measured value can separate equal
+            times by chance.
     """
     series = int(codes.max(initial=0)) + 1
     if not 1 < series <= len(codes) // 2:

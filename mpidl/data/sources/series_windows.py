@@ -64,7 +64,7 @@ class WindowedSeries:
         return replace(self, firsts=self.firsts[numbers])
 
     def once(self) -> tuple[Source, StoredWindows]:
-        """Return the needed steps without duplicates, and the windows within them."""
+        """Return the needed time steps without duplicates, and the windows' positions in them."""
         whole = self._windows(np.sort(self.firsts))
         ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
         numbers = np.concatenate([np.arange(low, high) for low, high in ranges])
@@ -77,7 +77,7 @@ class WindowedSeries:
 
 
 class WrittenSource(NamedTuple):
-    """The form in which a source is stored.
+    """How a source is written to disk: as samples, or as the time steps of its sliding windows.
 
     Attributes:
         source: The rows to write: the samples, or their time steps.
@@ -91,7 +91,7 @@ class WrittenSource(NamedTuple):
 
     @staticmethod
     def of(source: Source) -> WrittenSource:
-        """Choose to store time steps if the samples are large and overlap heavily."""
+        """Choose to write time steps if the samples are large, heavily overlapping windows."""
         if source.cut is None or source.samples < 2:
             return WrittenSource(source, source)
         size = sum(array.nbytes for array in source.read(0, 1).values()) * source.samples
@@ -198,7 +198,7 @@ def cut_series(
 
 
 def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:
-    """Return the source of the windows `cut`; `rows` has the source row of each last step."""
+    """Return a `Source` of the windows `cut`; `rows` has the row of each window's last step."""
     clock = np.arange(float(source.samples)) if steps.times is None else steps.times
     # how features were cut, for `Windows.known`
     settings: Reference = {"frames": float(cut.frames)}
@@ -226,7 +226,7 @@ def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps)
 
 
 def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
-    """Return the first step of each window of `span` steps that fits into one run."""
+    """Return the start of each window of `span` steps that crosses no gap or series boundary."""
     starts = np.concatenate([[0], stops[:-1]])
     longest = int((stops - starts).max())
     if longest < span:
@@ -248,7 +248,7 @@ def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
 def _with_past(source: Source, labels: Sequence[str]) -> Source:
     """Return the source with its continuous labels appended to the feature columns.
 
-    This needs named columns, by which a trained model finds them in a new table.
+    The columns must have names, so that a trained model can find them in a new table.
     """
     label_fields, feature_field = source.labels.values(), source.fields.get("features")
     if all(np.dtype(field.dtype).kind != "f" for field in label_fields):

@@ -50,7 +50,7 @@ _REMOVED = frozenset({"class_names", "label", "levels", "shared", *_PER_FIELD})
 
 
 def accept_legacy_arguments(source_class: _Class) -> _Class:
-    """Let `Source` and `dataclasses.replace` take the old arguments, with a warning."""
+    """Let `Source` and `dataclasses.replace` accept deprecated arguments, with a warning."""
     initialize = source_class.__init__
 
     @wraps(initialize)
@@ -71,7 +71,7 @@ def accept_legacy_arguments(source_class: _Class) -> _Class:
 
 
 def _convert(source: Source, legacy: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the attributes of `source` that express the old arguments."""
+    """Translate deprecated `Source` arguments into the equivalent current attributes."""
     if legacy.get("label") is not None:
         source = source.with_metadata({legacy["label"]: {"role": "label"}})
     for name, key in _PER_FIELD.items():
@@ -163,7 +163,7 @@ class Roles:
         return self.labels[0] if self.labels else None
 
     def left_out(self) -> list[str]:
-        """Return the model's input columns that the user drops; their mean is imputed."""
+        """Return the model's input columns that the user drops; each is filled with its mean."""
         known = {name for entry in self.known for name in (entry, entry.partition("=")[0])}
         dropped = [name for name, entry in self.plan.columns.items() if entry.kind == "drop"]
         return [name for name in dropped if self.missing and name in known]
@@ -248,7 +248,7 @@ class Source:
 
     @property
     def optional_labels(self) -> list[str]:
-        """Return the labels of `separate` samples that were only inferred from their names."""
+        """Return the labels that were guessed from field names, if `separate` is true."""
         return [n for n in self.labels if self.separate and "role" not in self.metadata.get(n, {})]
 
     @property
@@ -472,13 +472,13 @@ def name_files(paths: Sequence[Path] | Sequence[str]) -> str:
 
 
 def rank_range(count: int, context: Context | None) -> range:
-    """Return this rank's part of `range(count)`; the parts are consecutive and may be empty."""
+    """Return this rank's contiguous share of `range(count)`, which may be empty."""
     rank, size = (0, 1) if context is None else (context.rank, context.size)
     return range(count * rank // size, count * (rank + 1) // size)
 
 
 def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
-    """Return the values of all ranks; without a context, only `value`. Collective."""
+    """All-gather `value`; without a context, the result holds only `value`. Collective."""
     return [value] if context is None else context.allgather_object(value, kind)
 
 

@@ -112,7 +112,7 @@ class ChosenVariables:
     static: tuple[str, ...] = ()
 
     def packing(self, dataset: Any, name: str) -> Packing:
-        """Return the packing of a variable in one xarray dataset."""
+        """Return the CF scale, offset and missing values of a variable in one xarray dataset."""
         packing = packing_of(dataset[name], self.said.missing_in(name)).kept(name in self.packed)
         return packing if self.ranges else replace(packing, marks=Marks(packing.marks.values))
 
@@ -167,7 +167,7 @@ def choose_variables(
 
 
 def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:
-    """Return a note for each variable with a valid range."""
+    """Return a note for each variable whose valid range is declared but not applied."""
     marks = {name: packing_of(dataset[name]).marks for name in names}
     limits = {name: Marks((), mark.low, mark.high) for name, mark in marks.items()}
     return tuple(note_ignored_marks(name, mark) for name, mark in limits.items() if mark != Marks())
@@ -195,7 +195,7 @@ def _is_label(name: str, roles: Roles) -> bool:
 
 
 def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) -> str | None:
-    """Return the time or sample dimension, or None if the file holds a single map."""
+    """Return the time or sample dimension, or None if the file holds a single spatial grid."""
     dimensions = {name: tuple(map(str, dataset[name].dims)) for name in plans}
     if not any(dimensions.values()):
         raise DataError(
@@ -238,7 +238,7 @@ def _skipped_notes(
 def _doubtful_samples(
     dataset: Any, plans: Mapping[str, ArrayPlan], dim: str | None
 ) -> tuple[str, ...]:
-    """Return a note if the sample dimension is a guess, or if time could be it instead."""
+    """Return a note if the sample dimension is a guess, or if time steps could be the samples."""
     for name, plan in plans.items():
         dims = [str(each) for each in dataset[name].dims]
         if dim not in dims or plan.why == SAID:
@@ -337,7 +337,7 @@ def holds_words(variable: Any) -> bool:
 
 
 def packing_of(variable: Any, missing: Sequence[str] = ()) -> Packing:
-    """Return the packing of an undecoded `xarray.DataArray`, with the user's `missing` values."""
+    """Return the CF encoding of an undecoded `xarray.DataArray`, with the user's `missing`."""
     unwritten = variable.encoding.get("unwritten")
     return Packing.of(variable.dtype, variable.attrs, unwritten=unwritten, missing=missing)
 

@@ -1,8 +1,9 @@
-"""Distributes the pieces of staged files among the nodes, in the background during training.
+"""Distributes staged files among the nodes in fixed-size pieces, in the background of training.
 
-In each round, every node contributes a few pieces to a ring all-gather. Meanwhile it reads its next
-pieces and writes the previous round's. A header sent with the pieces announces the next pieces, the
-pieces that the node's ranks wait for, and any failure.
+In each round, every node contributes a few pieces to a ring all-gather. Meanwhile the node reads
+the pieces for the next round and writes those of the previous round to disk. Each node also sends a
+header, which lists the pieces that it sends next and the pieces that its ranks are waiting for, and
+reports any failure.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ from mpidl.errors import MpidlError, wrap
 
 
 def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32]:
-    """Return this node's bid for sending each piece: 0 if it lacks the piece; the highest wins.
+    """Return this node's priority for sending each file piece; 0 if it does not have the piece.
 
-    The winner rotates from piece to piece, so that the nodes share the work.
+    The node with the highest priority sends the piece. Priorities rotate from piece to piece, so
+    that the nodes share the work.
     """
     turn = (np.arange(len(present)) + node) % nodes
     return np.where(present > 0, turn + 1, 0).astype(np.int32)
@@ -42,15 +44,15 @@ def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32
 def owners(
     best: NDArray[np.int32], missing: NDArray[np.int32], fillers: Indices, nodes: int
 ) -> Indices:
-    """Return the node that sends each piece, or -1 if no node needs the piece.
+    """Return the node that sends each file piece, or -1 if no node needs the piece.
 
-    Pieces that no node has are read from the original. Each node reads a contiguous part, which is
-    the part that its ranks need first.
+    Pieces that no node has are read from the original dataset. Each node reads a contiguous range
+    of them, namely the range that its ranks need first.
 
     Args:
         best: The highest `offer` for each piece.
         missing: For each piece, whether any node needs it.
-        fillers: The nodes that fill their copies, in ascending order.
+        fillers: The nodes that are writing their local copies, in ascending order.
     """
     place = np.arange(len(best))
     owner = np.where(best > 0, (best - 1 - place) % nodes, -1)
@@ -61,7 +63,7 @@ def owners(
 
 
 class Queue:
-    """The pieces that one node sends.
+    """The queue of file pieces that one node has to send to the other nodes.
 
     Args:
         own: Indices of these pieces.
@@ -106,7 +108,7 @@ SEGMENTS = 2  # messages per block, to pipeline the ring
 
 
 class NodeMessage(NamedTuple):
-    """The header that a node sends with its pieces.
+    """The header that a node sends along with its file pieces in each round of staging.
 
     Attributes:
         pieces: The pieces that the node sends in the next round, in ascending order.
@@ -139,7 +141,7 @@ HEAD = 8 * 2 * (MOST + 1)  # bytes
 
 
 class PieceRun(NamedTuple):
-    """Consecutive pieces of one dataset, and their offset `place` among a round's pieces."""
+    """Consecutive file pieces of one dataset. `place` is their offset among a round's pieces."""
 
     holding: CopyTask
     first: int
@@ -148,14 +150,14 @@ class PieceRun(NamedTuple):
 
 
 class RoundPieces(NamedTuple):
-    """The pieces that this node sends in one round, and the future of their content."""
+    """The file pieces that this node sends in one round, and a future for their bytes."""
 
     pieces: Indices
     reading: Future[Bytes]
 
 
 class PieceExchange:
-    """Completes the copies of this node, together with the other nodes.
+    """Fills this node's dataset copies by exchanging file pieces with the other nodes.
 
     One thread calls `run` and owns the queue and the group. Buffers pass to and from its read and
     write threads through futures. Other threads may only set `stopping`.
@@ -177,7 +179,7 @@ class PieceExchange:
         self.stopping = threading.Event()
 
     def _share_work(self) -> Queue:
-        """Agree on which node sends which piece. Collective."""
+        """Agree on which node sends which file piece. Collective."""
         mine, first = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
         for task, start in zip(self.holdings, self._starts, strict=False):
             fills, present = task.held.fills, task.copy.present.copy()
@@ -294,7 +296,7 @@ def _outcome(reading: Future[Bytes], writing: Future[None]) -> tuple[Bytes, Mpid
 
 
 def _packed(error: MpidlError) -> Bytes:
-    """Serialize an error to be sent in place of pieces."""
+    """Serialize an error, to be sent to the other nodes instead of file data."""
     short = error.replace(what=error.what[:2000], where=error.where[:2000], file=error.file[:2000])
     raw = objects.pack(ErrorRecord.of(short))
     return np.frombuffer(len(raw).to_bytes(8, "little") + raw, np.uint8)

@@ -61,10 +61,11 @@ Verify = Callable[[int, Path], None]  # takes a file's index and the path of its
 
 
 class CopyTask:
-    """Fills one copy from its original.
+    """Fills one node-local copy of a dataset from the original.
 
-    Only the staging read thread calls `read`. It and the write thread both call `write`, at
-    explicit offsets; a lock ensures that each complete file is queued for the checksum thread once.
+    Only the staging read thread calls `read`. Both the read thread and the write thread call
+    `write`, at explicit offsets. A lock ensures that each complete file is queued for the checksum
+    thread only once.
 
     Args:
         node: The name of this node, for messages.
@@ -137,10 +138,10 @@ class CopyTask:
         self._queue_complete([extent.file for extent in extents])
 
     def _queue_complete(self, files: Sequence[int]) -> None:
-        """Queue the checks of those files whose pieces are all present.
+        """Queue the checksum verification of each of `files` that has arrived completely.
 
-        Completeness is read from the shared map, not counted here: another thread or job may have
-        written some of the pieces, or the same ones.
+        Completeness is read from the copy's shared state instead of being counted by this object,
+        because another thread or job may have written some of the same file's pieces.
         """
         with self._lock:
             for file in files:

@@ -99,7 +99,7 @@ class Staging:
             COLLECTOR.resume()
 
     def _take_over(self) -> None:
-        """Take over the copies that another job is filling, if that job ends or stalls."""
+        """Continue filling the copies that another job was writing, if that job ends or stalls."""
         others = [task for task in self._holdings if not task.held.fills]
         arrived = {id(task): (-1, 0.0) for task in others}  # pieces, and since when so many
         while others and not self._over.wait(_WATCH):

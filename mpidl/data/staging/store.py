@@ -155,7 +155,7 @@ def hold_lock(path: Path) -> Iterator[None]:
 
 
 class HeldCopy:
-    """A copy that this job uses, which protects it from eviction.
+    """A node-local dataset copy that this job has locked, so that it is not evicted.
 
     Args:
         using: Shared lock of all jobs that use the copy.
@@ -176,8 +176,8 @@ class HeldCopy:
         """Try to become the job that fills an incomplete copy, and return `fills`.
 
         Args:
-            alone: If false, fill it even if a stalled job holds the lock. This is safe because both
-                jobs write the same bytes to the same offsets.
+            alone: If false, fill the copy even if a stalled job holds the lock. This is safe
+                because both jobs write the same bytes to the same offsets.
         """
         free = not self.copy.is_complete and (self._filling.take() or not alone)
         self.fills = self.fills or free
@@ -186,13 +186,13 @@ class HeldCopy:
         return self.fills
 
     def release(self) -> None:
-        """Let others complete or delete the copy."""
+        """Release the locks, so that other jobs can complete or delete the copy."""
         self._filling.release()
         self._using.release()
 
 
 class Store:
-    """The cache of copies on this node.
+    """The cache of staged dataset copies on this node.
 
     Args:
         setting: `stage.folder`.
@@ -243,7 +243,7 @@ class Store:
             return next(copy for name in names if (copy := self._hold(original, name)))
 
     def _hold(self, original: Original, name: str) -> HeldCopy | None:
-        """Lock the copy `name`, recreating it if invalid; None if it is invalid but in use."""
+        """Lock the copy `name`, recreating it if invalid. Return None if invalid but in use."""
         folder = self.folder / name
         using = Lock(folder.with_suffix(".use"))
         using.take(shared=True, wait=True)

@@ -64,7 +64,7 @@ class ChunkLayout:
 
     @property
     def is_bad(self) -> bool:
-        """Return whether reading one sample reads far more than the sample's size."""
+        """Return whether getting one sample requires reading far more bytes than the sample has."""
         return self.read_bytes > max(BAD_FACTOR * self.sample_bytes, CHUNK_BYTES)
 
     def better_chunks(self) -> tuple[int, ...]:

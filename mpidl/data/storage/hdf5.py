@@ -345,7 +345,7 @@ def is_compressed(dataset: Any) -> bool:
 
 
 def _follow(file: Any, name: str, path: Path | str) -> Any:
-    """Return the object at `name`, following only hard links: others can leave the file."""
+    """Return the object at `name`, following only hard links; other links can leave the file."""
     place = file
     for step in name.strip("/").split("/"):
         link = place.get(step, getlink=True) if isinstance(place, h5py.Group) else None
@@ -409,7 +409,7 @@ def uncounted_bytes(dataset: Any) -> int:
 
 @cache
 def _counts_block() -> bool:
-    """Return whether this HDF5 version includes the user block in chunk addresses."""
+    """Return whether this HDF5 version's chunk addresses include the file's HDF5 user block."""
     block = 1 << 16  # bytes; more than the rest of the file
     with h5py.File(io.BytesIO(), "w", userblock_size=block) as file:
         dataset = file.create_dataset("x", data=np.zeros(1, np.uint8), chunks=(1,))

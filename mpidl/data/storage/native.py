@@ -181,7 +181,7 @@ def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indi
 
 
 def raise_failed(failed: int) -> None:
-    """Raise an `OSError` for a C read status: -errno, or the end-of-file offset plus 1."""
+    """Raise `OSError` for a failed C read. Its status is -errno, or the EOF offset plus 1."""
     if failed < 0:
         raise OSError(-failed, os.strerror(-failed))
     if failed > 0:

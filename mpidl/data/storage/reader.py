@@ -112,7 +112,7 @@ class Reader:
 
     @property
     def _stored(self) -> dict[str, Field]:
-        """Return the selected fields as stored: without the time axis for windowed series."""
+        """Return the selected fields as stored, without the time axis of sliding windows."""
         return {name: self._steps[name] for name in self.fields}
 
     def _choose(self, driver: str) -> str:
@@ -240,7 +240,7 @@ class Reader:
         return with_ragged(self.fields, arrays, self.read_ragged(pieces), place)
 
     def read_ragged(self, pieces: Sequence[tuple[int, int]]) -> dict[str, list[Ragged]]:
-        """Read the ragged fields of ranges of samples, and return one part for each file."""
+        """Read the ragged fields of sample ranges, and return one result for each file."""
         parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
         for index, ranges in self._by_shard(pieces).items() if parts else ():
             with self._using(index) as file:
@@ -264,7 +264,7 @@ class Reader:
         *,
         threads: int = 1,
     ) -> None:
-        """Read the dense fields into arrays of as many samples; with `place`, at least as many."""
+        """Read the dense fields into `arrays`, which may have extra rows if `place` is given."""
         if self._cutter is None:
             self._read_rows(pieces, arrays, place, threads=threads)
             return
@@ -375,9 +375,10 @@ def with_ragged(
     parts: dict[str, list[Ragged]],
     place: Indices | None,
 ) -> Arrays:
-    """Return all fields of a read, with the parts of each ragged field joined and put in `place`.
+    """Return the dense fields together with the ragged fields, concatenated from per-file `parts`.
 
-    Empties `parts`, so that at most two copies of one field exist at a time.
+    Ragged samples are reordered by `place`. The function empties `parts`, so that at most two
+    copies of a field exist at a time.
     """
     if not parts:
         return dense

@@ -157,7 +157,7 @@ UNSEAL = Kernel(
 
 @cache
 def _functions() -> NDArray[np.int64] | None:
-    """Return the addresses of the `EVP` functions, or None if Python's OpenSSL is unavailable."""
+    """Return the addresses of OpenSSL's `EVP` functions, or None if they are unavailable."""
     try:
         import _hashlib
 
@@ -170,7 +170,7 @@ def _functions() -> NDArray[np.int64] | None:
 
 @cache
 def _kernel() -> tuple[Binder, Any] | None:
-    """Bind the C function once: binding modifies it, and other threads may be calling it."""
+    """Bind the C function only once: rebinding would modify it while other threads call it."""
     return bind("unseal_rows", UNSEAL)
 
 

@@ -58,13 +58,16 @@ class DescriptorBudget:
         self._misses_until_recount = 0
 
     def register(self, cache: ShardCache) -> None:
-        """Add a cache, and recount the descriptors at the next miss."""
+        """Add a cache. The process's open file descriptors are recounted at the next cache miss."""
         with self.lock:
             self.caches.add(cache)
             self._misses_until_recount = 0
 
     def capacity(self, open_files: int) -> int:
-        """Return how many shard files may be open; `open_files` are open now. Needs `lock`."""
+        """Return how many shard files may be open, given that `open_files` are open now.
+
+        The caller must hold `lock`.
+        """
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._misses_until_recount -= 1
         if self._misses_until_recount < 0 or limit != self._limit:
@@ -122,7 +125,7 @@ class ShardCache:
         return entry
 
     def release(self, entry: CachedShard) -> None:
-        """End one use of an entry. The last user closes a file that `close` had to leave open."""
+        """Release an entry. If the cache was closed meanwhile, the last user closes the file."""
         with _budget.lock:
             entry.users -= 1
             if entry.users:

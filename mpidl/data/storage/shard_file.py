@@ -52,7 +52,7 @@ _INDEX_REMEDY = (
 
 
 def remedy_for(shard: Shard) -> str:
-    """Return the remedy for a damaged or changed file."""
+    """Return the advice for an error message about a damaged or changed shard file."""
     return _COPY_REMEDY if shard.mtime_ns is None else _INDEX_REMEDY
 
 

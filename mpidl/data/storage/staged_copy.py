@@ -88,7 +88,7 @@ _cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default
 
 
 def cancel_waits_on(event: threading.Event) -> None:
-    """Make the calling thread's waits for a copy raise `CancelledError` once `event` is set."""
+    """Make this thread raise `CancelledError` if `event` is set while it waits for staged data."""
     _cancelled.set(event)
 
 
@@ -120,7 +120,7 @@ class CopyDescription(msgspec.Struct, frozen=True):
 
 
 class NodeCopy:
-    """The shared state of a complete or incomplete copy in `folder`.
+    """The shared progress state of a node-local dataset copy in `folder`, complete or not.
 
     Threads and processes share it without a lock. Each flag is one byte that is set only after its
     data are written, and a waiting reader repeats a request that was overwritten.
@@ -168,7 +168,7 @@ class NodeCopy:
         return bool(self.done.all())
 
     def count_arrived(self) -> int:
-        """Return a progress counter: arrived pieces plus verified files."""
+        """Return a progress counter: the number of file pieces received plus files verified."""
         return int(self.present.sum(dtype=np.int64) + self.done.sum(dtype=np.int64))
 
     # --- readers ---
@@ -257,7 +257,7 @@ def find_copy(folder: Path) -> NodeCopy | None:
 
 
 class ArrivingFile(NamedTuple):
-    """A possibly incomplete file, with its index `number` in `copy`."""
+    """A file that staging may still be copying. `number` is its index among the files of `copy`."""
 
     path: Path
     copy: NodeCopy

@@ -173,7 +173,7 @@ def name_blocks(dataset: Any) -> bool:
 
 
 def _block_names(dataset: Any, block: str) -> list[str]:
-    """Return a block's column names from pandas' pickled list, without unpickling it."""
+    """Return the column names of a pandas block from their pickled list, without unpickling it."""
     try:
         raw = dataset.attrs.get(f"{block}_kind", b"")
         pickled = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)

@@ -61,7 +61,7 @@ def open_apart(
     roles: Roles,
     context: Context | None = None,
 ) -> Source:
-    """Parse each file separately and unite the tables. Collective if `context` is given.
+    """Parse each file separately and concatenate the tables. Collective if `context` is given.
 
     Args:
         importers: The importer and its options for each file.

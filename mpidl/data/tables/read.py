@@ -1,4 +1,4 @@
-"""Converts a table of any format to a `Source`: profiles its columns, plans and encodes them."""
+"""Converts a table of any format to a `Source`: scans its columns, infers types, encodes them."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
 
 
 def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
-    """Return the list columns whose lengths differ, with sizes but without values. Collective."""
+    """Return the variable-length list columns, with their sizes but no values. Collective."""
     ragged, file = {}, table.file
     for name in names:
         assert isinstance(file, StoredTable)
@@ -204,7 +204,7 @@ class SampleKeys(Sequence[str]):
 
 
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:
-    """Return the strings of the key column, which only predictions need. Collective."""
+    """Return the sample names in the id column, which only predictions need. Collective."""
     name = layout.key
     if name is None or not table.roles.known:
         return ()
@@ -293,7 +293,7 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
 
 
 def read_aside(table: Table, layout: TableLayout, name: str) -> NDArray[Any]:
-    """Read a whole non-field column as numbers or string codes. Not collective.
+    """Read a whole column that is not a field, as numbers or category codes. Not collective.
 
     Raises:
         KeyError: There is no such column.

@@ -1,4 +1,4 @@
-"""Makes one pass over a table's rows, profiling each column and keeping the cells if they fit."""
+"""Scans a table once to collect column statistics, and keeps the cells in memory if they fit."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WORDS = arrow.dictionary(arrow.int32(), arrow.string())
 
 
 class WantedColumn(NamedTuple):
-    """A column that is needed.
+    """A table column that the scan has to read.
 
     Attributes:
         name: Name in the file.
@@ -41,7 +41,7 @@ class WantedColumn(NamedTuple):
     names_series: bool = False
 
     def profile(self) -> Profile:
-        """Return an empty profile with the limits that this column needs."""
+        """Return empty statistics that keep as many distinct values as this column needs."""
         counted = self.is_label or self.said.kind in ("word", "class")
         complete = self.is_label or self.names_series
         return Profile(limit=MAX_CLASSES if complete else 1000, counted=counted)
@@ -95,7 +95,7 @@ def choose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str, A
 def scan_columns(
     file: TableFile, wanted: Sequence[WantedColumn], types: Mapping[str, Any], *, keep: bool = False
 ) -> tuple[Scan, dict[str, list[Any]]]:
-    """Profile this rank's rows in one pass.
+    """Collect the column statistics of this rank's rows in one pass.
 
     Args:
         types: Arrow type to parse each column as, see `TableFile.pieces`.
@@ -128,7 +128,7 @@ def scan_columns(
 
 
 def _join_last(columns: Iterable[list[Any]]) -> None:
-    """Concatenate the latest float batches, because Arrow holds on to small allocations."""
+    """Concatenate each column's latest float batches, since Arrow retains small allocations."""
     for pieces in columns:
         last = pieces[-JOINED:]
         if len({piece.type for piece in last}) == 1 and arrow.types.is_floating(last[0].type):
@@ -136,9 +136,10 @@ def _join_last(columns: Iterable[list[Any]]) -> None:
 
 
 def is_whole(pieces: Sequence[Any], plan: ColumnPlan) -> bool:
-    """Return whether the kept batches of a column still have everything that its plan needs.
+    """Return whether a column's cached batches can be encoded without rereading the file.
 
-    Parsing as numbers loses information: "007" becomes 7, and "1.234" may have meant 1234.
+    Parsing cells as numbers loses information that the column's plan may need: "007" becomes 7, and
+    "1.234" may have meant 1234.
     """
     numbers = [not is_text(piece.type) for piece in pieces]
     return not any(numbers) or (plan.form != COMMA and (not plan.words or all(numbers)))
@@ -147,7 +148,7 @@ def is_whole(pieces: Sequence[Any], plan: ColumnPlan) -> bool:
 def encode_kept(
     pieces: list[Any], encoder: Encoder, refuse: Callable[[int, str], Exception]
 ) -> NDArray[Any]:
-    """Encode the kept batches of a column, freeing each after use."""
+    """Encode the batches of a column that the scan kept in memory, freeing each after use."""
     encoded, start = [], 0
     while pieces:
         cells = pieces.pop(0)
@@ -161,7 +162,7 @@ def encode_kept(
 def encode_again(
     file: TableFile, encoders: Mapping[str, Encoder], refuse: Callable[[str, int, str], Exception]
 ) -> dict[str, NDArray[Any]]:
-    """Read and encode the columns that were not kept."""
+    """Reread and encode the columns that the scan did not keep in memory."""
     encoded: dict[str, list[NDArray[Any]]] = {name: [] for name in encoders}
     for start, batch in file.pieces(list(encoders), {}) if encoders else ():
         for name, encoder in encoders.items():

@@ -150,10 +150,10 @@ def has_any_length(kind: Any) -> bool:
 
 
 def lists_to_ragged(column: Any, name: str, where: str, row_shape: Sequence[int] = ()) -> Ragged:
-    """Return a column of lists of any lengths; lists within them must have one length.
+    """Convert variable-length lists to a `Ragged`. Lists nested in them must be equally long.
 
     Args:
-        row_shape: The shape of an element, which a column of empty lists does not show.
+        row_shape: The shape of a list element, which cannot be inferred if all lists are empty.
 
     Raises:
         DataError: As `lists_to_array`.

@@ -1,4 +1,4 @@
-"""Unites table files that differ in format, number notation, or column order or names.
+"""Concatenates table files that differ in format, number notation, column order or column names.
 
 Each file is parsed separately, and the columns are then concatenated in memory.
 """

@@ -92,7 +92,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
 
 
 def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles) -> tuple[str, ...]:
-    """Return all columns but the labels if a model without a reading plan takes that many."""
+    """Return all non-label columns if a model without a reading plan has that many inputs."""
     others = tuple(n for n in names if n not in labels and roles.plan.column(n).kind != "drop")
     fits = roles.training.unplanned and [*roles.training.features.values()] == [(len(others),)]
     return others if fits else ()
@@ -101,7 +101,7 @@ def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles)
 def _trained_kinds(
     said: Mapping[str, ColumnPlan], labels: Sequence[str], features: Sequence[str], roles: Roles
 ) -> dict[str, ColumnPlan]:
-    """Return plans for the columns whose kind follows from the training data, not from a guess."""
+    """Return plans for the columns whose type is known from the training data."""
     training = roles.training
     kinds: dict[str, Kind | None] = dict.fromkeys(features if training.unplanned else (), "number")
     kinds |= dict.fromkeys(labels, training.label_kind)
@@ -118,7 +118,7 @@ def _of_role(names: Sequence[str], said: Mapping[str, ColumnPlan], role: str) ->
 
 
 def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[str, ...]]:
-    """Return a trained model's input columns with their categories; {} if they have no names.
+    """Return a trained model's input columns with their categories; {} if the columns are unnamed.
 
     Raises:
         DataError: Some of these columns are missing.
@@ -181,7 +181,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
 
 
 def is_row(names: Sequence[str], roles: Roles) -> bool:
-    """Return whether a presumed header is really a data row of a trained model's table."""
+    """Return whether a presumed header is a data row, given a trained model's column types."""
     columns = roles.plan.columns
     if not roles.known or set(names) & set(columns):
         return False
@@ -197,7 +197,7 @@ def is_row(names: Sequence[str], roles: Roles) -> bool:
 
 
 def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str, ...]:
-    """Return a trained model's column names for a headerless table with the generated `names`.
+    """Return a trained model's names for the columns `names` of a headerless table.
 
     Raises:
         DataError: The number of columns differs from the training data.

@@ -30,11 +30,11 @@ def swap(times: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
-    """Return whether day and month should be swapped; None if that is unclear and changes the
-    order.
+    """Return whether the day and month of ambiguous dates should be swapped.
 
-    The interpretation that sorts the rows wins. If that does not decide, the one with more even
-    intervals wins.
+    The interpretation under which the rows are sorted wins. If that does not decide, the
+    interpretation with more even intervals wins. Returns None if neither rule decides and the two
+    interpretations order the rows differently.
     """
     other = swap(times)
     sorted_now, sorted_then = _is_sorted(times), _is_sorted(other)

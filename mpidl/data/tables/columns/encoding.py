@@ -143,7 +143,7 @@ class FeatureColumn(NamedTuple):
 
 
 class Fields(NamedTuple):
-    """How the fields of samples are made of columns.
+    """Maps the columns of a table to the fields of a sample.
 
     Attributes:
         slots: The columns of the vector "features".
@@ -250,7 +250,7 @@ def check_labels(columns: Mapping[str, ColumnPlan], arrays: Sequence[str], where
 def label_candidates(
     vectors: NDArray[np.float32], slots: Sequence[FeatureColumn]
 ) -> tuple[str, ...]:
-    """Return the columns that look like class labels in the sample `vectors`, or else all."""
+    """Return the columns that look like class labels in `vectors`, or all columns if none does."""
     few = []
     for slot in slots:
         column = vectors[:, slot.start]

@@ -52,7 +52,7 @@ class Column(NamedTuple):
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
 
     def say(self, word: str, option: str = "--read") -> str:
-        """Return the command-line argument that assigns `word` to this column."""
+        """Return the command-line argument that applies the keyword `word` to this column."""
         return write_option(option, self.name, word)
 
     def plan(self, kind: Kind, why: str, **more: object) -> ColumnPlan:
@@ -109,7 +109,7 @@ def _by_name(name: str) -> Kind | None:
 
 
 def gaps_of(profile: Profile, plan: ColumnPlan) -> int:
-    """Return the number of missing cells, not counting spellings that are categories."""
+    """Return the number of missing cells. A string like "NA" does not count if it is a category."""
     return sum(cells for text, cells in profile.gaps.items() if text not in plan.words)
 
 
@@ -226,7 +226,7 @@ def _groups_by_points(column: Column) -> bool:
 
 
 def _refuse_marks(column: Column) -> None:
-    """Reject an obvious sentinel such as -999, unless the user has specified its meaning."""
+    """Reject a column with an obvious sentinel such as -999, unless the user has defined it."""
     profile = column.profile
     mark, sure = find_mark(profile.marks, profile.low, profile.high) or (0.0, False)
     if sure and column.said.kind != "number" and not column.said.missing:
@@ -334,7 +334,7 @@ def _is_few(profile: Profile) -> bool:
 
 
 def _classes(column: Column) -> ColumnPlan:
-    """Return the plan of class names, among which spellings like "NA" count as classes."""
+    """Return the plan of a label column of class names. Strings like "NA" count as classes."""
     profile = column.profile
     words = {*profile.strings, *(text for text in profile.gaps if text)}
     if len(words) > MAX_CLASSES:
@@ -346,7 +346,7 @@ def _classes(column: Column) -> ColumnPlan:
 
 
 def _numbered_classes(column: Column) -> ColumnPlan:
-    """Return the plan of integer classes: indices if they are 0..n-1, otherwise names."""
+    """Return the plan of an integer label: class indices if they are 0..n-1, else class names."""
     values, said = column.profile.values, column.said
     # A stored plan (it has a reason) fixes the numbering, whichever classes this file contains.
     are_indices = not said.words if said.why else values == list(range(len(values)))

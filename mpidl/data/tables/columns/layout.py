@@ -1,4 +1,4 @@
-"""Plans all columns of a table, and the fields that they become."""
+"""Decides the type and role of each table column, and the field that it belongs to."""
 
 from __future__ import annotations
 
@@ -269,7 +269,7 @@ class Planner(NamedTuple):
         return [_format_note(names, text) for text, names in names_by_note.items()]
 
     def _note(self, name: str, plan: ColumnPlan) -> str:
-        """Return a note on a decision about a column that is not obvious, or ""."""
+        """Return a note that explains a non-obvious decision about a column, or ""."""
         profile, known = self.profiles[name], self.choice.of(name)
         if name in self.choice.learned:
             new = sorted(set(profile.strings) - set(plan.words))
@@ -330,7 +330,7 @@ def _feature_word(profile: Profile) -> str:
 
 
 def _format_note(names: Sequence[str], text: str) -> str:
-    """Prefix a note with its columns, substituting NAME if there is only one."""
+    """Prefix a note with its column names. For one column, also replace the placeholder NAME."""
     if len(names) == 1:
         text = _OPTION.sub(lambda match: write_option(match[1], names[0], match[2]), text)
         return f"column {names[0]!r}: {text}"

@@ -174,7 +174,7 @@ class Profile(msgspec.Struct):
 
     @property
     def extent(self) -> tuple[float, float]:
-        """Return the minimum and maximum including `marks`; (0, 0) if there are no numbers."""
+        """Return the minimum and maximum, sentinels included; (0, 0) if there are no numbers."""
         ends = (self.low, self.high, *self.marks)
         bounds = [end for end in ends if abs(end) < np.inf or "infinite" in self.first]
         return min(bounds, default=0.0), max(bounds, default=0.0)
@@ -345,7 +345,7 @@ def _keep_last(counts: dict[str, int], limit: int) -> dict[str, int]:
 
 
 def merge(profiles: Sequence[Profile]) -> Profile:
-    """Merge the profiles of one or more consecutive parts of a column."""
+    """Merge the statistics (profiles) of one or more consecutive row ranges of a column."""
     return reduce(_merge, profiles)
 
 

@@ -23,7 +23,7 @@ _CUT_OFF = "unexpected end of data"  # the csv module's message for an untermina
 
 
 class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The location and contents summary of consecutive whole rows.
+    """The position in a text file of consecutive complete rows, and a summary of their contents.
 
     Attributes:
         start: Byte offset.
@@ -160,7 +160,7 @@ class TextRows:
         return self._careful_end(data, start, final=final), False
 
     def _careful_end(self, data: bytes, start: int, *, final: bool) -> int:
-        """Return the size of the whole rows in `data` with irregular quoting."""
+        """Return the byte size of the complete rows in `data`, allowing irregular quoting."""
         lines = data.splitlines(keepends=True)
         if not final:
             lines.pop()
@@ -178,7 +178,7 @@ class TextRows:
         return data.decode(self.encoding, "replace")
 
     def parse(self, data: bytes, types: Types) -> Any:
-        """Parse rows with pyarrow, including those to be skipped; None if they are irregular."""
+        """Parse rows with pyarrow, even those skipped later; return None if any is irregular."""
         if self.encoding != "utf-8":
             data = self.decode(data).encode()
         return parse_rows(data, self.dialect, types)

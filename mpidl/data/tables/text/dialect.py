@@ -110,7 +110,7 @@ class _Lines:
 
 
 def find_dialect(lines: Sequence[str], told: str = "") -> Dialect:
-    """Return the dialect that splits most lines equally; ties go to the most numeric cells.
+    """Return the dialect that gives most lines the same cell count; ties go to more numeric cells.
 
     Args:
         lines: Sample lines with their line ends.
@@ -173,7 +173,7 @@ def _begins(line: str, comment: str) -> bool:
 
 
 def _comment(lines: Sequence[str]) -> str:
-    """Return the most common comment prefix, unless most lines start with it."""
+    """Return the most common comment prefix, or "" if more than half of the lines start with it."""
     counts = {mark: sum(_begins(line, mark) for line in lines) for mark in COMMENTS}
     mark = max(COMMENTS, key=lambda mark: counts[mark])
     return mark if counts[mark] <= len(lines) / 2 else ""

@@ -214,7 +214,7 @@ def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
 def _units(
     names: Sequence[str], rows: Sequence[Row], below: int, dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
-    """Skip a row of units or a rule; return the index of the first data row and the units."""
+    """Skip a row of units or a horizontal rule; return the first data row's index and the units."""
     table = [cells for _, cells in rows[below : below + FEW] if len(cells) == dialect.width]
     table = table[: len(table) - totals(table)]
     if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):

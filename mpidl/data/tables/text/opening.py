@@ -53,7 +53,7 @@ _LEAST, _MOSTLY, _NUMBERS = 3, 0.9, {",": 0.25, " ": 0.5}
 
 
 def open_rows(path: Path, said: TextHints) -> TextRows:
-    """Detect a file's format and return its rows, without reading them yet.
+    """Detect a text file's format, and return a `TextRows` that reads its rows on demand.
 
     Raises:
         DataError: The file is unreadable or empty.

@@ -51,7 +51,7 @@ class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class ScannedRows(msgspec.Struct):
-    """The result of one rank's scan.
+    """The result of one rank's scan of its rows of a text file.
 
     Attributes:
         problem: The first malformed row.
@@ -125,7 +125,7 @@ def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[Scan
     """Scan each rank's blocks. Return None if a rank cannot find its first row. Collective.
 
     Args:
-        inside: Whether there is an odd number of quotes before the part of this rank.
+        inside: Whether an odd number of quotes precedes this rank's byte range.
     """
     end = rows.text.size or 0
     with context.fail_together("finding rows"):
@@ -278,7 +278,7 @@ class PlacedBlock(NamedTuple):
     lines: int
 
     def shortened(self, size: int) -> PlacedBlock:
-        """Return the block cut to `size` bytes, unless it is smaller or has irregular quoting."""
+        """Truncate the rows to `size` bytes, unless they are shorter or irregularly quoted."""
         if self.block.size <= size or not self.block.usual:
             return self
         return self._replace(block=msgspec.structs.replace(self.block, size=size, last=False))
@@ -431,7 +431,7 @@ def _empty(rows: TextRows) -> DataError:
 
 
 def _share(slots: Sequence[PlacedBlock], rank: int, ranks: int) -> list[PlacedBlock]:
-    """Return the blocks whose midpoints fall into this rank's share of all bytes."""
+    """Return the blocks of rows whose midpoints fall into this rank's share of all bytes."""
     stops = list(accumulate(slot.block.size for slot in slots))
     return [
         slot
