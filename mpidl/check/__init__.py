@@ -1,1 +1,1 @@
-"""`mpidl check`: verifies on a few steps of a job that ranks, resuming and reloading are exact."""
+"""`mpidl check`: runs a few steps to verify multi-rank training, resuming and reloading."""

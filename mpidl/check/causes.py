@@ -72,7 +72,7 @@ class Cause(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, name: str, detail: str = "") -> Cause:
-        """Return a known cause; `detail` completes its text."""
+        """Return the known cause with this name, with `detail` inserted into its description."""
         text, remedy = _CAUSES[name]
         return cls(text.format(detail), remedy)
 
@@ -81,7 +81,7 @@ class Randomness(msgspec.Struct, frozen=True):
     """The random numbers that a model draws in training.
 
     Attributes:
-        replaceable: It draws some that the check can disable.
+        replaceable: Whether the model draws random numbers that the check can replace by constants.
         others: Sources that the check cannot disable.
     """
 
@@ -91,12 +91,12 @@ class Randomness(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Experiment:
-    """A change of settings that removes one cause.
+    """A change of settings that eliminates one possible cause of a mismatch.
 
     Attributes:
         settings: The change, for `with_settings`.
         advice: The change as the user writes it.
-        cause: The cause, if it follows from the change alone.
+        cause: The cause of the mismatch, if the success of this change is enough to identify it.
     """
 
     settings: dict[str, Any]
@@ -105,7 +105,7 @@ class Experiment:
 
 
 def list_experiments(config: Config, ranks: int) -> Iterator[Experiment]:
-    """Yield the changes that could make a job exact."""
+    """Yield the changes of settings that could make a job match its reference."""
     sync = config.sync
     compression = getattr(getattr(sync.options, "compression", None), "name", "none")
     if compression != "none":

@@ -139,7 +139,7 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
 
 
 def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
-    """Return outputs of the trained model, and a function that computes them again. Collective."""
+    """Return the model's outputs and a function that recomputes them after a reload. Collective."""
     parts, context = trial.trainer.parts, trial.trainer.context
     if isinstance(parts.task, CustomTask):
         return _probe_step(trial)
@@ -157,7 +157,7 @@ def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
 
 
 def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
-    """Take the terms of an evaluation of the first held-out samples as the outputs."""
+    """Do the same as `_probe` for a custom step, using its validation metrics as the outputs."""
     from mpidl.modeling.custom.evaluate import evaluate_steps
 
     trainer = trial.trainer

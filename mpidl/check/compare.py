@@ -34,7 +34,7 @@ class Reference(Protocol):
     """Another implementation of a job's training steps."""
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
-        """Take the job's first steps from fresh state, each from the parameters of its input."""
+        """Rerun the job's first steps from fresh state, starting each from the given parameters."""
 
 
 @dataclass(frozen=True)
@@ -73,10 +73,10 @@ class Comparison(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class _Deviation:
-    """L2 norms for one tensor: of the difference, the tensor, and the difference to accept.
+    """The L2 norms of one tensor's error and of the tensor itself, and the allowed error.
 
     Attributes:
-        floor: Further difference to accept if the tensor turns out to be pure rounding error, like
+        floor: Additional error that is allowed if the tensor consists only of rounding noise, like
             the gradient of a bias before batch norm.
     """
 
@@ -225,7 +225,11 @@ def _deviations(
 def _update_deviations(
     step: TakenStep, wanted: TakenStep, agreeing: Tensors
 ) -> Iterator[tuple[str, _Deviation]]:
-    """Compare updates; `agreeing` has the masks of elements to compare, and is narrowed."""
+    """Compare the parameter updates of a step, at the elements whose gradients agree.
+
+    `agreeing` holds a mask per parameter. Elements whose gradients differ in this step are removed
+    from the mask in place.
+    """
     for name, after in wanted.parameters.items():
         gradient = wanted.gradients[name]
         mask = np.abs(step.gradients[name] - gradient) <= SAME_GRADIENT * np.abs(gradient)

@@ -1,4 +1,4 @@
-"""Checks that a job computes what plain PyTorch, and what one rank, computes."""
+"""Checks that a job gives the same results as plain PyTorch, and as the job on a single rank."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class JobFacts:
-    """What the first trial has shown about a job.
+    """The properties of a job that were found in its first test run.
 
     Attributes:
         is_module: PyTorch computes the model.
@@ -219,7 +219,7 @@ class Equivalence:
         return comparison, f"random numbers {'disabled' if disabled else 'replayed'}"
 
     def _has_same_split(self, settings: Settings) -> bool:
-        """Return whether one rank has the job's micro-batches, and so its random numbers."""
+        """Return whether a single-rank run has the same micro-batches and random numbers."""
         train = self._config.train
         micro_batches = settings.get("train.micro_batches", train.micro_batches)
         is_even = micro_batches % self._facts.data_ranks == 0 and train.shares == "even"
@@ -253,7 +253,7 @@ class Equivalence:
         return CheckResult("passed", f"gradients {agreement}{suffix}")
 
     def _diagnose(self, finding: CheckResult, compare: Compare) -> CheckResult:
-        """Add the cause of a difference, and the fewest settings that remove it."""
+        """Add the cause of a mismatch, and the fewest setting changes that fix it."""
         if not self._is_repeatable:
             cause = Cause.of("unseeded")
             return replace(finding, cause=cause.text, remedy=cause.remedy)
@@ -273,7 +273,7 @@ class Equivalence:
 
     @property
     def _split_cause(self) -> Cause:
-        """Why the number of micro-batches matters."""
+        """Return the reason why the result depends on the number of micro-batches."""
         fallback = Cause.of("batch norm" if self._facts.has_batch_norm else "micro-batches")
         return self._split_dependence or fallback
 
@@ -319,7 +319,7 @@ class Equivalence:
 
     @cached_property
     def _pytorch(self) -> Any:
-        """Return the PyTorch reference, on rank 0. No experiment changes what it computes."""
+        """Return the PyTorch reference on rank 0. No `Experiment` changes its results."""
         from mpidl.check.pytorch.custom import PlainSteps
         from mpidl.check.pytorch.reference import PlainPyTorch
 

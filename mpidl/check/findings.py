@@ -44,9 +44,9 @@ class CheckResult(msgspec.Struct, frozen=True):
     """The result of one check.
 
     Attributes:
-        detail: What was measured, or why nothing could be.
+        detail: What was measured, or why the check could not run.
         cause: The likely cause of a failure.
-        remedy: What makes the check pass, or possible.
+        remedy: What to change so that the check passes, or can run at all.
         settings: Settings with which the check was repeated, and passed.
     """
 
@@ -59,7 +59,7 @@ class CheckResult(msgspec.Struct, frozen=True):
 
     @classmethod
     def of_error(cls, status: Status, error: MpidlError) -> CheckResult:
-        """Return the finding of a check that an error has ended."""
+        """Return the result of a check that was aborted by an error."""
         where = error.where if error.rank else error.location
         detail = f"{where}: {error.what}" if where else error.what
         return cls(status, str(detail), remedy=str(error.remedy))

@@ -101,7 +101,7 @@ def check_job(
 
 
 def _repeat_job(trials: Trials, facts: JobFacts) -> list[CheckRow]:
-    """Run the checks that take the steps of the first trial again."""
+    """Run the checks that repeat the training steps of the first test run."""
     resume = ASYNCHRONOUS
     if not is_asynchronous(trials.config):
         resume = _attempt(lambda: check_resume(trials))
@@ -128,7 +128,7 @@ def _check_first_trial(trials: Trials) -> tuple[JobFacts, CheckResult, CheckResu
 
 
 def _attempt(check: Callable[[], CheckResult]) -> CheckResult:
-    """Run a check, and turn an error that all ranks share into its finding."""
+    """Run a check, and turn an error that is raised on all ranks into the check's result."""
     try:
         return check()
     except MpidlError as error:

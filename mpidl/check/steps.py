@@ -58,7 +58,11 @@ class TakenStep:
 
 
 def add_phase(gradients: Tensors, phase: int, used: Tensors) -> None:
-    """Add the gradients that an optimizer uses to those of the earlier phases of its step."""
+    """Record the gradients of one optimizer phase in `gradients`.
+
+    If an earlier phase of the step has a gradient of the same name, it is kept as "NAME before
+    phase N".
+    """
     for name, values in used.items():
         if name in gradients:
             gradients[f"{name} before phase {phase}"] = gradients[name]
@@ -77,7 +81,7 @@ def module_name(model: Model, name: str) -> str:
 
 
 def split_flat(model: Model, flat: NDArray[Any], slots: Mapping[str, Slot]) -> Tensors:
-    """Return views of a flat buffer by name; a PyTorch module's tensors have its own names."""
+    """Split a flat buffer into views by name, using a PyTorch module's own tensor names."""
     return {
         module_name(model, name): flat[slot.start : slot.stop].reshape(slot.spec.shape)
         for name, slot in slots.items()
@@ -89,7 +93,7 @@ class StepCapture:
 
     Args:
         clip_norm: `optim.clip_norm`.
-        saver: Locates the parts of a model-parallel run; None for a run on one rank.
+        saver: Locates the parameter shards of a model-parallel run; None for a run on one rank.
     """
 
     def __init__(self, parts: Parts, clip_norm: float, saver: Saver | None = None) -> None:

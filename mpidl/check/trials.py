@@ -112,7 +112,7 @@ def random_numbers(*, disabled: bool) -> AbstractContextManager[Any]:
 
 
 class _Recorder(Observer):
-    """Keeps the steps of a trainer on rank 0."""
+    """Records the training steps of a trainer on rank 0."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.steps: list[TakenStep] = []
@@ -190,7 +190,7 @@ class Trials:
     def train(
         self, config: Config, last: int, *, resume: bool = False, constant: bool = False
     ) -> Iterator[Trial]:
-        """Train to step `last` without evaluating, and keep the trainer open for the block.
+        """Train to step `last` without evaluating; the trainer stays open within the `with` block.
 
         Args:
             constant: Replace the random numbers of a PyTorch module by constants.
@@ -213,7 +213,7 @@ class Trials:
             yield Trial(trainer, recorder.steps)
 
     def keep(self, trial: Trial) -> None:
-        """Let `record` return the steps of a trial of the unchanged job."""
+        """Cache the steps of a test run with unchanged settings, so that `record` reuses them."""
         self._recorded[repr({}), False] = trial.steps
         self.steps = trial.trainer.at.step
 
@@ -228,7 +228,7 @@ class Trials:
         return trial.steps
 
     def on_root(self, function: Callable[[], T], activity: str, kind: Any) -> T:
-        """Compute on rank 0 while the other ranks wait, with the long timeout of the set-up."""
+        """Run a function on rank 0 while the other ranks wait, using the longer setup timeout."""
         phases.enter("setup", 0)
         result: T = self.context.on_root(function, activity, kind)
         return result
@@ -236,7 +236,7 @@ class Trials:
 
 @contextmanager
 def _closing(trainer: Trainer) -> Iterator[None]:
-    """Close a trainer, which is collective, unless an error may have reached only this rank."""
+    """Close a trainer on exit. Closing is collective, so skip it after a possibly local error."""
     try:
         yield
     except MpidlError as error:

@@ -240,7 +240,7 @@ class DistributedOptimizer:
         self.strategy.start()
 
     def _begin(self, step: int) -> None:
-        """Start a pass of a step, so that random layers draw new numbers."""
+        """Start a micro-batch of a step, so that layers such as dropout draw new random masks."""
         self._step = step
         self._shared.begin(step, self._passes.done, self._passes.count)
 
@@ -267,7 +267,8 @@ class DistributedOptimizer:
         """Report that the gradients [start, stop) are computed. Pass this method to `backward`.
 
         Raises:
-            ConfigError: The step already has all its `micro_batches`.
+            ConfigError: This step has already run as many backward passes as `micro_batches`
+                allows.
         """
         self._passes.on_gradients_ready(start, stop)
         if start == 0 and self._passes.done < self._passes.count:
@@ -306,7 +307,7 @@ class DistributedOptimizer:
         return sums
 
     def _warn_if_count_missing(self) -> None:
-        """Warn if moments were loaded without their step count."""
+        """Warn if optimizer moments were loaded without the matching step count."""
         optimizer = self.optimizer
         fresh = optimizer.count or not any(optimizer.decay_rates)
         if not fresh and any(

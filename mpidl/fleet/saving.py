@@ -288,7 +288,7 @@ def _find(source: Path) -> str:
 
 
 def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
-    """Yield a note for each field that `mpidl train` normalized and the loop must normalize too."""
+    """Yield a reminder to normalize each input field that `mpidl train` had normalized."""
     spec = ckpt.read_input_spec(meta, file) if meta.inputs else None
     for field in (*spec.features, *spec.target.fields) if spec else ():
         if {*field.mean} != {0.0} or {*field.std} != {1.0}:
@@ -302,7 +302,7 @@ def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
 
 
 def _tidy(path: Path, step: int, keep: int) -> None:
-    """Set aside checkpoints of later steps, which are from an abandoned run, and prune old ones."""
+    """Prune old checkpoints, and move aside any after `step`, which an abandoned run wrote."""
     with route_messages(logger.notice):
         ckpt.set_aside_later(path.parent, path, step)
     if keep:

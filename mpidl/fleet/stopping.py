@@ -17,9 +17,9 @@ class Stops:
     Attributes:
         agreed: Whether all ranks have learned of a stop request.
         apart: Whether the ranks train asynchronously, so that each acts on its local signals.
-        carried: A training step has carried the requests of all ranks.
-        poll: Returns whether any rank passes True. Collective. PyTorch loops use it until a step
-            carries the requests, which never happens if mpidl does not average their gradients.
+        carried: Whether a training step has all-reduced the stop requests along with its gradients.
+        poll: A collective that returns whether any rank passed True to it. PyTorch loops use it
+            until `carried` is set, which never happens if mpidl does not average their gradients.
     """
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Stops:
         return late or (self._signals is not None and self._signals.stop_requested)
 
     def record(self, requests: float) -> None:
-        """Note the sum of `requested` over all ranks that a step has computed."""
+        """Record the number of ranks that requested a stop, as summed by a training step."""
         self.carried = True
         self.agreed |= bool(requests)
 

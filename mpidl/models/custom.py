@@ -39,9 +39,10 @@ _stored_kernels: ContextVar[str] = ContextVar("stored_kernels", default="")
 
 @contextmanager
 def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
-    """Build modules with the kernels that a checkpoint with these parameters was trained with.
+    """Build modules as they were built for a checkpoint: run by PyTorch, or converted to layers.
 
-    Releases differ in which modules they convert, so `kernels = "auto"` must not decide again.
+    The parameter names of the checkpoint show which was used. Releases differ in which modules they
+    convert, so `kernels = "auto"` must not decide again.
     """
     in_pytorch = any(name.startswith(f"{TORCH}1.") for name in parameter_names)
     token = _stored_kernels.set("pytorch" if in_pytorch else "mpidl" if parameter_names else "")
@@ -68,7 +69,7 @@ class ModuleOptions(CustomOptions, frozen=True):
 
 
 def _make_disposable(make: Callable[[], Any]) -> Any:
-    """Call a model function without consuming random numbers or a full module's memory."""
+    """Call a model function without advancing random generators; under ZeRO-3, shard its module."""
     if "torch" not in sys.modules:
         return make()
     from mpidl.nn.torch.device import PROCESSORS
@@ -162,7 +163,8 @@ class OwnModel:
     def has_step(self, options: Mapping[str, Any], method: str = "training_step") -> bool:
         """Return whether the model is a module that defines `method`.
 
-        A model function is called to find out. If it needs the input shape, the result is False.
+        If the model is given as a function, the function is called to find out. If that call would
+        require the input shape, False is returned.
         """
         if inspect.isclass(self.function):
             return defines(self.function, method)
@@ -200,12 +202,12 @@ class OwnModel:
         return layer
 
     def _split_options(self, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the options that are set: the function's arguments, and the `ModuleOptions`."""
+        """Split the options that are set into arguments of the user's code and `ModuleOptions`."""
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         return given, {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
 
     def _missing(self, options: Mapping[str, Any]) -> list[str]:
-        """Return the required arguments that only a stored dataset would give."""
+        """Return which of `input_shape` and `outputs` are required but not in `options`."""
         arguments = parameters_of(self.function)
         unset = [name for name in GIVEN if options.get(name, msgspec.UNSET) is msgspec.UNSET]
         return [n for n in unset if n in arguments and arguments[n].default is arguments[n].empty]

@@ -26,12 +26,12 @@ def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def add_former_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored [model] section with absent options set to their old values."""
+    """Return a stored [model] section, with missing options set to their legacy defaults."""
     return {**ADDED.get(str(model.get("name")), {}), **model}
 
 
 def shorten(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the [model] section for storing; the inverse of `add_former_defaults`."""
+    """Return the [model] section without options at their legacy defaults, for storing."""
     added = ADDED.get(str(model.get("name")), {})
     return {
         key: value

@@ -71,5 +71,5 @@ def make_result(
     width: int = 1,
     hits: Array | None = None,
 ) -> None:
-    """Initialize a `LossResult` from the deprecated signature, which had no sample count."""
+    """Initialize a `LossResult` from its deprecated arguments, which lack the sample count."""
     new(result, gradient, len(gradient), losses, width, hits)

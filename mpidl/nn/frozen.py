@@ -30,8 +30,8 @@ class ModuleParameter(ParameterSpec):
     """A parameter that holds tensors of a PyTorch module.
 
     Attributes:
-        module_names: The names of each of these tensors in the module. A tied tensor has several
-            names, and a fused projection holds several tensors.
+        module_names: For each of these tensors, its names in the module. A tied tensor has several
+            names. A fused projection is one parameter that holds several tensors.
         source: The `ConvertedWeights` of the module if it was converted to layers, else None.
     """
 
@@ -131,12 +131,12 @@ def _display_names(spec: ParameterSpec) -> list[str]:
 
 
 def is_learned(specs: Iterable[ParameterSpec]) -> bool:
-    """Return whether any of the parameters is trainable or frozen."""
+    """Return whether any spec is a parameter (trainable or frozen), as opposed to mere state."""
     return any(spec.trainable or spec.frozen for spec in specs)
 
 
 def need_gradients(layers: Sequence[Layer], declared: Sequence[Sequence[ParameterSpec]]) -> None:
-    """Make the layers compute input gradients as if no parameter were frozen."""
+    """Set `needs_input_gradient` on each layer that follows a trainable or frozen parameter."""
     needed = False
     for layer, specs in zip(layers, declared, strict=True):
         layer.needs_input_gradient |= needed

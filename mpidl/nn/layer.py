@@ -37,7 +37,7 @@ class Activated:
     Attributes:
         output: The array that the next layer receives; compared by identity.
         kind: A key of `mpidl.backend.contract.basic.ACTIVATIONS`.
-        kept: The array that the forward pass saved for `ops.matmul_back`.
+        kept: The array that the forward pass saved for the fused backward, `ops.matmul_back`.
         is_passed: Whether the next layer has already applied the backward of the activation.
     """
 
@@ -52,7 +52,8 @@ class Activations:
 
     Attributes:
         uses: Number of forward passes that have started in this memory.
-        activated: The most recent activation result that was offered for fusion.
+        activated: The output of the latest activation function whose backward the next layer may
+            fuse.
         until: Name of the layer at which the forward pass stops, or None to run all layers.
     """
 
@@ -82,11 +83,11 @@ class Activations:
 
 
 class Pass:
-    """One forward pass and the memory that its backward pass needs.
+    """One forward pass and the activation memory that its backward pass needs.
 
-    A training pass holds its memory until its backward pass has finished, or until the backward
-    closure is garbage-collected. Any other pass releases it at once: its output stays valid until
-    the next forward pass of the model.
+    A training pass holds the memory until its backward pass has finished, or until the backward
+    closure is garbage-collected. An evaluation pass releases the memory immediately, so its output
+    is valid only until the next forward pass of the model.
     """
 
     def __init__(
@@ -163,13 +164,13 @@ class Runtime:
         recomputing: True during the recomputation of activation checkpointing, in which running
             statistics must not be updated again.
         model: Weak reference to the model that owns the layers.
-        later: Queue for the computation of parameter gradients, if a pipeline schedule defers it.
-            With None, they are computed immediately.
-        sample_weight: Weight of one sample's loss in the gradients of the pass, for layers with an
-            auxiliary loss.
-        held_key: The current random key, if it is already in device memory.
-        ready: Callback that receives ranges of final gradients during the backward pass, from
-            layers with `reports_gradients`.
+        later: A queue to which layers add the computation of their parameter gradients, if a
+            pipeline schedule defers that work. If None, layers compute these gradients immediately.
+        sample_weight: The factor by which each sample's loss is multiplied in the gradients of this
+            pass. Layers with an auxiliary loss apply the same factor.
+        held_key: The current key of the random masks, if it has already been copied to the device.
+        ready: A callback that layers with `reports_gradients` call during the backward pass, with
+            each range of the flat gradient buffer that is complete.
         precision: Matmul precision, for layers that cast their own inputs.
     """
 
@@ -226,7 +227,8 @@ class Layer(ABC):
         defers_gradients: Whether all parameter gradients are computed through `compute_gradients`.
         takes_ids: Whether the inputs are integer indices of embeddings.
         field_shapes: Shapes of the fields if the input is a `FieldBatch`. Empty for a single array.
-        field_dtypes: For a first layer, the input fields that the model takes as "int64" or "bool".
+        field_dtypes: If this is the first layer, the dtype of each input field that the model takes
+            as "int64" or "bool".
         capturable: Whether the layer can be captured in a CUDA graph: it only launches kernels and
             matmuls, with the same arguments every time.
         recordable: Whether `Ops.record` can replay the layer on a CPU: it only calls backend
@@ -379,7 +381,7 @@ class Layer(ABC):
         return self.parameters.compute_value(f"{self.name}.{name}")
 
     def addend(self, name: str) -> Array:
-        """Return a view of the bias vector `name` in the dtype of matmul results."""
+        """Return a view of the bias vector `name`, in the dtype of matmul outputs."""
         return self.parameters.addend(f"{self.name}.{name}")
 
     def gradient(self, name: str) -> Array:
@@ -410,7 +412,7 @@ class Layer(ABC):
 
         Args:
             shape: Shape of the samples.
-            needed: The violated requirement, as a clause.
+            needed: A clause for the message that states what the layer requires of the shape.
         """
         return ShapeError(
             f"input samples have shape {shape}, but {needed}",

@@ -44,7 +44,7 @@ class DescribedLayers(list[Layer]):
         self._description = description
 
     def description(self, input_shape: tuple[int, ...]) -> Description | None:
-        """Return the description, or None if the list or the input shape has changed."""
+        """Return the `Description`, or None if the layers or the input shape have changed."""
         same = tuple(self) == self._original and input_shape == self._description.input_shape
         return self._description if same else None
 
@@ -62,7 +62,7 @@ ModelBackward = Callable[[Array, GradientsReady | None], "Array | None"]
 
 @dataclass(frozen=True)
 class Ends:
-    """The input and output of the full model, of which a rank may hold only some stages.
+    """The input and output of the full model, even if this rank holds only some pipeline stages.
 
     Attributes:
         takes_ids: Whether the inputs are integers.
@@ -241,7 +241,7 @@ class Model:
 
     @property
     def output_layer(self) -> Layer:
-        """Return the last layer, not counting one that only holds the parameters of a loss."""
+        """Return the last layer, skipping a final layer that only stores the loss's parameters."""
         return self.layers[-2 if self.layers[-1].kind == LOSS else -1]
 
     def walk(self) -> Iterator[Layer]:
@@ -312,7 +312,11 @@ class Model:
         return x, backward
 
     def _last_step(self, layer: Layer, step: Backward, y: Array) -> Backward:
-        """Return a layer's backward, including a ReLU gradient fused into a skipped layer."""
+        """Return the backward function of the last layer that a pass has run.
+
+        If the gradient of this layer's ReLU is fused into the next layer, which was skipped, the
+        returned function applies that gradient itself.
+        """
         if not getattr(layer, "relu_gradient_is_fused", False):
             return step
 

@@ -36,7 +36,8 @@ class Storage(ABC):
     Attributes:
         values: All parameter values, (n,). Empty if they are sharded.
         gradients: All gradients, (n,). Empty if they are sharded.
-        message: The gradients followed by spare elements, as one contiguous array.
+        message: The array that the all-reduce sends: the gradients, followed by spare elements for
+            the scalars of a step.
         gathers_in_passes: Whether ranks all-gather parameters during a pass. All ranks must then
             run the same number of passes, and an error cannot be deferred to the end of the step,
             because the other ranks would block in the pass.
@@ -64,7 +65,10 @@ class Storage(ABC):
         self.value(slot)[...] = values
 
     def serving(self, activity: str) -> AbstractContextManager[None]:
-        """Return a collective block in which a rank may fail between passes."""
+        """Return a context manager that all ranks enter around a sequence of passes.
+
+        Inside it, a single rank may raise an error between two passes.
+        """
         return nullcontext()
 
     def enter(self, layer: str, *tied: str) -> None:
@@ -121,13 +125,14 @@ class TiedCopy:
 
 @dataclass(frozen=True)
 class Ties:
-    """The tied parameters of a model, per chunk.
+    """The tied parameters of a model, for each chunk (a contiguous range of layers on this rank).
 
     Attributes:
         shared: For each chunk, the parameters that several of its layers use. Their gradients are
             zeroed before a backward pass, so that each layer can accumulate into them.
-        lent: For each chunk, the tied parameters that another rank owns. A parameter that several
-            chunks use is listed with the first, which the backward pass reaches last.
+        lent: For each chunk, the tied parameters that another rank owns. If several chunks use a
+            parameter, it is listed only for the first of them, because the backward pass reaches
+            that chunk last.
     """
 
     shared: tuple[tuple[str, ...], ...] = ()
@@ -217,9 +222,10 @@ class ParameterShard:
             if the optimizer's statistics need no sum.
         reduce_layers: Sums a float64 host array in place over the ranks that hold other pipeline
             stages.
-        reduce_parts: Turns per-tensor sums (tensors,) over local elements into sums over whole
-            tensors, in place, if tensors are sharded over ranks.
-        ranges: Cache of the tensor ranges that kernels take, by buffer length.
+        reduce_parts: With tensor parallelism, takes an array (tensors,) of sums over the local
+            elements of each tensor, and all-reduces it in place to sums over the whole tensors.
+        ranges: A cache, keyed by buffer length, of the tensor boundaries that are passed to
+            kernels.
     """
 
     ops: Ops
@@ -272,10 +278,12 @@ class FlatParameters:
         reduce: Always None, since nothing is sharded; see `ParameterShard`.
         reduce_layers: Sum over pipeline stages, or None; see `ParameterShard`.
         reduce_parts: Sum over tensor-parallel shards, or None; see `ParameterShard`.
-        ranges: Cache of the tensor ranges that kernels take, by buffer length.
+        ranges: A cache, keyed by buffer length, of the tensor boundaries that are passed to
+            kernels.
         whole: Layout of the full model.
         untouched: True until the parameters are known to be initialized.
-        bindings: Parameter bindings of layers that use or change parameters, by layer name.
+        bindings: The `Binding` of each layer that decides at run time which parameters it uses or
+            changes, by layer name.
         on_demand: Whether the model is a module that ZeRO stage 3 shards, so that full buffers are
             never allocated.
         requests: The `ShardingProtocol` of a module with `on_demand`.
@@ -369,7 +377,7 @@ class FlatParameters:
             self.value(name)[...] = values
 
     def _renamed(self, name: str) -> str:
-        """Return the current name of a parameter that 0.1.0 called `name`."""
+        """Return the current name of the parameter that was named `name` in mpidl 0.1.0."""
         from mpidl.migrations import parameters_1
 
         new = parameters_1.rename(name)
@@ -461,9 +469,10 @@ class FlatParameters:
             self.assign(name, self.ops.to_device(self.initial(name, seed)))
 
     def initialize_if_untouched(self, seed: int = 0) -> None:
-        """Initialize the parameters if they are all still zero, from which a network cannot learn.
+        """Initialize the parameters if all are still zero: such a network cannot learn.
 
-        A model with a single matrix, such as linear or logistic regression, can and stays at zero.
+        A model with a single weight matrix, such as linear or logistic regression, can learn from
+        zero weights and is left unchanged.
         """
         matrices = sum(len(slot.spec.shape) > 1 for slot in self.slots.values())
         partitioned = not self.values.size

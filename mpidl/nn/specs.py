@@ -102,12 +102,12 @@ class ParameterPart:
 
     @cached_property
     def _steps(self) -> tuple[int, int]:
-        """The number of elements per index of the sharded axis, and per whole axis."""
+        """The stride of the sharded axis in elements, and that stride times the axis length."""
         inner = math.prod(self.view[self.axis + 1 :])
         return inner, inner * self.view[self.axis]
 
     def count_before(self, element: int) -> int:
-        """Return how many of the parameter's first `element` elements are in this shard."""
+        """Count the elements of this shard whose flat index in the parameter is below `element`."""
         inner, row = self._steps
         rows, rest = divmod(element, row)
         width = (self.stop - self.start) * inner
@@ -135,7 +135,8 @@ class ParameterSpec:
         fan_in: Number of inputs per output, for the initializer.
         trainable: False for state without a gradient, such as running means, which is stored in a
             separate buffer.
-        exact: Use the parameter in full precision under mixed precision. Vectors always are.
+        exact: Use the parameter in full precision under mixed precision. One-dimensional parameters
+            are always used in full precision.
         slab: The local shard of a model-parallel parameter, or None if it is not sharded.
         tied: Whether an earlier layer owns the parameter. `name` is then its full name in the
             model.

@@ -16,7 +16,7 @@ from mpidl.nn.specs import Shape
 
 
 class Forward(Protocol):
-    """The interface of a `Model` or `Unrolled` model that training and evaluation call."""
+    """The interface through which training and evaluation call a `Model` or an `Unrolled` model."""
 
     output_shape: Shape
 

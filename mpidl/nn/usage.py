@@ -1,6 +1,7 @@
-"""How a layer with dynamic parameters, such as a PyTorch module, reports their use in a step.
+"""The interface through which a layer reports which parameters it used or changed in a step.
 
-Built-in layers give every parameter a gradient and never change it, so they have no `Binding`.
+A layer such as a PyTorch module decides this at run time. Built-in layers give every parameter a
+gradient and never change it, so they have no `Binding`.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ RTOL, ATOL = 2e-6, 1e-12
 
 @dataclass(frozen=True)
 class Tracking:
-    """What a training step can handle.
+    """The kinds of run-time parameter use that a training step supports.
 
     Attributes:
-        early: Gradients may be reported as final during the backward pass, because the step also
-            reduces parts that arrive afterwards.
+        early: The layer may report gradients as final during the backward pass, because the step
+            also all-reduces contributions that arrive after such a report.
         changes: Record how the layer changes its parameters, and undo changes made in evaluation.
         unfreezing: The step trains parameters that were frozen when the model was built.
     """
@@ -45,8 +46,8 @@ class ParameterUsage:
         uneven: Changed parameters whose values may depend on the split into micro-batches.
         overlooked: Changed parameters whose changes in earlier steps may have been missed.
         discarded: Parameters that got a gradient outside the backward pass, which was dropped.
-        extra: Flat gradients that are not in the flat buffer: of unfrozen parameters, and parts
-            that arrived after an early report.
+        extra: Flattened gradients that are not in the flat buffer: gradients of unfrozen
+            parameters, and contributions that arrived after a gradient was reported as final.
     """
 
     unused: list[str] = field(default_factory=list)
@@ -97,7 +98,7 @@ class Binding(Protocol):
         """Clear the records, and undo the recorded changes unless `keep_changes` is set."""
 
     def accept_update(self) -> None:
-        """Note that an optimizer, and not the layer, has changed the parameters in place."""
+        """Record that an optimizer, not the layer, has changed the parameters in place."""
 
     def touched_frozen(self) -> list[str]:
         """Return the frozen parameters that the layer may have written to."""
@@ -106,4 +107,4 @@ class Binding(Protocol):
         """Return for each of `names` whether it was unfrozen in the last training pass."""
 
     def set_requires_grad(self, flags: Sequence[bool]) -> None:
-        """Restore what `requires_grad` has returned."""
+        """Restore the flags that `requires_grad` returned."""

@@ -73,7 +73,7 @@ class PerTensorOptimizer(Optimizer):
         self._decay = self.ops.xp.zeros_like(parameters.values)
 
     def _add_decay(self, direction: Array) -> None:
-        """Add weight decay of matrices to the direction; vectors do not decay."""
+        """Add weight decay to the update direction, except for one-dimensional parameters."""
         if self.options.weight_decay:
             self._decay[...] = self.parameters.values
             decays = self.tensors.is_matrix * np.float64(self.options.weight_decay)
@@ -114,7 +114,7 @@ class SGD(Optimizer):
 
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
-        """Return whether a zero gradient leaves a value unchanged: no momentum and no decay."""
+        """Return whether parameters with a zero gradient stay unchanged (no momentum or decay)."""
         assert isinstance(options, cls.Options)
         return not options.momentum and not options.weight_decay
 
@@ -258,9 +258,7 @@ class LARS(PerTensorOptimizer):
 
 
 class LAMB(PerTensorOptimizer):
-    """Layer-wise AdamW for large batches: scales each tensor's update to its norm (You et al.,
-    2020).
-    """
+    """AdamW with a per-tensor trust ratio, for large batches (You et al., 2020)."""
 
     class Options(MomentOptions, frozen=True):
         """Options of lamb.

@@ -52,7 +52,7 @@ class RunState:
     def keep_apart(self) -> None:
         """Turn all non-scalar shared arrays into per-rank arrays, for model parallelism.
 
-        Single numbers are the same for all parts.
+        Scalars stay shared, because they are equal on all model-parallel ranks.
         """
         for name in [name for name, array in self.shared.items() if array.shape != (1,)]:
             self.own.setdefault(name, self.shared.pop(name))
@@ -166,7 +166,7 @@ class Optimizer(ABC):
         options: The validated options.
         state: State buffers by name, each shaped like the values. Saved in checkpoints.
         count: Steps taken so far.
-        missed: For each parameter, the number of these steps in which it had no gradient.
+        missed: For each parameter, the number of steps so far in which it had no gradient.
         groups: Empty, or a partition of all parameters. Requires `uses_spans`.
 
     Raises:
@@ -218,7 +218,7 @@ class Optimizer(ABC):
 
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
-        """Return whether a zero gradient leaves a value unchanged with these options."""
+        """Return whether, with these options, parameters with a zero gradient stay unchanged."""
         return False
 
     def use_momentum(self, value: float) -> None:
@@ -234,7 +234,7 @@ class Optimizer(ABC):
             self._update(lr)
 
     def _update_groups(self, lr: StepRate) -> None:
-        """Apply the rule once for each group, with the other parameters skipped."""
+        """Run the update once per parameter group, skipping the parameters of other groups."""
         options, skipped, names = self.options, self._skipped, self.parameters.slots.keys()
         try:
             for group in self.groups:

@@ -1,8 +1,8 @@
 """Horovod's `join`, for ranks that run out of batches before the others.
 
-A joined rank contributes zeros to the steps of the other ranks. These detect the first join from
-the rank count in a gradient exchange. They then announce each operation until all ranks have
-joined.
+A joined rank contributes zeros to the steps of the active ranks. Each gradient all-reduce counts
+the ranks that have data, which is how the active ranks detect the first join. From then on they
+announce each operation to the joined ranks, until all ranks have joined.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from mpidl.distributed.groups import world
 
 
 class JoinableExchange(Protocol):
-    """A gradient exchange in which a joined rank can take part."""
+    """A gradient synchronization in which a rank can take part after it has called `join`."""
 
     def stand_in(self) -> None:
-        """Take part in an exchange of the ranks that still have data."""
+        """Contribute zeros to a gradient all-reduce of the ranks that still have data."""
 
     def broadcast_from(self, root: int) -> None:
         """Give all ranks the parameters and optimizer states of one rank."""
 
 
 class Members:
-    """The gradient exchanges of this process that span all ranks.
+    """The registry of this process's gradient exchanges (`JoinableExchange`) over all ranks.
 
     Attributes:
         stepped: The ids of the exchanges that have run since the ranks last joined.
@@ -58,7 +58,7 @@ class Members:
         return number
 
     def begin_step(self, number: int) -> None:
-        """Announce an exchange to the ranks that have joined."""
+        """Announce the next gradient all-reduce to the ranks that have already called `join`."""
         if world().joinable:
             joining.announce_step(number)
 
@@ -67,7 +67,7 @@ class Members:
 
         Args:
             ranks: The number of ranks that had data.
-            joined: Whether this rank had none.
+            joined: Whether this rank had no data.
         """
         self._next[self._latest] = self._latest = number
         self.stepped.add(number)
@@ -76,11 +76,11 @@ class Members:
             joining.begin_joining(joined)
 
     def stand_in(self, number: int) -> None:
-        """Take part in an exchange of the other ranks."""
+        """Contribute zeros to the gradient exchange with id `number`, which other ranks run."""
         self._exchanges[number].stand_in()
 
     def stand_in_next(self) -> bool:
-        """Take part in the exchange whose turn it is; return False if none has run yet."""
+        """Contribute zeros to the next expected gradient exchange; False if none has run yet."""
         if self.stepped:
             self.stand_in(self._next.get(self._latest, self._latest))
         return bool(self.stepped)

@@ -55,7 +55,7 @@ class _Distributed:
         self._exchange.passes = passes
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add parameters, with rank 0's values. Collective."""
+        """Add a parameter group, and broadcast its values from rank 0. Collective."""
         base: Any = super()
         base.add_param_group(param_group)
         self._exchange.broadcast_new()

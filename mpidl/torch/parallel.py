@@ -69,7 +69,7 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
         self._started_exchange()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the exchange; a copy starts its own in its first training pass."""
+        """Omit the synchronization state; a copy creates its own in its first training pass."""
         return {**super().__getstate__(), "_exchange": None}
 
     def _started_exchange(self) -> _ModuleExchange:
@@ -99,10 +99,10 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
 
 
 class _ModuleExchange(BackwardExchange):
-    """Also broadcasts rank 0's buffers after each exchange.
+    """Averages gradients, and then broadcasts rank 0's buffers.
 
-    PyTorch's DDP broadcasts them before the next forward pass. The values are the same, but here
-    one rank can evaluate alone.
+    PyTorch's DDP broadcasts the buffers before the next forward pass instead. The values are the
+    same, but broadcasting earlier lets a single rank run an evaluation without the others.
     """
 
     broadcasts_buffers = True
@@ -120,7 +120,7 @@ class _ModuleExchange(BackwardExchange):
 def use_all_ranks(
     module: Any, optimizer: Any, loader: Any, *, quiet: bool = True, **options: Any
 ) -> Any:
-    """Make a loop for one process train on all ranks, with the same result. Collective.
+    """Make a single-process training loop run on all ranks, with the same result. Collective.
 
     Gradients are averaged when `backward` returns, so clipping, `GradScaler`, accumulation and
     further optimizers need no change. The loss must be a mean over the samples. Batch norms use

@@ -106,7 +106,7 @@ def save_model(
 
 
 class _Samples(NamedTuple):
-    """The samples of the caller, by name; `are_named` if these are the arguments of `forward`."""
+    """The example inputs by name. `are_named` is True if the names are arguments of `forward`."""
 
     arrays: Batch
     are_named: bool
@@ -154,7 +154,7 @@ def _unwrap(module: Any) -> Any:
 def _rebuild(
     module: Any, samples: _Samples, y: Any, model: Any, task_name: str, statistics: Statistics
 ) -> _Saved:
-    """Construct the model as the commands will, fill it, and compare it with the module."""
+    """Build the model as `mpidl predict` will, load the module's state, and compare the two."""
     if not samples.size:
         raise ConfigError("x must have at least one sample", where=WHERE, remedy="pass a batch")
     with as_reference(module) as reference:
@@ -244,7 +244,7 @@ def _staging_folder() -> TemporaryDirectory[str]:
 
 
 def _configure(model: Any, samples: _Samples, task: str) -> Config:
-    """Return settings that name the model, without recording consent to a temporary file."""
+    """Return the model's configuration, without recording its temporary code file as trusted."""
     try:
         named = name_model(model, Path(_staging_folder().name))
     except ConfigError as error:
@@ -268,7 +268,7 @@ def _describe_checkpoint(model: Model, task: Task) -> ckpt.Meta:
 
 
 def _write(path: Path, saved: _Saved, context: job.Context) -> None:
-    """Write the code and the checkpoint, and record the user's consent to that code."""
+    """Write the model's code and the checkpoint, and record that the user trusts this code."""
     tree, code, folder = saved.config.to_tree(), saved.config.model.found(), path.parent / "code"
     path.parent.mkdir(parents=True, exist_ok=True)
     if code is not None:

@@ -75,7 +75,7 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         self.epoch, self.step = self.epoch + 1, 0
 
     def _tensor(self, array: Any) -> Any:
-        """Return a copy, since the loader reuses its memory; a list of them for a ragged field."""
+        """Copy an array out of the loader's reused memory; a ragged field gives a list."""
         if isinstance(array, Ragged):
             return [torch.from_numpy(np.array(sample)) for sample in array]
         if array.dtype in (np.uint16, np.uint32, np.uint64):

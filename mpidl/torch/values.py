@@ -120,7 +120,7 @@ def allgather_object(
 
 
 def _message(value: Any) -> Any:
-    """Encode a value with its types; other objects are left to `mpidl.distributed`."""
+    """Encode a value with its types, or leave unsupported objects to `mpidl.distributed`."""
     try:
         return codec.encode_parts(value, "object")
     except CheckpointError:

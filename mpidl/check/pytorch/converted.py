@@ -29,7 +29,7 @@ def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> Ta
 
 
 class SelectedBuffers:
-    """A `Reference` without the buffers that converted layers lack, such as batch counters."""
+    """Wraps a `Reference` to omit buffers that converted layers lack, such as batch counters."""
 
     def __init__(self, reference: Reference, names: Sequence[str]) -> None:
         self._reference = reference

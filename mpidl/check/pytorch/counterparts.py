@@ -45,7 +45,7 @@ def make_optimizer(name: str, options: Any, parameters: list[Any]) -> Any:
 
 
 def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | None:
-    """Return the loss of a whole batch, or None if it has no counterpart.
+    """Return the job's loss as a plain PyTorch function, or None if PyTorch has no equivalent.
 
     Args:
         name: `loss.name`, with "auto" resolved.
@@ -77,7 +77,7 @@ class CustomCriterion:
         return torch.as_tensor(result).reshape(())
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float) -> bool:
-        """Return whether a run's micro-batches do not add up to the loss of this batch."""
+        """Return whether splitting this batch into micro-batches changes its loss."""
         return bool(self._loss.differs_in_parts(outputs, _arrange(targets, outputs), tolerance))
 
 

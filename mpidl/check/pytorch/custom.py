@@ -30,7 +30,7 @@ MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, i
 
 
 class _Unknown(BaseException):
-    """Ends a pass at a gather whose other parts have not been computed yet."""
+    """Raised to abort a pass at a `step.gather` that still lacks other micro-batches' tensors."""
 
 
 class PlainSteps(PlainTraining):
@@ -75,7 +75,7 @@ class PlainSteps(PlainTraining):
         return total, dict(module.named_parameters())
 
     def backward(self, loss: Any) -> None:
-        """See `PlainTraining`. Recomputed passes must draw what the forward passes drew."""
+        """Compute the gradients, with the same random numbers in recomputed forward passes."""
         with self._randomness():
             loss.backward()
 
@@ -101,7 +101,7 @@ class PlainSteps(PlainTraining):
     def _run(
         self, module: Any, micro_batches: Sequence[MicroBatch], position: step.StepContext
     ) -> list[Any]:
-        """Return the results of the passes. Each `step.gather` takes one more round of passes."""
+        """Run each micro-batch and return the results, rerunning all once per `step.gather`."""
         buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
         gathered: list[list[Any]] = []
         while True:
@@ -142,7 +142,7 @@ class PlainSteps(PlainTraining):
         return Randomness(randomness.replaceable, others)
 
     def find_split_dependence(self, tolerance: float) -> Cause | None:
-        """Name a term of the loss that differs between parts and the whole of a global batch."""
+        """Return a `Cause` if micro-batching changes a term of the loss, else None."""
         whole = self.on_whole_batches()
         for number, micro_batches in enumerate(self._batches):
             modules = [without_batch_statistics(self.new_module()) for _ in range(2)]
@@ -168,7 +168,10 @@ def _as_pair(term: Any, samples: int) -> Any:
 
 
 def _gather(known: Any, structure: Any) -> Any:
-    """Return the next of the known results of `step.gather`, or end the pass with its parts."""
+    """Replace `step.gather`: return the next gathered result from `known`.
+
+    If there is none yet, abort the pass by raising `_Unknown` with this micro-batch's tensors.
+    """
     tensors = next(known, None)
     if tensors is None:
         parts: list[Any] = []

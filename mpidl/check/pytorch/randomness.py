@@ -23,7 +23,7 @@ CONSTANTS = {"bernoulli": 1, "rand": 0.5, "randn": 0.5, "exponential": 1.0}
 
 
 class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
-    """A block in which dropout drops nothing and noise is a constant.
+    """A context manager that disables dropout and replaces random noise by a constant.
 
     Datasets keep their random numbers, which are seeded for each sample.
 
@@ -76,7 +76,7 @@ class ConstantRandomness(TorchDispatchMode):  # type: ignore[misc]
 
 @contextmanager
 def watch_randomness() -> Iterator[ConstantRandomness]:
-    """Run a block with constant random numbers, and note what it has drawn in the `result`."""
+    """Make random operations constant in a `with` block, and summarize them in `result`."""
     before = _generator_states()
     with ConstantRandomness() as mode:
         yield mode
@@ -91,7 +91,7 @@ def _generator_states() -> dict[str, Any]:
 
 
 def _choose_constant(name: str, given: Mapping[str, Any], result: Any) -> Any:
-    """Return a value that the operation could have drawn, or None if there is no rule for it."""
+    """Return a constant in the range of a random operation, or None if it is not supported."""
     if name == "uniform":
         return (given.get("from", 0.0) + given.get("to", 1.0)) / 2
     if name == "normal":

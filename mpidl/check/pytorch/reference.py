@@ -123,7 +123,7 @@ class PlainTraining(ABC):
 
 
 class _Phase:
-    """The step of one optimizer.
+    """The part of a training step that one optimizer performs.
 
     Args:
         optimized: The parameters of the optimizer.
@@ -200,18 +200,18 @@ class _Updates(ABC):
 
     @abstractmethod
     def begin(self, start: StepInput) -> None:
-        """Set the learning rates that the run supplies."""
+        """Set the learning rates to the values recorded from the job at this step."""
 
     @abstractmethod
     def step(self, phase: int, closure: Callable[[], Any]) -> None:
         """Update the parameters of a phase, whose gradients have been computed."""
 
     def finish(self, position: StepContext, updated: set[int]) -> None:
-        """End a step in which the phases `updated` were not skipped."""
+        """End a training step; `updated` lists the optimizer phases that were not skipped."""
 
 
 class _SettingsUpdates(_Updates):
-    """`[optim]`, as one optimizer for each parameter group."""
+    """The optimizer of the `[optim]` section, as one PyTorch optimizer per parameter group."""
 
     def __init__(
         self, config: Config, groups: Sequence[ParameterGroup], named: dict[str, Any], layer: str
@@ -244,7 +244,7 @@ class _SettingsUpdates(_Updates):
 
 
 class _ModuleUpdates(_Updates):
-    """The result of `configure_optimizers`."""
+    """The optimizers and schedulers that the module's `configure_optimizers` returns."""
 
     def __init__(self, configured: Any) -> None:
         self._optimizers, self._schedulers = read_optimizers(configured)
@@ -337,6 +337,6 @@ class PlainPyTorch(PlainTraining):
         return loss, dict(module.named_parameters()) | getattr(criterion, "parameters", {})
 
     def backward(self, loss: Any) -> None:
-        """See `PlainTraining`. Recomputed passes must draw what the forward pass drew."""
+        """Compute the gradients, with the same random numbers in recomputed forward passes."""
         with ConstantRandomness():
             loss.backward()

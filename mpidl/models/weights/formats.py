@@ -93,7 +93,7 @@ class Format(ABC):
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:
-        """Reject weights of a different architecture that has the same tensors.
+        """Reject a file whose tensors fit the model but whose metadata names another architecture.
 
         Args:
             about: Metadata of the file, and the settings of a config.json in the same folder.
@@ -113,7 +113,7 @@ class Format(ABC):
 
     @staticmethod
     def is_ignored(name: str, tensors: Tensors) -> bool:
-        """Return whether a tensor can be skipped, as a duplicate or as not a weight."""
+        """Return whether a tensor can be skipped because it is a duplicate or is not a weight."""
         return False
 
 

@@ -33,7 +33,7 @@ CONSTRUCT = (
 
 @contextmanager
 def as_reference(module: Any) -> Iterator[Any]:
-    """Yield the module in a sandbox and in evaluation mode, with float32 in place of 16 bits."""
+    """Yield the module in a sandbox and in evaluation mode, with 16-bit floats cast to float32."""
     with sandbox(module) as reference:
         if is_lightning(reference):
             attach_trainer(reference)
@@ -67,7 +67,7 @@ class RebuiltModule:
         self._call, self._probes, self._where = call, probes, where
 
     def fill(self) -> tuple[Tensors, bytes]:
-        """Give the model the state of the original; return its tensors and its Python state.
+        """Copy the original module's state to the model, and return its tensors and Python state.
 
         Raises:
             CheckpointError: The two modules have different tensors.
@@ -91,7 +91,7 @@ class RebuiltModule:
         return tensors, python_state
 
     def verify(self, forward: Function | None, *, training: bool) -> str:
-        """Compare the outputs of both modules, and those of the whole model. Changes the model.
+        """Compare the original's outputs with the rebuilt module and the model. Modifies the model.
 
         Args:
             forward: Runs the model on a batch; None if a custom step calls the module itself.
@@ -151,7 +151,7 @@ class RebuiltModule:
 
 
 def _export_state(layer: Any, reference: Any) -> bytes:
-    """Return the Python state of the reference, with the buffers that fit no slot of the model."""
+    """Return the original module's Python state, including buffers outside the flat state."""
     slots = dict(layer.module.named_buffers(remove_duplicate=False))
     with sandbox(reference) as module:
         for name, buffer in list(module.named_buffers(remove_duplicate=False)):

@@ -1,4 +1,4 @@
-"""Weights under the names of a PyTorch module, whether it runs in PyTorch or was converted."""
+"""Accesses weights by their names in a PyTorch module, even if it was converted to mpidl layers."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def find_converted(model: Model) -> Any:
 
 
 def find_module_source(model: Model) -> Any:
-    """Return the object with the `module` and the `arguments` of a model; None if it has none."""
+    """Return the object that holds a model's PyTorch `module` and its `arguments`, or None."""
     if model.layers[0].kind == TORCH and model.output_layer is model.layers[0]:
         return model.layers[0]
     return find_converted(model)
 
 
 def refresh_module(model: Model) -> Any:
-    """Give the module of a model the current weights of the model, and return it."""
+    """Copy the current weights of a model to its PyTorch module, and return the module."""
     source = find_module_source(model)
     if find_converted(model) is None:
         source.refresh()
@@ -68,7 +68,8 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
         model has no module, or the module has none of these names.
 
     Raises:
-        CheckpointError: A converted model has a constant where the tensors have other values.
+        CheckpointError: Conversion turned a module tensor into a constant, and `tensors` has other
+            values for it.
     """
     source = find_module_source(model)
     if source is None:
@@ -94,10 +95,12 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
 
 
 def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dict[str, Tensor]]:
-    """Give a module its extra state, and buffers that were None or resized since construction.
+    """Load the tensors that do not fit the flat state buffer directly into the module.
+
+    These are PyTorch's extra state, and buffers that were None or had another size at construction.
 
     Returns:
-        The names of these tensors, and the values that their slots in the flat state keep.
+        The names of these tensors, and the unchanged values of their slots in the flat state.
     """
     from mpidl.nn.torch.device import device_of
     from mpidl.nn.torch.state import stored

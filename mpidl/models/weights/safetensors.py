@@ -227,7 +227,7 @@ def load_module_tensors(
     *,
     new_outputs: bool = False,
 ) -> list[str]:
-    """Load tensors like `load_tensors`, preferring the names of the model's module."""
+    """Load tensors like `load_tensors`, but try the PyTorch module's `state_dict` names first."""
     if python_state and isinstance(model.layers[0], PythonState):
         model.layers[0].import_state(python_state)
     adopted = _adopt(model, tensors, path)
@@ -265,7 +265,7 @@ def load_tensors(
 
 
 def _adopt(model: Model, tensors: Tensors, path: Path | str) -> Tensors | None:
-    """Translate the names of the model's module; return None for tensors with other names."""
+    """Rename `state_dict` tensors to the model's names; return None if they have other names."""
     try:
         adopted = adopt_module_names(model, tensors)
     except CheckpointError as error:

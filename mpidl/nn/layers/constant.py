@@ -19,7 +19,8 @@ class Coordinates(Layer):
     This lets convolutions depend on position, such as the distance to a boundary.
 
     Attributes:
-        part: (index, count) of this rank's block of rows under spatial parallelism.
+        part: Under spatial parallelism, (index, count): the rows of the field are split into
+            `count` shards, and this rank holds shard `index`.
     """
 
     kind = "coordinates"

@@ -57,8 +57,8 @@ class Composite(Layer, base=True):
         names: Names of the sublayers. Defaults to kind and number.
 
     Attributes:
-        is_parallel: Whether every part receives the input of the layer and their outputs are
-            combined; otherwise each part receives the output of the one before it.
+        is_parallel: If True, every sublayer receives the input of this layer, and their outputs are
+            combined. If False, each sublayer receives the output of the previous sublayer.
     """
 
     capturable = True
@@ -77,7 +77,7 @@ class Composite(Layer, base=True):
         return [shape] * len(self.parts)
 
     def _part_shape(self, name: str, part: Layer, shape: Shape) -> Shape:
-        """Return the output shape of a sublayer, after naming it for error messages."""
+        """Set the name of a sublayer, which its errors show, and return its output shape."""
         part.name = f"{self.name}.{name}"
         return part.output_shape(shape)
 
@@ -324,9 +324,9 @@ class Identity(ShapePreserving):
 class Recompute(Composite):
     """Activation checkpointing (Chen et al., 2016).
 
-    Recomputes the activations of the body in the backward pass instead of keeping them. All such
-    layers of a model share the memory of these activations: each keeps its output only, and bodies
-    of the same structure use one set of activations.
+    Recomputes the activations of the body in the backward pass instead of keeping them. Each
+    `Recompute` layer keeps only its output. The memory for the recomputed activations is shared by
+    all `Recompute` layers of a model whose bodies have the same structure.
 
     Args:
         body: One or more layers.
@@ -372,7 +372,7 @@ class Recompute(Composite):
 
 @dataclass(frozen=True)
 class FieldBatch:
-    """A batch of several fields, each in its own dtype, as a PyTorch module takes them.
+    """A batch with several named input fields, each in its own dtype, for a PyTorch module.
 
     Attributes:
         arrays: (n, *field shape) by name, channels last.
@@ -393,7 +393,11 @@ class FieldBatch:
 
     @classmethod
     def of_rows(cls, rows: Array, fields: Mapping[str, Shape]) -> FieldBatch:
-        """Split rows of concatenated fields, as `PerField` takes them, into a batch."""
+        """Build a batch from a matrix that has one row per sample.
+
+        Each row holds the flattened and concatenated fields, which is the input format of
+        `PerField`.
+        """
         ends = accumulate(map(prod, fields.values()))
         return cls(
             {
@@ -403,7 +407,7 @@ class FieldBatch:
         )
 
     def write_rows(self, rows: Array) -> Array:
-        """Fill and return the rows (n, elements) that `PerField` and converted modules take.
+        """Flatten and concatenate the fields into `rows` (n, elements), and return `rows`.
 
         Raises:
             DataError: The dtype of the rows cannot represent an integer exactly.

@@ -47,11 +47,11 @@ class MaxPool2D(_Pool2D):
     Args:
         kernel: Height and width of the windows.
         stride: Distance between windows in pixels; by default `kernel`.
-        pad: Pixels added on each side, which are never the maximum.
+        pad: Pixels of padding on each side. Padding is never selected as the maximum.
 
     Attributes:
-        applies_relu_gradient: Whether the backward pass includes the ReLU of the previous layer.
-            Set by `fuse`.
+        applies_relu_gradient: Whether the backward pass of this layer also applies the gradient of
+            the previous layer's ReLU. Set by `fuse`.
     """
 
     kind = "max_pool2d"
@@ -64,7 +64,7 @@ class MaxPool2D(_Pool2D):
 
     @property
     def is_tiled(self) -> bool:
-        """Whether the windows tile the image, so that the faster kernels can be used."""
+        """Whether the pooling windows tile the image, which allows faster kernels."""
         return self.stride == self.kernel and self.pad == 0
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
@@ -200,7 +200,7 @@ class _Conv(Layer, base=True):
         return (fill,) * (3 - self.dimensions) + value
 
     def _geometry(self, shape: Shape) -> ConvGeometry:
-        """Return the geometry for the general kernels, which always have three axes."""
+        """Return the geometry of the convolution in the 3-D form that the general kernels take."""
         return ConvGeometry(
             self._pad_to_3d(shape[:-1], 1),
             shape[-1],

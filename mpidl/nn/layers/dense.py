@@ -31,8 +31,8 @@ class Dense(Layer):
 
     Attributes:
         feeds_dense: Whether another dense layer is the only consumer of the output. Set by `fuse`.
-        rectifies: Whether a ReLU layer and a dense layer follow, so that this layer's matmul can
-            apply the ReLU if the backend supports it. Set by `fuse`.
+        rectifies: Whether the next two layers are a ReLU and a dense layer. The ReLU is then fused
+            into this layer's matmul, if the backend supports that. Set by `fuse`.
 
     Raises:
         ConfigError: `units` differs from the vocabulary size of the tied embedding.
@@ -128,7 +128,7 @@ class Dense(Layer):
         return math.prod(self.output_shape(shape)) * (2 if self.activation else 1)
 
     def _fusable_activation(self, *, train: bool) -> str:
-        """Return the activation whose backward the next layer's matmul can fuse, or ""."""
+        """Return the activation if the next layer can fuse its backward into a matmul, else ""."""
         kind = "relu" if self.has_relu or self.rectifies else self.activation or ""
         is_read = self.feeds_dense or self.rectifies
         is_last = self.runtime.activations.until == self.name
@@ -191,7 +191,7 @@ class Dense(Layer):
     def _input_gradient(
         self, dy: Array, weight: Array, rows: Array, before: Activated | None
     ) -> Array:
-        """Return the input gradient, fusing the backward of the activation `before`."""
+        """Return the input gradient, fused with the backward of the previous activation."""
         dx = self.workspace.passing("dx", rows.shape, rows.dtype)
         if before is not None:
             before.is_passed = self.ops.matmul_back(dy, weight.T, dx, before.kind, before.kept)

@@ -18,7 +18,8 @@ class Positions(Layer, base=True):
     Attributes:
         choose: Under sequence parallelism, maps a sequence length to this rank's positions. None
             selects all positions.
-        extra_positions: Rows of the table beyond the sample length. Only generation uses them.
+        extra_positions: Number of additional positional embeddings beyond the sequence length of a
+            sample. Only text generation uses them.
     """
 
     choose: Callable[[int], Sequence[slice]] | None = None
@@ -26,7 +27,7 @@ class Positions(Layer, base=True):
     defers_gradients = True
 
     def add_positions(self, name: str, x: Array, y: Array) -> None:
-        """Write x + the position table to y (n, t, width)."""
+        """Add the positional embeddings to `x`, and write the sum to y (n, t, width)."""
         table = self.value(name)
         if self.extra_positions:
             table = table[: -self.extra_positions]
@@ -35,7 +36,7 @@ class Positions(Layer, base=True):
         self.ops.xp.add(x, table, out=y)
 
     def sum_positions(self, name: str, dy: Array) -> None:
-        """Write the gradient of the position table, given the output gradient."""
+        """Write the gradient of the positional embeddings, given the output gradient."""
         gradient = self.gradient(name)
         if self.extra_positions:
             gradient[-self.extra_positions :] = 0

@@ -22,8 +22,9 @@ class Routes:
     Attributes:
         shares: (tokens, experts) router probabilities.
         choice: (tokens, k) experts of each token, best first.
-        slots: (k * tokens,) row of the expert input buffer for each assignment, with all first
-            choices before the second choices. Dropped assignments point to one extra last row.
+        slots: (k * tokens,) for each assignment of a token to an expert, its row in the input
+            buffer of the experts. The first choices of all tokens come first, then the second
+            choices. Dropped assignments point to one extra row at the end of the buffer.
         busy: (experts,) fraction of the assignments that each expert received.
         room: Capacity of each expert, in rows.
     """
@@ -129,15 +130,15 @@ class MixtureOfExperts(ShapePreserving):
         return y.reshape(x.shape), backward
 
     def to_experts(self, inbox: Array) -> Array:
-        """Dispatch rows (experts, room, width) to the ranks that hold the experts."""
+        """Send the routed tokens (experts, capacity, width) to the ranks that hold the experts."""
         return inbox
 
     def from_experts(self, outputs: Array, room: int) -> Array:
-        """Return expert outputs to the ranks of their tokens; undoes `to_experts`."""
+        """Send the expert outputs back to the ranks that own the tokens; undoes `to_experts`."""
         return outputs
 
     def agree_on_room(self, room: int) -> int:
-        """Return the capacity that each expert reserves per rank."""
+        """Return the number of token slots that each expert reserves for each rank."""
         return room
 
     def _route(self, rows: Array, *, train: bool) -> Routes:
@@ -164,14 +165,14 @@ class MixtureOfExperts(ShapePreserving):
         return Routes(probabilities, choice, slots, busy, room)
 
     def _scatter(self, rows: Array, routes: Routes) -> Array:
-        """Scatter one row per assignment into a buffer (experts, room, width)."""
+        """Copy the row of each token-to-expert assignment into a buffer (experts, room, width)."""
         size = self.experts * routes.room
         inbox: Array = self.ops.xp.zeros((size + 1, rows.shape[1]), rows.dtype)
         inbox[routes.slots] = rows
         return inbox[:size].reshape(self.experts, routes.room, -1)
 
     def _gather(self, outputs: Array, routes: Routes) -> Array:
-        """Return the output row of each assignment, or zeros if it was dropped."""
+        """Return the expert output for each token-to-expert assignment; zeros if it was dropped."""
         flat = outputs.reshape(self.experts * routes.room, -1)
         empty = self.ops.xp.zeros((1, flat.shape[1]), flat.dtype)
         rows: Array = self.ops.xp.concatenate([flat, empty])[routes.slots]

@@ -20,7 +20,7 @@ Split = Callable[[Array], "list[Array]"]
 
 
 class Space(NamedTuple):
-    """The backend and workspace of one join.
+    """The backend and the workspace for one join, an operation that combines several inputs.
 
     Attributes:
         memory: Workspace of the graph layer in the current pass.
@@ -254,7 +254,11 @@ class LayerGraph(Composite):
                 )
 
     def _shapes(self, shape: Shape) -> tuple[list[Shape], list[Shape]]:
-        """Return each node's joined input shape, and the shapes of the input and all outputs."""
+        """Return the sample shapes within the graph, as two lists.
+
+        The first has the input shape of each node, after its inputs are joined. The second has the
+        input shape of the graph, followed by the output shape of each node.
+        """
         joined, results = [], [shape]
         for (name, part), node in zip(self.parts, self.nodes, strict=True):
             shapes = [results[index] for index in node.inputs]
@@ -324,7 +328,7 @@ class LayerGraph(Composite):
         dinputs: Sequence[Array],
         results: Sequence[Array],
     ) -> None:
-        """Add the input gradients of a node to the output gradients of its sources."""
+        """Add the input gradients of a node to the output gradients of the nodes that feed it."""
         for index, gradient in zip(inputs, dinputs, strict=True):
             if not self._needed[index]:
                 continue

@@ -26,9 +26,10 @@ class BatchNorm(ShapePreserving):
             statistics are averaged over ranks before use.
 
     Attributes:
-        adds: Set by `Residual` during a forward pass: the array to add to the output, and whether a
-            ReLU follows. The backward pass then overwrites the output gradient with the gradient of
-            that array.
+        adds: A fused residual connection, as (residual array, whether a ReLU follows the sum).
+            `Residual` sets it during a forward pass, and this layer adds the array to its output.
+            The backward pass overwrites the output gradient with the gradient of the residual
+            array.
     """
 
     kind = "batch_norm"
@@ -210,5 +211,5 @@ class GroupNorm(Layer):
         return y, backward
 
     def _division(self) -> tuple[int, Callable[[Array], Array] | None]:
-        """Return the number of ranks that share each sample, and a sum over these ranks."""
+        """Return how many ranks each sample is sharded over, and a function that sums over them."""
         return 1, None

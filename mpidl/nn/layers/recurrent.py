@@ -41,7 +41,7 @@ class _Recurrent(Layer, base=True):
         return shape[0] * self.units * (self.gates + 2)
 
     def _input_gates(self, x: Array) -> Array:
-        """Return the input term (t, n, gates * units) of all steps, with one matmul."""
+        """Project the inputs of all time steps to (t, n, gates * units), with one matmul."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
         time_major[...] = x.transpose(1, 0, 2)
@@ -64,7 +64,7 @@ class _Recurrent(Layer, base=True):
         return y
 
     def _state_gradients(self, dy: Array, steps: int) -> Array:
-        """Return the direct gradient (t, n, units) of each state, without recurrence."""
+        """Return the gradient (t, n, units) that the hidden states get from the output."""
         dy_steps = self.workspace.get("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
         dy_steps[...] = dy.transpose(1, 0, 2) if self.sequences else 0
         if not self.sequences:

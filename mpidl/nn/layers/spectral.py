@@ -14,13 +14,15 @@ from mpidl.nn.specs import ParameterSpec
 class SpectralConv(Layer):
     """Convolution in Fourier space (Li et al., 2021): x (n, *size, c) to (n, *size, channels).
 
-    Multiplies each of the lowest Fourier modes of one or two axes with a complex matrix and drops
-    the others. weight has real and imaginary parts, (2, *kept modes, c, channels). On the last axis
-    modes 0 to modes - 1 are kept, on the first of two axes also those from -modes on.
+    The input has one or two spatial axes. The layer multiplies each of the lowest Fourier modes by
+    a complex matrix and drops the higher modes. The weight has shape (2, *kept modes, c, channels),
+    with the real and imaginary parts along its first axis. Along the last spatial axis, the
+    frequencies 0 to modes - 1 are kept. Along the first of two spatial axes, the frequencies -modes
+    to -1 are kept as well.
 
     Args:
         channels: Number of output channels.
-        modes: Number of modes kept per axis; at most half of its size.
+        modes: Number of modes kept per axis; at most half the size of that axis.
     """
 
     kind = "spectral_conv"
@@ -65,7 +67,10 @@ class SpectralConv(Layer):
 
     # --- DFT as matmuls, on GPUs ---
     def _by_matrices(self, x: Array) -> tuple[Array, Backward]:
-        """Run with DFT matmuls. Modes are (n, 2, kept, channels): real, then imaginary."""
+        """Run the forward pass with the Fourier transforms computed as matmuls.
+
+        Modes have the shape (n, 2, kept, channels), with the real part before the imaginary part.
+        """
         size, space, dtype = x.shape[1:-1], self.workspace, self.parameters.dtype
         if size not in self._transforms:
             self._transforms[size] = Waves(self.ops, size, self.modes, dtype)
@@ -92,7 +97,7 @@ class SpectralConv(Layer):
         return y, backward
 
     def _compose(self, waves: Waves, modes: Array, field: Array, *, inverse: bool = True) -> None:
-        """Transform modes into `field`, which may have any floating-point dtype."""
+        """Write the inverse transform of the modes to `field`, of any floating-point dtype."""
         if field.dtype == modes.dtype:
             waves.compose(modes, field, self.workspace, inverse=inverse)
             return

@@ -22,19 +22,20 @@ from mpidl.options import NotNegativeNumber, Place, Section
 @with_former_names
 @dataclass(frozen=True)
 class LossResult:
-    """Gradient and sums of one micro-batch, valid until the loss is called again.
+    """The gradient and summed metrics of one micro-batch, valid until the loss is called again.
 
     The sums are computed on access, so that the backward pass need not wait for the GPU.
 
     Attributes:
         gradient: Gradient of the global batch's mean loss with respect to the outputs.
         count: Number of samples.
-        losses: (rows,) losses of the samples, or of the positions of all samples.
-        elements_per_sample: Divisor that makes the sum of `losses` a sum over samples.
+        losses: (rows,) one loss per sample, or one per position (token, pixel) of each sample.
+        elements_per_sample: The sum of `losses` is divided by this number to get the sum of the
+            per-sample losses.
         correct_mask: (rows,) uint8, 1 for correct predictions; None for losses without classes.
         known_mask: (rows,) uint8, 1 for rows with a target. None if every row has a target.
-        weight: Weight, in rows, of the mean of `losses` in the mean of the global batch. None means
-            the number of rows.
+        weight: How many rows this micro-batch counts as when the mean loss of the global batch is
+            computed. None means the length of `losses`.
     """
 
     gradient: Array
@@ -109,10 +110,10 @@ class Loss(ABC):
             operations.
         runtime: Supplies the random key for user code. With None, the key is constant.
         is_own: Whether the loss is user code, which is tested before a run starts.
-        has_weights: Whether results may have a `weight`. A caller that cannot accumulate weights
-            sets it to False and gets plain means.
-        depends_on_split: Whether the test found that the result depends on how the batch is split
-            into micro-batches.
+        has_weights: Whether the loss may set `LossResult.weight`. A caller that cannot combine
+            weighted micro-batches sets this to False, and then gets unweighted means.
+        depends_on_split: Whether the test before the run found that the loss depends on how the
+            batch is split into micro-batches.
 
     Raises:
         ConfigError: An option is unknown or invalid.

@@ -145,7 +145,7 @@ class CrossEntropy(Loss):
         )
 
     def find_known(self, targets: Array) -> Array | None:
-        """Return the mask of valid labels for `LossResult.known_mask`, or None."""
+        """Return the mask of the labels that are not ignored (`LossResult.known_mask`), or None."""
         if not self.lacks_labels:
             return None
         known = self.workspace.get("known", (targets.size,), np.uint8)

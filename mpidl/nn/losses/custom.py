@@ -32,7 +32,7 @@ def _parameters(function: Any) -> Any:
 
 
 class OwnLoss:
-    """A factory of losses from a PyTorch function of (outputs, targets), or a class of callables.
+    """Creates losses from a user's PyTorch function of (outputs, targets), or from a loss class.
 
     Attributes:
         targets: Always "any": the loss accepts whichever targets the dataset has.
@@ -67,7 +67,7 @@ class OwnLoss:
         return TorchLoss(ops, function, self.code.name)
 
     def arguments(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the options that are set; lists become tensors if the signature asks for these."""
+        """Return the options that are set, converting lists for arguments annotated as tensors."""
         torch = load_extra("torch", f"the loss {self.code.name!r}")
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         for key, parameter in parameters_of(self.function).items():
@@ -76,7 +76,7 @@ class OwnLoss:
         return given
 
     def construct(self, options: dict[str, Any]) -> Any:
-        """Return an object of the class, with the same random constants on every rank."""
+        """Instantiate the user's class, seeded so that every rank draws the same random values."""
         from mpidl.nn.torch.device import PROCESSORS
         from mpidl.nn.torch.tracking.failures import describe_failure
 

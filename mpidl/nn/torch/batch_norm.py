@@ -36,8 +36,9 @@ class NormReduction:
             gradients.
         weight: The factor that this rank's gradients get when they are combined with those of the
             other ranks, up to a common constant. It matters if local batches differ in size.
-        lockstep: Whether all ranks are known to run the same passes now, each on its part of a
-            batch. Copies of the module are then synchronized too, as are passes in evaluation mode.
+        lockstep: Whether all ranks are currently known to run the same passes, each on its share of
+            a batch. If so, batch norm is also synchronized in copies of the module and in passes in
+            evaluation mode.
     """
 
     reduce: Reduce | None = None
@@ -47,7 +48,7 @@ class NormReduction:
 
 
 class _Call(NamedTuple):
-    """The arguments of a call that need no gradient, and the reduction's state at that time."""
+    """The non-differentiable arguments of a batch norm call, and its `NormReduction` state."""
 
     reduce: Reduce
     absent: bool
@@ -105,7 +106,7 @@ class _Normalize(torch.autograd.Function):  # type: ignore[misc]
 
     @staticmethod
     def backward(ctx: Any, dy: Any) -> Any:
-        """Return the gradients of `x` and this rank's part of those of weight and bias."""
+        """Return the gradient of `x`, and this rank's share of the weight and bias gradients."""
         x, weight, mean, variance = ctx.saved_tensors
         if weight is None:
             weight = torch.ones_like(mean)
@@ -149,7 +150,7 @@ def _sum(local: Any, call: _Call) -> Any:
 
 
 def _weighted_sum(gradient: Any, call: _Call) -> Any:
-    """Sum a gradient of the ranks' weighted losses, in the scale of this rank's local loss."""
+    """All-reduce a gradient with each rank's loss weight, relative to this rank's own weight."""
     if call.weight == 1 and not call.absent:
         return _sum(gradient, call)
     total = _sum(gradient.double() * call.weight, call)
@@ -208,7 +209,11 @@ def _affine(x: Any, weight: Any, bias: Any, mean: Any, variance: Any, call: _Cal
 
 
 def _gradients(ctx: Any, dy: Any, x: Any, weight: Any, mean: Any, variance: Any) -> Any:
-    """Return the gradients of x, weight and bias: those for constant statistics, corrected."""
+    """Return the gradients of x, weight and bias.
+
+    They are first computed as if mean and variance were constants. The gradient of x is then
+    corrected for the dependence of these statistics on x.
+    """
     call, needs_dx = ctx.call, ctx.needs_input_grad[0]
     inverse_std = (variance + call.eps).rsqrt_()
     if x.numel():
@@ -298,7 +303,7 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
 
 @contextmanager
 def local_batch_norm() -> Iterator[None]:
-    """Use the statistics of the local batch within the block, which one rank may run alone."""
+    """Disable batch norm synchronization in a `with` block, so that one rank can run it alone."""
     token = _is_local.set(True)
     try:
         yield
@@ -387,7 +392,7 @@ def _train(tensors: Operands, momentum: float, eps: float) -> Any:
 
 
 def _verify_batch_size(size: Any) -> None:
-    """Run PyTorch's check, except for one local sample of a global batch."""
+    """Run PyTorch's batch size check, unless a synchronized batch norm has one local sample."""
     if size[0] != 1 or not _is_synchronized():
         _torch_verify_batch_size(size)
 
@@ -397,7 +402,7 @@ def _is_synchronized() -> bool:
 
 
 def _is_tracing() -> bool:
-    """Return whether an exporter records the operations, which one rank may do alone."""
+    """Return whether the module is being traced for export, which a single rank may do."""
     fake_mode = torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE)
     return torch.jit.is_tracing() or fake_mode is not None
 
@@ -448,7 +453,11 @@ def _callers() -> Iterator[Any]:
 
 
 def _reduction_of_copy(layer: Any) -> NormReduction | None:
-    """Return the reduction for a copy of a registered layer; warn of other layers in lockstep."""
+    """Return the reduction for a copy of a synchronized layer, if the ranks run in lockstep.
+
+    Otherwise return None. If the ranks run in lockstep and the layer is not such a copy, also warn
+    that it uses per-rank statistics.
+    """
     for reduction in _reductions:
         if reduction.lockstep and reduction.reduce is not None:
             if hasattr(layer, COPY_MARK):

@@ -44,7 +44,7 @@ class TorchDevice:
         return array
 
     def seeded(self, *key: int, exact: bool = False) -> Seeding:
-        """Return a block in which the global generators are seeded from a key; see `Seeding`."""
+        """Return a context manager that seeds the global generators from a key; see `Seeding`."""
         return Seeding(self.generators, seed_of(key), exact=exact)
 
 
@@ -59,15 +59,16 @@ def seed_of(key: Sequence[int]) -> int:
 
 
 class Seeding:
-    """A block with seeded global generators of PyTorch, NumPy and `random`.
+    """A context manager that seeds the global generators of PyTorch, NumPy and `random`.
 
     The program's generators continue after the block as if it had not run.
 
     Args:
         generators: The global generators of PyTorch.
-        exact: Also keep the spare normal deviate that NumPy caches. Reading NumPy's state takes
-            as long as a small forward pass, so passes only exchange its bit generator.
-        python: Include `random`, which takes most of the time of a block.
+        exact: Also save and restore the extra normal sample that NumPy caches. This requires
+            reading NumPy's full state, which takes as long as a small forward pass. Forward and
+            backward passes therefore only swap NumPy's bit generator.
+        python: Also seed Python's `random`, which accounts for most of the overhead.
     """
 
     _unused: ClassVar[list[Any]] = []  # bit generators, which are slow to construct
@@ -81,7 +82,7 @@ class Seeding:
         self._includes_python = python
 
     def following(self, *, python: bool = True) -> Seeding:
-        """Return a block with another seed, such as for the backward pass."""
+        """Return a new `Seeding` with another seed, for example for the backward pass."""
         return Seeding(self._generators, self.seed ^ 0x5DEECE66D, python=python)
 
     def __enter__(self) -> None:

@@ -1,4 +1,4 @@
-"""Generation of the source of a function that reconstructs an existing module.
+"""Generates the source code of a function that reconstructs an existing PyTorch module.
 
 The `amend_*` functions emit statements that repeat changes made after construction, such as weight
 tying and pruning.
@@ -61,7 +61,7 @@ def _assign(name: str, value: str) -> str:
 
 
 def reparametrizations(layer: Any) -> Iterator[tuple[str, str]]:
-    """Yield the function and the arguments of each weight norm, pruning and the like of a layer."""
+    """Yield (function, arguments) for each reparametrization of a layer, such as weight norm."""
     for hook in layer._forward_pre_hooks.values():
         kind = type(hook).__name__
         if hasattr(hook, "_tensor_name"):
@@ -90,7 +90,7 @@ def _spectral_options(norm: Any) -> str:
 
 
 def amend_layers(module: Any, new: Any) -> Iterator[str]:
-    """Share layers, and apply weight norm, spectral norm and pruning."""
+    """Generate statements that share layers and apply weight norm, spectral norm and pruning."""
     new_layers, first_paths = named_layers(new), dict[int, str]()
     for path, layer in named_layers(module).items():
         first = first_paths.setdefault(id(layer), path)
@@ -109,7 +109,7 @@ def amend_layers(module: Any, new: Any) -> Iterator[str]:
 
 
 def amend_tensors(module: Any, new: Any) -> Iterator[str]:
-    """Tie tensors, and set their dtypes and `requires_grad`."""
+    """Generate statements that tie tensors and set their dtypes and `requires_grad`."""
     new_tensors, first_names = tensors_of(new), dict[int, str]()
     for name, tensor in tensors_of(module).items():
         first, other = first_names.setdefault(id(tensor), name), new_tensors.get(name)
@@ -126,7 +126,7 @@ def amend_tensors(module: Any, new: Any) -> Iterator[str]:
 
 
 def amend_attributes(module: Any, new: Any, definitions: Definitions) -> Iterator[str]:
-    """Set the attributes that are constants or named functions."""
+    """Generate statements that set attributes whose values are constants or named functions."""
     new_layers = named_layers(new)
     for path, layer in module.named_modules():
         other = new_layers.get(path)
@@ -262,7 +262,7 @@ class _SourceWriter:
         return f"Sequential(OrderedDict([{pairs}]))"
 
     def _arguments(self, module: Any, parts: dict[str, Any]) -> str:
-        """Return a constructor call with the arguments that the module has kept."""
+        """Return the source of a constructor call, with arguments read from module attributes."""
         given = []
         hyperparameters = vars(module).get("_hparams_initial")  # of a LightningModule
         kept = vars(module) | (hyperparameters if isinstance(hyperparameters, dict) else {})
@@ -302,7 +302,7 @@ class _SourceWriter:
 
 
 def _class_of(module: Any) -> Any:
-    """Return the class to construct; mpidl's `SyncBatchNorm` is only needed in a loop."""
+    """Return the class to construct. mpidl's `SyncBatchNorm` is replaced by PyTorch's class."""
     if is_from(type(module), "mpidl") and type(module).__name__ == "SyncBatchNorm":
         return torch.nn.SyncBatchNorm
     return parametrize.type_before_parametrizations(module)
@@ -313,7 +313,7 @@ def _size(tensor: Any) -> tuple[int, ...] | None:
 
 
 def _lazy_expression(layer: Any) -> str:
-    """Return the constructor call of a lazy layer, whose `repr` shows other arguments."""
+    """Return the source that constructs a lazy layer; its `repr` has the wrong arguments."""
     values = vars(layer) | {"bias": getattr(layer, "bias", None) is not None}
     names = [name for name in parameters_of(type(layer)) if name in values]
     return f"{type(layer).__name__}({', '.join(f'{name}={values[name]!r}' for name in names)})"

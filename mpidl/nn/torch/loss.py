@@ -34,7 +34,7 @@ FORMS = "return the mean over the samples, losses.mean(), or a pair (sum, count)
 
 
 class _Reduced(NamedTuple):
-    """The result of a loss for a micro-batch, as a `(sum, count)` term.
+    """The loss of one micro-batch, expressed as a sum and the count that the sum is divided by.
 
     Attributes:
         factor: Multiplier that turns `value` into the sum.
@@ -52,7 +52,7 @@ class TorchLoss(Loss, PythonState):
     Args:
         function: The function, or an object of a loss class.
         title: Name of the loss in messages.
-        renew: Constructs another object of the loss class, for the trial.
+        renew: Constructs another instance of the loss class, for the test before the run.
 
     Attributes:
         trained: The trainable parameters of a loss that is a module, by name.
@@ -90,12 +90,12 @@ class TorchLoss(Loss, PythonState):
         self._is_trial = False
 
     def layers(self) -> list[Layer]:
-        """Return the layers that a model must end with for the parameters to be trained."""
+        """Return the layers to append to the model so that the loss's parameters are trained."""
         self._layer = LossParameters(self) if self.trained else None
         return [self._layer] if self._layer else []
 
     def try_on(self, call: Callable[[Loss], object]) -> None:
-        """Try another object of the loss class, and find out how the loss is reduced."""
+        """Test a separate instance of the loss, and detect its reduction (such as mean or sum)."""
         function = self.function if self._renew is None else self._renew()
         trial = TorchLoss(self.ops, function, self.title)
         if function is not self.function:
@@ -160,7 +160,7 @@ class TorchLoss(Loss, PythonState):
         return LossResult(gradient, samples, rows, positions, correct, weight=weight)
 
     def _differentiate(self, value: Any, x: Any, factor: float) -> Any:
-        """Return the gradient of `factor * value`, and pass on those of the parameters."""
+        """Return the gradient of `factor * value` for `x`, and store the loss's own gradients."""
         if not factor or not value.requires_grad:
             return torch.zeros_like(x)
         parameters = self._layer.wanted() if self._layer else []
@@ -171,7 +171,7 @@ class TorchLoss(Loss, PythonState):
         return torch.zeros_like(x) if slope is None else slope * factor
 
     def _reduce(self, x: Any, targets: Any) -> _Reduced:
-        """Call the function, and return its result in units of samples."""
+        """Call the loss function, and rescale its sum and count so that the count is in samples."""
         reductions = TorchReductions() if self._intercepts and self.has_weights else None
         with reductions or nullcontext():
             result = self.function(x, targets)
@@ -189,7 +189,7 @@ class TorchLoss(Loss, PythonState):
         return _Reduced(value, count / self._unit, count / self._unit)
 
     def _examine(self, x: Any, targets: Any) -> None:
-        """Choose the unit of counts, and test whether micro-batches add up to the batch."""
+        """Measure the loss's count per sample, and test whether micro-batching changes the loss."""
         with self._user_code(x, targets):
             value, _, count = self._reduce(x, targets)
             self._reject_other_parameters(value)
@@ -198,9 +198,10 @@ class TorchLoss(Loss, PythonState):
         self._intercepts = count is not None or self.depends_on_split
 
     def differs_in_parts(self, outputs: Any, targets: Any, tolerance: float = 1e-3) -> bool:
-        """Return whether micro-batches of these tensors give another result than their whole.
+        """Return whether splitting this batch into micro-batches changes the loss or its gradient.
 
-        It resets the attributes of the loss. A random loss cannot be judged, and gives False.
+        The test resets the attributes of the loss. It returns False for a loss that draws random
+        numbers, because such a loss cannot be compared.
         """
 
         def term(x: Any, part: Any, *variant: int) -> tuple[Any, float]:
@@ -278,7 +279,7 @@ class TorchLoss(Loss, PythonState):
 
 
 class LossParameters(ShapePreserving):
-    """Keeps the parameters of a loss in the flat buffers, as a last layer that changes nothing.
+    """An identity layer at the end of a model that stores the trainable parameters of the loss.
 
     Attributes:
         gradients: The parameters with the gradients that the loss has just computed for them.
@@ -323,7 +324,7 @@ class LossParameters(ShapePreserving):
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Track what the loss does to its parameters within the block."""
+        """Track how the loss uses and changes its parameters within a `with` block."""
         self._binding.begin_pass(train=self._train, absent=False)
         try:
             yield
@@ -341,7 +342,7 @@ class LossParameters(ShapePreserving):
 
 
 def _leaves(value: Any) -> Iterator[Any]:
-    """Yield the tensors that a backward pass from `value` would give a gradient."""
+    """Yield the leaf tensors that would get a gradient in a backward pass from `value`."""
     nodes, seen = [value.grad_fn], set()
     while nodes:
         node = nodes.pop()

@@ -123,7 +123,11 @@ class TorchModule(Layer, PythonState):
         return self._blueprint.arguments
 
     def new_module(self, *, other_seed: bool = False) -> Any:
-        """Return a new, unbound instance; unless `other_seed`, with the constants of `module`."""
+        """Return a new instance of the module that is not bound to the flat buffers.
+
+        It is constructed with the same seed as `module`, and so has the same random constants,
+        unless `other_seed` is set.
+        """
         return self._blueprint.factory.create_whole(self._blueprint.seed + other_seed)
 
     @property
@@ -192,7 +196,7 @@ class TorchModule(Layer, PythonState):
 
     @cached_property
     def _sharding_obstacle(self) -> str | None:
-        """Return why ZeRO stage 3 cannot shard the module, "" if it can, None if not needed."""
+        """Return why ZeRO stage 3 cannot shard the module: "" if it can, None if not requested."""
         pager = self._blueprint.factory.pager
         if pager is None or not pager.is_large(self.module):
             return None
@@ -213,7 +217,7 @@ class TorchModule(Layer, PythonState):
         return stored(pager.read(tensor) if pager else tensor)
 
     def _construct(self, seed: int) -> Any:
-        """Return a new module that has the declared tensors."""
+        """Construct a new module whose tensors match the parameters that this layer declared."""
         module = self._blueprint.factory.create(seed)
         sizes = {name: stored_shape(tensor) for name, tensor in _flat_tensors(module).items()}
         for name in {**self._sizes, **sizes}:
@@ -228,7 +232,10 @@ class TorchModule(Layer, PythonState):
         return module
 
     def adopt(self, tensors: Mapping[str, NDArray[Any]]) -> Mapping[str, NDArray[Any]]:
-        """Rename the tensors of a `state_dict` to those of the model; return others unchanged."""
+        """Rename the tensors of the module's `state_dict` to the model's parameter names.
+
+        If `tensors` has any name that is not in the `state_dict`, it is returned unchanged.
+        """
         if not tensors.keys() <= self.module.state_dict().keys():
             return tensors
         flat = _flat_tensors(self.module)
@@ -304,7 +311,7 @@ class TorchModule(Layer, PythonState):
         return torch.compile(self.module)
 
     def refresh(self) -> None:
-        """Give the module the values that the model has now."""
+        """Update the module's tensors with the current values in the model's flat buffers."""
         self._binding.before_forward()
         self._refresh_buffers()
 
@@ -446,7 +453,7 @@ class TorchModule(Layer, PythonState):
         return self._user_code(this, seeding, "the backward pass")
 
     def _prepare(self, train: bool) -> None:
-        """Set the mode of the module, and let its batch norms use the other ranks in training."""
+        """Set training or evaluation mode, and synchronize batch norm over ranks in training."""
         if self._mode != train or self.module.training != train:
             self.module.train(train)
             self._mode = train
@@ -459,7 +466,7 @@ class TorchModule(Layer, PythonState):
 
     @contextmanager
     def _user_code(self, this: ModulePass, seeding: Seeding, part: str) -> Iterator[None]:
-        """Run the user's code with seeded generators, and report its errors with their layer."""
+        """Run user code with seeded generators, and add the failing submodule to its errors."""
         self._reduction.absent, self._reduction.lockstep = this.absent, True
         try:
             with seeding:
@@ -507,7 +514,7 @@ def _follow_threads() -> None:
 
 
 def _flat_tensors(module: Any) -> dict[str, Any]:
-    """Return the tensors for the flat buffers: trainable ones, and dense ones of `state_dict`."""
+    """Return the tensors that the flat buffers store: trainable or dense `state_dict` entries."""
     persistent = module.state_dict(keep_vars=True)
     return {
         name: tensor

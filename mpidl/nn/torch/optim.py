@@ -39,7 +39,7 @@ class SchedulerConfig:
     Attributes:
         phase: Index of its optimizer.
         interval: "step" or "epoch".
-        frequency: It steps after every so many steps of an epoch, or after every so many epochs.
+        frequency: Number of intervals (steps within an epoch, or epochs) between scheduler steps.
         monitor: The metric that its `step` takes; empty if it takes none.
         strict: Whether a missing metric is an error.
     """
@@ -53,7 +53,7 @@ class SchedulerConfig:
 
     @property
     def is_suspicious(self) -> bool:
-        """Whether a scheduler that is designed for steps follows epochs."""
+        """Whether a scheduler that is meant to step after each batch is set to step per epoch."""
         return isinstance(self.scheduler, OneCycleLR) and self.interval == "epoch"
 
 
@@ -63,7 +63,7 @@ def optimizer_error(what: str, remedy: str) -> ConfigError:
 
 
 def read_optimizers(result: Any) -> tuple[list[Any], list[SchedulerConfig]]:
-    """Return the optimizers in the order of their phases, and the schedulers.
+    """Parse the result of `configure_optimizers` into ordered optimizers and schedulers.
 
     Raises:
         ConfigError: The result has an unknown form, or contains something that is not supported.
@@ -143,7 +143,7 @@ SEED_KEY = -2  # in place of the index of a micro-batch, so that all ranks draw 
 
 
 def _is_builtin(optimizer: Any) -> bool:
-    """Return whether an optimizer is known to call its closure first and to keep no gradient."""
+    """Return whether an optimizer is known to call its closure first and retain no gradients."""
     return type(optimizer).__module__.startswith("torch.optim.")
 
 
@@ -153,8 +153,8 @@ class BoundOptimizers:
     Every rank has the same optimizer state, because it applies the same gradients.
 
     Attributes:
-        module: The instance that they belong to.
-        optimizers: In the order of their phases.
+        module: The module instance whose parameters the optimizers update.
+        optimizers: The optimizers, in the order in which they run within a training step.
         schedulers: Each scheduler with its settings.
 
     Raises:
@@ -227,11 +227,12 @@ class BoundOptimizers:
 
     # --- a step ---
     def step(self, phase: int, first: Evaluated, evaluate: Callable[[], Evaluated]) -> None:
-        """Take the step of an optimizer, within `running`.
+        """Run the `step` of one optimizer. Must be called inside `running`.
 
         Args:
-            first: The evaluation at the current parameters. It serves the first call of the
-                closure, unless the optimizer has changed the parameters before that call.
+            first: The loss and gradients already computed at the current parameters. They are
+                reused for the first call of the closure, unless the optimizer has changed the
+                parameters before that call.
             evaluate: Evaluates the global batch again.
         """
         optimizer, tensors = self.optimizers[phase], self.tensors(phase)
@@ -275,7 +276,7 @@ class BoundOptimizers:
                 tensor.grad = None
 
     def _release(self, tensors: Mapping[str, Any]) -> None:
-        """Remove the gradients, and store the values that are not in the flat buffers already."""
+        """Clear the gradients, and copy parameters that are not views to the flat buffers."""
         parameters = self._layer.parameters
         for name, tensor in tensors.items():
             tensor.grad = None
@@ -303,12 +304,12 @@ class BoundOptimizers:
         }
 
     def save(self, extra: Any) -> codec.Bytes:
-        """Return the state of the optimizers and schedulers, and a further value, as bytes."""
+        """Serialize the state of the optimizers and schedulers, together with `extra`, to bytes."""
         with self._device.working():
             return codec.encode((self._state(), extra), "configure_optimizers", self._known)
 
     def load(self, raw: codec.Bytes) -> Any:
-        """Restore what `save` has returned, and return its further value.
+        """Restore the state from the bytes of `save`, and return the `extra` value saved with it.
 
         Raises:
             CheckpointError: It belongs to other optimizers, schedulers or parameters.

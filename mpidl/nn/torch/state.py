@@ -1,8 +1,8 @@
-"""Keep the persistent buffers and frozen parameters of a module in the flat state of the model.
+"""Keeps the persistent buffers and frozen parameters of a module in the model's flat state buffer.
 
-Floating-point tensors of the model's dtype are views of the flat state. Integers, which a float32
-array does not hold exactly, are read from it before each pass and written after it, in parts of 22
-bits. Tensors of other dtypes are copied in the same way.
+Floating-point tensors of the model's dtype are views of the flat state. Other tensors are copied
+from the flat state before each pass, and back to it after the pass. Integers are split into 22-bit
+parts for this, because float32 cannot represent large integers exactly.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def joined(parts: Any) -> Any:
 
 
 def as_real(tensor: Any) -> Any:
-    """Return a tensor in the layout of a flat buffer: complex pairs, or parts of integers."""
+    """Return a tensor as real floats: complex numbers as pairs, integers split by `parts_of`."""
     tensor = tensor.detach()
     if tensor.is_complex():
         return torch.view_as_real(tensor.resolve_conj())
@@ -69,7 +69,7 @@ class Buffer:
     Attributes:
         view: The memory that the tensor shares with the flat state, or with `_Integers`; None if
             the tensor has memory of its own and is copied.
-        is_rounded: The flat state has fewer digits than the tensor.
+        is_rounded: Whether the dtype of the flat state is less precise than the tensor's dtype.
     """
 
     def __init__(self, module: Any, path: str, flat: Any) -> None:
@@ -101,7 +101,7 @@ class Buffer:
         return self.tensor is not self.bound or self.bound.data_ptr() != self.address
 
     def bind(self, tensor: Any) -> None:
-        """Move a tensor onto `view`. It keeps its identity, because others may refer to it."""
+        """Make a tensor use the memory of `view`, without replacing the tensor object itself."""
         tensor.data = self.view
         self.owner[self.key] = self.bound = tensor
         self.address = tensor.data_ptr()
@@ -199,11 +199,11 @@ class BufferState:
         return {id(b.tensor) for b in self.buffers.values() if b.fits and not b.is_rounded}
 
     def rounded_names(self) -> set[str]:
-        """Return the names of the buffers that have more digits than the flat state."""
+        """Return the names of the buffers whose dtype is more precise than the flat state's."""
         return {name for name, buffer in self.buffers.items() if buffer.is_rounded}
 
     def reclaim(self) -> None:
-        """Restore the original shape and dtype of buffers that have left the flat state."""
+        """Restore the original shape and dtype of buffers that no longer fit the flat state."""
         for buffer in self.buffers.values():
             if not buffer.fits and buffer.view is not None:
                 buffer.bind(buffer.renew())

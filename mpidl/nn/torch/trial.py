@@ -1,4 +1,4 @@
-"""Try a disposable instance of a module on a small batch before a run begins."""
+"""Runs test passes on a disposable instance of a module, with a small batch, before a run."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class TrialInput:
         return self.dtype == "int64"
 
     def call(self, module: Any, number: int = 0, samples: int = SAMPLES) -> Any:
-        """Run the module on the batch with this number, always with the same random numbers."""
+        """Run the module on the test batch `number`, with a fixed random seed."""
         draw, arguments = np.random.default_rng(number).random, self.arguments
         shapes = arguments.fields or {"": self.shape}
         # By truncation integers are 0, the only index that is always valid; booleans are True.
@@ -70,7 +70,7 @@ class TrialInput:
 
 @dataclass(frozen=True)
 class ModuleTrial:
-    """The results of a trial.
+    """What the test passes before a run have shown about a module.
 
     Attributes:
         input: How the module takes a batch.
@@ -194,7 +194,7 @@ class _Trial:
             return self._input.call(self._module, number)
 
     def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
-        """Return `_pass` for diagnostics, whose failure on made-up samples rejects no module."""
+        """Wrap `_pass` to return `fallback` on failure, so that diagnostics reject no module."""
 
         def run(number: int, train: bool) -> Any:
             with suppress(Exception):

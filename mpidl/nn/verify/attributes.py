@@ -105,7 +105,7 @@ def list_causes(causes: list[str], limit: int = 3) -> str:
 
 
 def freeze_value(value: Any, depth: int = 0) -> Any:
-    """Return a value that is equal for equal contents and does not change with `value`."""
+    """Return a comparable snapshot of a value, which later changes to the value do not affect."""
     if isinstance(value, SCALARS + TORCH_VALUES):
         return repr(value)
     if isinstance(value, torch.Tensor | np.ndarray):
@@ -212,7 +212,7 @@ def find_variables(module: Any) -> dict[str, Any]:
 
 
 def _used_values(function: types.FunctionType, names: list[str]) -> dict[str, Any]:
-    """Return the globals, closure variables and defaults of a function that mentions `names`."""
+    """Return a function's closure variables and defaults, and its globals listed in `names`."""
     used = {name: function.__globals__[name] for name in names if name in function.__globals__}
     for alias, value in list(used.items()):
         file = vars(value).get("__file__") if isinstance(value, types.ModuleType) else None
@@ -222,7 +222,7 @@ def _used_values(function: types.FunctionType, names: list[str]) -> dict[str, An
 
 
 def _is_related(value: Any, function: types.FunctionType) -> bool:
-    """Return whether a value is a function of the same file or of the user's own code."""
+    """Return whether a value is a function from the same file as `function`, or from user code."""
     value = getattr(value, "__func__", value)
     if not isinstance(value, types.FunctionType) or is_from(value, "mpidl"):
         return False

@@ -80,7 +80,7 @@ def find_mismatch(
     probes: Sequence[Probe],
     tolerance: float = FLOAT32_TOLERANCE,
 ) -> str:
-    """Compare two functions on each probe, and describe the first difference.
+    """Run two functions on each test batch in `probes`, and describe the first difference.
 
     Probes that the original cannot compute, such as a batch of one sample, are skipped.
 

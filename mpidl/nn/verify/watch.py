@@ -1,4 +1,4 @@
-"""Finds what Python decides in a forward pass: a recorded graph would keep one outcome forever."""
+"""Detects Python control flow in a forward pass, which tracing would freeze to one outcome."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Findings:
     generators: list[str] = field(default_factory=list)
 
     def describe_decision(self) -> str:
-        """Describe the first decision that can differ between passes; empty if there is none."""
+        """Describe the first Python-level decision that can vary between passes, or return ""."""
         if self.generators:
             return f"forward draws random numbers from {self.generators[0]}"
         if self.value_branches:
@@ -150,7 +150,7 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             (findings.value_branches if is_branch else findings.value_reads).append(line)
 
     def _track_size(self, size: Any, tensor: Any, axes: Any) -> Any:
-        """Replace the size of the batch axis by a number that reports comparisons."""
+        """Replace the batch size in a shape by a `_BatchSize`, which records comparisons."""
         if torch.jit.is_tracing() or not tensor.dim() or tensor.size(0) % BATCH:
             return size
         batch = _BatchSize.tracked(tensor.size(0), self.findings.batch_branches)
@@ -223,7 +223,7 @@ for _name in ("add", "radd", "sub", "rsub", "mul", "rmul", "floordiv", "mod"):
 
 
 def _is_user_branch(frame: types.FrameType) -> bool:
-    """Return whether a comparison in `frame` is the user's, and does more than validate."""
+    """Return whether a comparison in `frame` is in user code and is not just input validation."""
     file = frame.f_code.co_filename
     return (file == __file__ or not file.startswith(LIBRARIES)) and (
         _role(find_user_line()) != "check"

@@ -40,7 +40,10 @@ class RankBatches:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[list[int]]:
-        """Yield consecutive samples of each batch; a rank without any repeats another's sample."""
+        """Yield this rank's contiguous slice of each global batch.
+
+        If the slice is empty, this rank gets a duplicate of another rank's sample instead.
+        """
         rank, size = dist.rank(), dist.size()
         drawn = [list(map(int, batch)) for batch in self._batches] if rank == 0 else None
         batches = dist.broadcast_object(drawn)
@@ -63,7 +66,7 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
     _batches_to_inspect = 8
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this rank's batches, and keep the weight of its loss up to date. Collective."""
+        """Yield this rank's batches, and update this rank's loss weight for each. Collective."""
         if self.epoch_callbacks:
             separate_generators()  # the loop may have seeded or restored them again
         for callback in self.epoch_callbacks:

@@ -1,4 +1,4 @@
-"""Batch norm over the parts of a batch that the ranks of a loop hold."""
+"""Synchronized batch norm for a user's PyTorch training loop."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from mpidl.torch.ranks import ProcessSet, group_of
 
 
 class _LoopReduction(NormReduction):
-    """Combines statistics over some ranks, with the weights of the current batch."""
+    """Combines batch norm statistics over a process set, weighted for the current batch."""
 
     def __init__(self, process_set: ProcessSet | None) -> None:
         self._process_set = process_set
 
     @property
     def reduce(self) -> Callable[[Any], Any] | None:  # type: ignore[override]
-        """Return the all-reduce, or None without other ranks: a saved model needs no job."""
+        """Return the all-reduce, or None on a single rank, so that saved models run without MPI."""
         if not dist.is_initialized() or dist.size() == 1:
             return None
         return partial(dist.all_reduce, group=group_of(self._process_set))
@@ -34,7 +34,7 @@ class _LoopReduction(NormReduction):
 
     @property
     def absent(self) -> bool:  # type: ignore[override]
-        """Return whether this rank only repeats another rank's sample."""
+        """Return whether this rank has no samples and runs a duplicate of another rank's sample."""
         return not batch_weights.weight
 
     @property
@@ -47,7 +47,7 @@ _world_reduction = _LoopReduction(None)
 
 
 class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc]
-    """Replaces `torch.nn.BatchNorm1d` to 3d, with the statistics of all ranks.
+    """A replacement for `torch.nn.BatchNorm1d`, `2d` and `3d` with statistics over all ranks.
 
     Args:
         features: The number of channels.
@@ -63,7 +63,7 @@ class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc
         self._synchronize()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a copy, and synchronize it too."""
+        """Restore a copied or unpickled layer, and enable synchronization for it."""
         super().__setstate__(state)
         self._synchronize()
 

@@ -27,7 +27,7 @@ def local_range(samples: int, rank: int, ranks: int) -> range:
 
 @dataclass(eq=False)
 class Epoch:
-    """One iteration over a shared loader.
+    """One iteration over a `SharedLoader`, which splits each batch among the ranks.
 
     Attributes:
         is_weighted: Whether the loader comes from `use_all_ranks`.
@@ -55,7 +55,7 @@ class Epoch:
 
 
 class BatchWeights:
-    """Tracks the current batches of all shared loaders of this process."""
+    """Tracks the current batch of each `SharedLoader`, to compute this rank's loss weight."""
 
     def __init__(self) -> None:
         self._epochs: list[Epoch] = []  # running; the last one yielded the current batch
@@ -91,16 +91,16 @@ class BatchWeights:
         self._ended_uneven = epoch.has_uneven_batch
 
     def forget_ended_epochs(self) -> None:
-        """Stop attributing backward passes to earlier loaders."""
+        """Stop using the last batch of finished epochs to weight backward passes."""
         self._ended_uneven = False
 
     def record_collective(self, name: str) -> None:
-        """Record that a gradient flows through a collective, which ignores the weights."""
+        """Record a backward pass through a collective, which does not apply the loss weights."""
         if self._epochs and self._epochs[-1].is_uneven:
             self._collective = name
 
     def consume(self, *, is_mean: bool, is_applied: bool) -> str:
-        """Mark the batches as used by a gradient exchange, and return why it is inexact, or ''.
+        """Mark the batches as used by a gradient all-reduce; return why it is inexact, or ''.
 
         Args:
             is_mean: Whether gradients are averaged over the ranks rather than summed.

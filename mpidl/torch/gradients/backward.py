@@ -1,4 +1,4 @@
-"""Gradient exchange with the timing of PyTorch's DDP: complete when `backward` returns.
+"""Gradient synchronization that, as in PyTorch's DDP, is complete when `backward` returns.
 
 Layers that are created during training are broadcast before their first forward pass.
 """
@@ -22,7 +22,7 @@ _forward_hooks: dict[GradientExchange, Any] = {}
 
 
 def watch_layers(exchange: GradientExchange) -> None:
-    """Watch the current layers of an exchange for new parameters and submodules."""
+    """Watch the layers of a synchronized module for newly added parameters and submodules."""
     _install_registration_hooks()
     for key, layer in exchange.tracked.layers.items():
         _exchanges[key] = exchange
@@ -43,7 +43,7 @@ def _install_registration_hooks() -> None:
 
 
 def _on_registration(parent: Any, name: str, value: Any) -> None:
-    """Arrange for the next training pass of the module to broadcast what is being added."""
+    """Schedule a broadcast of a new parameter or submodule before the next training pass."""
     exchange = _exchange_of(parent)
     if exchange is None or exchange in _forward_hooks:
         return
@@ -93,7 +93,7 @@ class BackwardExchange(GradientExchange):
         watch_layers(self)
 
     def on_gradient(self, tensor: Any) -> None:
-        """Schedule the exchange for the end of the running backward pass."""
+        """Schedule the gradient all-reduce for the end of the running backward pass."""
         self._contributing.add(id(tensor))
         if not self.is_on:
             return
@@ -118,7 +118,7 @@ class BackwardExchange(GradientExchange):
 
 
 class _BackwardPasses:
-    """Finishes exchanges when the outermost backward pass ends.
+    """Completes the pending gradient all-reduces when the outermost backward pass ends.
 
     A reentrant checkpoint runs a nested pass for each segment, and a parameter may receive
     gradients in several of them.
@@ -133,7 +133,7 @@ class _BackwardPasses:
         self._hooks: list[Any] = []
 
     def call_at_end(self, *_: Any) -> None:
-        """Register `_on_end` with the running pass, once."""
+        """Register `_on_end` to run at the end of the current backward pass, if not yet done."""
         task = torch._C._current_graph_task_id()
         if task not in self._tasks:
             self._tasks.add(task)

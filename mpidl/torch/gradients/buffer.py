@@ -1,4 +1,4 @@
-"""The gradients of a fixed list of PyTorch parameters in a flat buffer, with its strategy."""
+"""A flat buffer for the gradients of PyTorch parameters, and the strategy that synchronizes it."""
 
 from __future__ import annotations
 
@@ -45,10 +45,11 @@ def _memory_order(tensor: Any) -> list[int]:
 
 
 class GradientSlot:
-    """The place of a parameter's gradient in the buffer that is all-reduced.
+    """The region of the all-reduce buffer that holds the gradient of one parameter.
 
-    The result is lent to `parameter.grad` without a copy. If the program still holds that tensor
-    when the slot is needed again, the tensor moves to private memory, and later results are copied.
+    After the all-reduce, `parameter.grad` is a view of the slot, which avoids a copy. If the
+    program still refers to that tensor when the slot is needed again, the tensor is moved to its
+    own memory, and later results are copied out of the slot.
 
     Args:
         tensor: The parameter.
@@ -100,7 +101,7 @@ class GradientSlot:
             tensor.grad = self.view.to(tensor, copy=True)
 
     def deliver_sparse(self, indices: Any) -> None:
-        """Make the given entries of the slot a sparse gradient.
+        """Set the parameter's gradient to a sparse tensor with the slot's values at `indices`.
 
         Args:
             indices: Unique and sorted, of shape (sparse dimensions, entries).
@@ -121,7 +122,7 @@ WIDE = (torch.float64, torch.complex128)
 
 @dataclass
 class Flags:
-    """What the ranks report along with their gradients; after an exchange, summed over ranks.
+    """Status flags that are sent with the gradients. The all-reduce sums them over the ranks.
 
     Attributes:
         dense: For each parameter, whether it has a dense gradient.
@@ -191,7 +192,7 @@ class GradientBuffer:
         self.strategy.group.free()
 
     def link_values(self) -> None:
-        """Move parameters into the buffer of a strategy that averages them, if they are not there.
+        """Move the parameters into the flat buffer, for a strategy that averages parameters.
 
         Raises:
             ConfigError: The parameters have different dtypes.
@@ -210,14 +211,15 @@ class GradientBuffer:
             tensor.data = view
 
     def reclaim(self) -> None:
-        """Detach the gradients of the previous exchange from the buffer, before it is written."""
+        """Ensure that no earlier gradient aliases the buffer before it is overwritten."""
         for slot in self.slots:
             slot.reclaim()
 
     def send_early(self, tensor: Any, factor: float) -> None:
-        """Store a gradient that is expected to be final, and start all complete buckets.
+        """Store a gradient that is expected to be final, and start sending all complete buckets.
 
-        The first exchange only rehearses this, to find loops that change gradients afterwards.
+        In the first step this is only a dry run, which detects loops that modify gradients after
+        the backward pass.
         """
         index = self.positions.get(id(tensor))
         if index is None or index in self._early or tensor.grad is None:
@@ -264,7 +266,7 @@ class GradientBuffer:
     def step(
         self, scalars: StepScalars, flags: Flags, update: Callable[[], None] = lambda: None
     ) -> StepScalars:
-        """Run the strategy's step, with the flags after its scalars. Collective."""
+        """Append the flags to the gradient message, and run the strategy's step. Collective."""
         row = [flags.outdated, flags.modified, *flags.dense, *flags.sparse]
         parameters = self.parameters
         spare = parameters.spare[StepScalars.NUMBER :]

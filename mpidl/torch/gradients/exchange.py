@@ -1,7 +1,7 @@
-"""Averages the gradients of a changing set of parameters over the ranks.
+"""Averages the gradients of a changing set of parameters over the ranks, called an exchange.
 
-`BackwardExchange` does so at the end of each backward pass, like PyTorch's DDP, and `StepExchange`
-in the optimizer's step, like Horovod. This module holds what both have in common.
+`BackwardExchange` averages at the end of each backward pass, like PyTorch's DDP. `StepExchange`
+averages in the optimizer's step, like Horovod. This module holds their common base class.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class GradientExchange(ABC):
 
     @property
     def group(self) -> Group:
-        """Return the ranks, for collectives outside the strategy."""
+        """Return the communication group, for collectives that do not go through the strategy."""
         return resolve_group(group_of(self.process_set)).group()
 
     @abstractmethod
@@ -105,18 +105,18 @@ class GradientExchange(ABC):
 
     # --- the set of parameters ---
     def start(self) -> None:
-        """Take over the parameters and give them rank 0's values. Collective."""
+        """Start tracking the parameters, and broadcast their values from rank 0. Collective."""
         self.tracked.take_over()
         self._broadcast(self.tracked.new)
         self.refresh()
 
     def allow_join(self) -> None:
-        """Let ranks that have called `join` take part in later exchanges."""
+        """Let ranks that have called `join` take part in later gradient all-reduces."""
         if self._member is None and self._spans_world and not self.averages_locally:
             self._member = members.add(self)
 
     def broadcast_new(self) -> None:
-        """Give rank 0's values to tensors that were added. Collective if there are any."""
+        """Broadcast newly added parameters and buffers from rank 0. Collective if any exist."""
         self.tracked.scan()
         if self.tracked.new:
             self._broadcast(self.tracked.new)
@@ -180,7 +180,7 @@ class GradientExchange(ABC):
         return self.weight / self.context.size if self.average else 1.0
 
     def _begin(self) -> None:
-        """Prepare for the first gradient since the last exchange."""
+        """Prepare for the first gradient that arrives after the previous all-reduce."""
         self.began = True
         buffer = self._buffer
         # Joined ranks must hear of an exchange before any of it is sent.
@@ -200,7 +200,7 @@ class GradientExchange(ABC):
 
         Args:
             contributing: The `id`s of the parameters with new gradients; None: all that have one.
-            joined: Whether this rank has run out of data, and only takes part.
+            joined: Whether this rank has run out of data, and so contributes no gradients.
 
         Returns:
             Whether every rank had data.
@@ -279,7 +279,7 @@ class GradientExchange(ABC):
         return torch.from_numpy(np.unique(indices, axis=1))
 
     def reduce_loss(self, loss: Any) -> Any:
-        """Combine the ranks' losses as their gradients are, so that line searches agree."""
+        """All-reduce the loss in the same way as the gradients, so that line searches agree."""
         if loss is None:
             return None
         is_tensor = isinstance(loss, torch.Tensor)
@@ -290,7 +290,7 @@ class GradientExchange(ABC):
 
     # --- ranks that have joined ---
     def stand_in(self) -> None:
-        """Take part in an exchange of the ranks that still have data."""
+        """Contribute zeros to a gradient all-reduce of the ranks that still have data."""
         for tensor in self.tracked.named.values():
             tensor.grad = None
         self._all_reduce(None, joined=True)
@@ -345,5 +345,5 @@ class GradientExchange(ABC):
 
 
 def exchanges_of(tensors: Iterable[Any]) -> list[GradientExchange]:
-    """Return the distinct exchanges of some parameters, in the order of their first appearance."""
+    """Return the distinct `GradientExchange` objects of these parameters, in order."""
     return [owner for owner in dict.fromkeys(map(owner_of, tensors)) if owner is not None]

@@ -59,7 +59,7 @@ def batch_problem(batch: Any) -> str:
 
 
 def _backward_roots() -> list[Any]:
-    """Return the tensors of the main thread's call of `torch.autograd.backward`."""
+    """Return the tensors that the main thread passed to its running `torch.autograd.backward`."""
     # Autograd does not expose them, and runs the hooks of GPU tensors in other threads.
     frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
@@ -105,7 +105,7 @@ _REMEDY = (
 
 
 def is_check_due(exchanges: int) -> bool:
-    """Return whether replicas are compared after this many gradient exchanges."""
+    """Return whether to check that the ranks agree after this number of gradient all-reduces."""
     return exchanges in _EARLY_CHECKS or exchanges % _INTERVAL == 0
 
 

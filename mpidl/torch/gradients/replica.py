@@ -1,4 +1,4 @@
-"""The exchange of `use_all_ranks`, under which a loop computes what one process computes."""
+"""Gradient synchronization for `use_all_ranks`, which reproduces single-process training."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _unknown_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class ReplicaExchange(BackwardExchange):
-    """Also synchronizes batch norm and closures, and warns of state that differs between ranks."""
+    """Averages gradients, synchronizes batch norm and closures, and warns if the ranks diverge."""
 
     def __init__(self, module: Any, settings: SyncConfig) -> None:
         super().__init__(module, settings, None)
@@ -44,7 +44,7 @@ class ReplicaExchange(BackwardExchange):
             synchronize_module(self.tracked.module)
 
     def attach(self, optimizer: Any) -> None:
-        """Track an optimizer, and give it the additional methods of Horovod's."""
+        """Track an optimizer, and add the methods of Horovod's `DistributedOptimizer` to it."""
         self.tracked.add_optimizer(optimizer)
         if not hasattr(optimizer, "skip_synchronize"):
             # Instance attributes are not part of an optimizer's pickled state.
@@ -59,7 +59,10 @@ class ReplicaExchange(BackwardExchange):
         self.broadcast_new()
 
     def finish(self, *, everything: bool = False) -> None:
-        """Average the new gradients, and check the loss of early passes. Collective."""
+        """Average the new gradients. Collective.
+
+        In some steps, also warn if the loss depends on the number of ranks.
+        """
         if not everything:
             self._stepped = set()
             if guard.is_check_due(self._exchanges + 1) and (problem := loss_problem()):
@@ -91,7 +94,7 @@ class ReplicaExchange(BackwardExchange):
             self._stepped.add(id(optimizer))
 
     def adopt(self, optimizer: Any) -> None:
-        """Attach an optimizer in its step, and average the gradients of untracked parameters."""
+        """Attach a new optimizer during its `step`, and average its untracked gradients."""
         self.attach(optimizer)
         self.tracked.scan()
         gradients = {name: tensor.grad for name, tensor in self.tracked.new.items()}
@@ -129,7 +132,7 @@ class ReplicaExchange(BackwardExchange):
 
 
 def replicate(module: Any, optimizer: Any, settings: SyncConfig) -> ReplicaExchange:
-    """Return the started exchange of a module, which a second call shares. Collective."""
+    """Start synchronizing a module, or reuse its existing `ReplicaExchange`. Collective."""
     exchange = _replicas.get(id(module))
     if exchange is None or exchange.settings != settings:
         exchange = _replicas[id(module)] = ReplicaExchange(module, settings)
@@ -156,13 +159,13 @@ def _install_step_hooks() -> None:
 
 
 def _eager(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep a hook out of torch.compile, without the cost of doing so in eager steps."""
+    """Exclude a hook from torch.compile, without adding overhead to uncompiled steps."""
     disabled = torch.compiler.disable(hook)
     return lambda *arguments: (disabled if torch.compiler.is_compiling() else hook)(*arguments)
 
 
 def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Prepare the step of any optimizer, including one that `use_all_ranks` was never given."""
+    """Run before the `step` of every optimizer, even one not passed to `use_all_ranks`."""
     owners = dict.fromkeys(map(owner_of, optimized_tensors(optimizer)))
     exchanges = [owner for owner in owners if isinstance(owner, ReplicaExchange)]
     if not exchanges:
@@ -203,7 +206,7 @@ def _evaluate(closure: Callable[[], Any], optimizer: Any, exchanges: list[Replic
 
 
 def _warn_of_unknown(optimizer: Any) -> None:
-    """Warn of an optimizer in the loop that has no parameter of a replicated module."""
+    """Warn about an optimizer whose parameters belong to no module passed to `use_all_ranks`."""
     name = type(optimizer).__name__
     if optimizer not in _unknown_optimizers and dist.size() > 1 and dist.rank() == 0:
         _unknown_optimizers.add(optimizer)

@@ -1,4 +1,4 @@
-"""Gradient exchange with Horovod's timing: complete in the optimizer's step or `synchronize`."""
+"""Gradient synchronization that, as in Horovod, completes in `step` or `synchronize`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mpidl.torch.gradients.exchange import GradientExchange
 
 
 class StepExchange(GradientExchange):
-    """Exchanges the gradients that the parameters of an optimizer have when it steps.
+    """All-reduces the gradients of an optimizer's parameters when the optimizer takes a step.
 
     Until then `grad` is the local gradient. Buckets may be sent from a copy during the last
     backward pass; they are sent again if the loop changes a gradient afterwards.

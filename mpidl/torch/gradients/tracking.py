@@ -49,7 +49,7 @@ def optimized_tensors(optimizer: Any) -> Iterator[Any]:
 
 
 class TrackedParameters:
-    """The current parameters of a module, and all that its optimizers have ever had.
+    """Tracks the current parameters of a module, and every parameter its optimizers have had.
 
     Each parameter reports its gradients to one listener. Frozen parameters do so too, so that
     unfreezing them needs no call.
@@ -93,7 +93,7 @@ class TrackedParameters:
         return {name: buffer for name, buffer in named if not is_lazy(buffer)}
 
     def take_over(self) -> None:
-        """Track everything anew, including the parameters that another listener has."""
+        """Rescan all parameters, and take over any that report to another listener."""
         self.named, self._complete_layers = {}, set()
         self._update(steal=True)
         self._identities = None
@@ -112,7 +112,7 @@ class TrackedParameters:
             self._identities = None if has_lazy else identities
 
     def _update(self, *, steal: bool) -> bool:
-        """Track the current parameters, and return whether any is still lazy."""
+        """Track the current parameters, and return whether any is not yet materialized (lazy)."""
         candidates = self._candidates()
         previous = {id(tensor) for tensor in self.named.values()}
         named = {}

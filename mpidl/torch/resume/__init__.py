@@ -1,1 +1,1 @@
-"""What `State` saves of a PyTorch loop, and its files."""
+"""The contents and the file format of the checkpoints that `State` writes for a PyTorch loop."""

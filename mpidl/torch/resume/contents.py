@@ -33,7 +33,7 @@ def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: An
 
 
 class OptimizerExtras:
-    """Tracks parameter groups that are added, and gradients that wait for the next step."""
+    """Tracks added parameter groups, and accumulated gradients that no step has used yet."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
@@ -101,8 +101,8 @@ class LoopContents:
         parts: Objects with `state_dict` and `load_state_dict`, by name.
         loaders: Loaders, samplers and datasets without these methods; only their generators are
             saved.
-        values: The initial values of all other names.
-        optimizers: The trackers of the parts that are PyTorch optimizers.
+        values: The initial values of the remaining arguments of `State`, by name.
+        optimizers: The `OptimizerExtras` of each PyTorch optimizer among `parts`.
     """
 
     def __init__(self, given: dict[str, Any], warn: Warn) -> None:
@@ -152,13 +152,13 @@ class LoopContents:
         return [*optimized, *self._named_parameters().values()]
 
     def capture(self, current: dict[str, Any]) -> Entries:
-        """Encode all parts and values.
+        """Encode the state of all objects and all plain values.
 
         Args:
             current: The present values, by name.
 
         Raises:
-            CheckpointError: Something could not be restored; `where` is its path.
+            CheckpointError: A value cannot be serialized; `where` is its path.
         """
         trees = {name: part.state_dict() for name, part in self.parts.items()}
         trees |= {name: current[name] for name in self.values}
@@ -175,7 +175,7 @@ class LoopContents:
         return {name: codec.encode_parts(tree, name, self._known) for name, tree in trees.items()}
 
     def check_names(self, stored: Iterable[str], file: str) -> None:
-        """Reject a file that holds other parts or values than this loop has."""
+        """Reject a checkpoint whose saved names differ from the names given to this `State`."""
         names, expected = [name for name in stored if " " not in name], [*self.parts, *self.values]
         if set(names) != set(expected):
             raise CheckpointError(
@@ -185,7 +185,7 @@ class LoopContents:
             )
 
     def restore(self, entries: Entries, current: dict[str, Any], *, same_ranks: bool) -> None:
-        """Load the result of `capture` into the parts, and the values into `current`."""
+        """Load the result of `capture` into the objects, and its plain values into `current`."""
         device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
         def decode(name: str, device: Any = device) -> Any:
@@ -209,7 +209,7 @@ class LoopContents:
                 current[name] = restore_item(present, decode(name))
 
     def broadcast(self, current: dict[str, Any]) -> None:
-        """Give all ranks rank 0's parts and values, but not its generators. Collective."""
+        """Broadcast rank 0's object states and values, except random generators. Collective."""
         context = job.init()
         names = [name for name in self.values if not generators.kind_of(current[name])]
         entries: Entries = {}

@@ -9,7 +9,7 @@ from mpidl.optim import RunState
 
 
 def _identity(exchange: Any) -> list[Any]:
-    """Return the settings and the buffer layout under which the state of an exchange is valid."""
+    """Return the settings and buffer layout that must match for a saved state to be loaded."""
     compressor = getattr(getattr(exchange.settings.options, "compression", None), "name", "none")
     slots = exchange.parameters.slots.values() if exchange.parameters is not None else ()
     return [exchange.settings.strategy, compressor, [slot.stop - slot.start for slot in slots]]
@@ -25,7 +25,7 @@ def capture(exchanges: Sequence[Any]) -> list[dict[str, Any]]:
 
 
 def restart(exchanges: Sequence[Any]) -> None:
-    """Let the exchanges adopt the restored parameters. Collective."""
+    """Rebuild the gradient buffers and restart the strategies after a restore. Collective."""
     for exchange in exchanges:
         exchange.refresh()
         if exchange.strategy is not None and exchange.strategy.averages_locally:
@@ -33,7 +33,7 @@ def restart(exchanges: Sequence[Any]) -> None:
 
 
 def load(exchanges: Sequence[Any], saved: list[dict[str, Any]], *, same_ranks: bool) -> list[str]:
-    """Load the result of `capture` after `restart`, and return the names that cannot be used."""
+    """Load the result of `capture` after `restart`; return the names of unusable saved states."""
     unused: list[str] = []
     for index, entry in enumerate(saved):
         state = RunState(entry["shared"], entry["local"])

@@ -1,8 +1,9 @@
-"""Write and read the checkpoint files of `State`.
+"""Writes and reads the checkpoint files of `State`.
 
 Each rank has named entries, which are lists of byte arrays from the snapshot codec. Rank 0 stores
-all of its arrays, equal ones once; another rank stores only the arrays that rank 0 does not have.
-The run state holds the `Index` of each rank as "torch", and its arrays as "torch.0", "torch.1", ...
+all of its arrays, without duplicates. Every other rank stores only the arrays that rank 0 does not
+have. In the `RunState` of the file, the `Index` of each rank is named "torch", and the arrays of
+that rank are named "torch.0", "torch.1" and so on.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class Index(msgspec.Struct, frozen=True):
     """Locates the entries of one rank.
 
     Attributes:
-        entries: For each array of an entry, whether rank 0 stores it, and its number there.
+        entries: For each array of an entry: whether it is stored with rank 0's arrays, and its
+            index among the stored arrays.
         differing: The entries that are not equal on all ranks.
     """
 
@@ -130,7 +132,7 @@ def with_counters(stored: Any, current: Any) -> Any:
 
 
 def read(first: Arrays, local: Arrays, path: Path) -> Stored:
-    """Return the entries in the result of `fetch`.
+    """Decode the arrays that `fetch` returned into named entries.
 
     Raises:
         CheckpointError: The index is malformed or has a later version.

@@ -31,7 +31,7 @@ def register(loader: Any) -> None:
 
 
 def registered_loaders() -> dict[str, Any]:
-    """Return the registered loaders under names that a restarted program arrives at too."""
+    """Return the registered loaders, under names that stay the same when the program restarts."""
     loaders, counts = {}, Counter[str]()
     for reference in reversed(_loaders):
         if (loader := reference()) is not None:
@@ -97,7 +97,7 @@ def digest(state: Any) -> bytes:
 
 
 def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
-    """Set generators to saved states, and return the paths that only one side has."""
+    """Restore generator states, and return the paths that are only saved or only present."""
     if CUDA in states and CUDA not in by_path and torch.cuda.is_available():
         torch.cuda.init()
         by_path = by_path | {CUDA: find({})[CUDA]}
@@ -122,7 +122,7 @@ def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> d
 
 
 class Unsaved:
-    """Detects generators in the variables of the calling code that advance but are not saved."""
+    """Detects random generators in the caller's variables that are used but not checkpointed."""
 
     def __init__(self) -> None:
         self._before: dict[int, tuple[Any, bytes]] = {}

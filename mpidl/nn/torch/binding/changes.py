@@ -96,7 +96,7 @@ def _is_audited(step: int) -> bool:
 
 
 class FrozenWatch:
-    """Finds the frozen parameters that have been accessed for writing since its construction."""
+    """Detects the frozen parameters that may have been written to since this object was created."""
 
     def __init__(self, tensors: Mapping[str, Any]) -> None:
         _intercept_data()
@@ -121,7 +121,7 @@ class ChangeTracker:
 
     Attributes:
         originals: Values at the start of the step by index; None if a change was noticed too late.
-        temporary: Values at the start of a pass whose changes are to be undone.
+        temporary: Parameter values saved before a pass, to undo the changes that the pass makes.
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
         overlooked: Indices of the parameters whose changes in earlier steps may have been missed.
         uneven: Indices of the parameters that the micro-batches of this step treat differently.
@@ -150,7 +150,7 @@ class ChangeTracker:
         self._used: set[int] = set()
 
     def begin_pass(self, *, temporary: bool) -> None:
-        """Copy the parameters that are expected to change, and start intercepting."""
+        """Save the parameters that are expected to change, and start intercepting `.data`."""
         self._saved = self.temporary if temporary else self.originals
         if not self._has_trained and not (temporary and self._has_run):
             self._has_trained, self._has_run = not temporary, True
@@ -190,7 +190,7 @@ class ChangeTracker:
             self._save(index)
 
     def scan(self, moved: Sequence[int]) -> None:
-        """Record the changes that have happened without notice; these parameters are then watched.
+        """Detect parameter changes that were not intercepted, and watch these parameters.
 
         Args:
             moved: Indices of the parameters that were assigned other memory.
@@ -233,7 +233,7 @@ class ChangeTracker:
             self.relied_on[index] = (as_real(gradient) != 0) | self.relied_on.get(index, False)
 
     def _inherit(self) -> None:
-        """Copy what the earlier micro-batches of the step have made of the parameters."""
+        """Save the parameter values that the earlier micro-batches of this step have left."""
         self._is_between = False
         self._touched, self._used = set(), set()
         for index, original in self.originals.items():
@@ -242,11 +242,12 @@ class ChangeTracker:
             self._inherited[index] = values, changed, self.relied_on.get(index, False)
 
     def end_micro_batch(self) -> None:
-        """Compare the changes of a micro-batch with those of the earlier ones.
+        """Compare the parameter changes of this micro-batch with those of earlier micro-batches.
 
-        One process makes each change once, from the whole batch. A projection that every
-        micro-batch repeats has the same effect. An update that accumulates does not, and a change
-        that only one micro-batch makes may have been computed from that part of the batch.
+        Single-process training runs the whole batch in one pass and so makes each change once. A
+        projection (such as clamping the weights) has the same effect if every micro-batch repeats
+        it. A cumulative update does not. A change that only one micro-batch makes may have been
+        computed from that micro-batch alone.
         """
         inherited, self._inherited, self._is_between = self._inherited, {}, True
         for index, (values, changed, relied_on) in inherited.items():

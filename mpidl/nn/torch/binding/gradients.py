@@ -41,12 +41,13 @@ class Gradients:
         observe: Called with the index and the gradient of each parameter that gets a gradient.
 
     Attributes:
-        early: Report gradients during the backward pass, from the end of the buffer, so that they
-            can be sent. Otherwise all are reported at its end.
+        early: Report gradients as ready during the backward pass, starting at the end of the
+            buffer, so that they can be sent. If False, all are reported when the pass ends.
         unused: Indices of the parameters that have had no gradient in this step.
-        extra: Gradients of this step that are not in the flat buffer, by name. A parameter in
-            several reentrant checkpoints gets its gradient in parts, and nothing announces the
-            last part: parts that arrive after an early report are summed here.
+        extra: Gradients of this step that are not in the flat buffer, by name. A parameter that is
+            used in several reentrant activation checkpoints gets several gradient contributions,
+            and the last one cannot be recognized. Contributions that arrive after the gradient was
+            reported as ready are summed here.
         discarded: Names of the parameters that got a gradient during a training forward pass.
     """
 
@@ -163,7 +164,7 @@ class Gradients:
             self._report_early()
 
     def _report_early(self) -> None:
-        """Report the gradients at the end of the unreported range that have arrived."""
+        """Report gradients as ready from the end of the buffer, up to the first missing one."""
         index = self._next
         while index >= 0 and index not in self._waiting:
             self._tensors[index].grad = None  # autograd must not write to memory that is being sent
@@ -171,7 +172,7 @@ class Gradients:
         self._report(index)
 
     def _report(self, remaining: int) -> None:
-        """Report the unreported gradients after the parameter with index `remaining`."""
+        """Report as ready the gradients after index `remaining` that were not reported yet."""
         last, self._next = self._next, remaining
         if self._ready is not None and remaining < last:
             self._ready(self._slots[remaining + 1].start, self._slots[last].stop)

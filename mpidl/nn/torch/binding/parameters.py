@@ -58,7 +58,7 @@ class ParameterBinding:
         parameters.bindings[prefix] = self
 
     def rebind(self, module: Any) -> None:
-        """Bind another instance of the module instead, from its next `before_forward` on."""
+        """Switch to another instance of the module, starting with the next `before_forward`."""
         self._adopt(module)
         self.track(self._tracking)
         if self._restored is not None:
@@ -90,15 +90,15 @@ class ParameterBinding:
 
     # --- passes ---
     def gathering(self) -> AbstractContextManager[None]:
-        """Return the block in which a pass may read the parameters.
+        """Return a context manager within which a pass may read the parameters.
 
-        If `gathers_in_passes`, all ranks must enter the same sequence of blocks, and an error in a
-        block is raised on all of them.
+        If `gathers_in_passes` is set, all ranks must enter these contexts in the same order, and an
+        error inside one is raised on all ranks.
         """
         return nullcontext()
 
     def before_collective(self) -> None:
-        """Prepare for a collective inside `gathering`, such as that of a batch norm."""
+        """Prepare for a collective within `gathering`, such as a batch norm all-reduce."""
 
     def keep(self, outputs: Any) -> Any:
         """Return the outputs of a pass in memory that remains valid after `gathering`."""
@@ -212,9 +212,9 @@ class ParameterBinding:
         return moved
 
     def _end_pass(self) -> None:
-        """Move assigned values into the flat buffer, and undo the changes of a temporary pass.
+        """Copy newly assigned values to the flat buffer, and undo changes that must not persist.
 
-        Not before the backward pass, which may still read the values from before an assignment.
+        This must not run before the backward pass, which may still read the old values.
         """
         changes, moved = self._changes, self._find_moved()
         if changes is not None:
@@ -277,7 +277,7 @@ class ParameterBinding:
                     usage.extra[name] = self._device.array(flat)
 
     def _store_copies(self, indices: list[int], originals: dict[int, Any]) -> None:
-        """Write the changed elements of parameters that are copies to the flat buffer."""
+        """Write changed elements to the flat buffer, for parameters that are not views of it."""
         if not self._has_copies or self._parameters.gathers_in_passes:
             return
         for index in indices:

@@ -83,7 +83,7 @@ def _as_linear(call: TracedCall, x: Any, matrix: Any, bias: Any) -> None:
 
 
 def matrix_of(value: Any) -> Tensor | None:
-    """Return the 2-D parameter that a value equals, possibly transposed, or None."""
+    """Return the 2-D parameter if `value` is that parameter or its transpose, else None."""
     if isinstance(value, Tensor):
         return value if len(value.shape) == 2 and value.value is None else None
     if not isinstance(value, TracedCall) or value.varies or moved(value) is None:
@@ -341,7 +341,7 @@ def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> Non
 
 
 def _to_linear(product: TracedCall, call: TracedCall) -> list[TracedCall]:
-    """Return the calls from the queries, keys or values back to their projection."""
+    """Return the chain of calls between the queries, keys or values and their linear projection."""
     path = [call]
     while path[-1].op != "linear":
         before = moved(path[-1])
@@ -395,7 +395,12 @@ def _run(call: TracedCall, start: TracedCall, value: Any) -> Any:
 def _follow(
     product: TracedCall, users: dict[TracedCall, list[TracedCall]], source: TracedCall
 ) -> tuple[TracedCall, TracedCall, Any]:
-    """Trace the heads forward. Return the final call, the output projection and its input order."""
+    """Follow the output of an attention call through reshapes to its output projection.
+
+    Returns:
+        The last call of the self-attention pattern, the projection, and the order in which the
+        projection receives the elements of the heads.
+    """
     n, heads, t, size = product.size
     last = _next(product, product, users)
     while last.op != "linear":
@@ -426,7 +431,7 @@ def _next(
 
 
 def self_attention(x: TracedOperation) -> Counterpart:
-    """Convert a call that `join_attention` created."""
+    """Convert a fused self-attention call, as created by `join_attention`, to a layer."""
     pairs, columns, order = x["projections"], x["columns"], x["order"]
     has_bias = x["out"][1] is not None
     tensors = [tensor for pair in (*pairs, x["out"]) for tensor in pair[: 1 + has_bias]]

@@ -49,7 +49,7 @@ def part(x: TracedOperation) -> Counterpart:
 
 
 def several(x: TracedOperation) -> Counterpart:
-    """Convert chunk, split and unbind to no layers; `one_of` extracts each part at its use."""
+    """Convert chunk, split and unbind. This adds no layer: `one_of` slices each output later."""
     return Counterpart([], x.layout("self"))
 
 
@@ -87,7 +87,7 @@ def _without(x: TracedOperation, layers: list[Layer], layout: Axes, axis: int) -
 
 
 def _open(x: TracedOperation, name: str) -> tuple[list[Layer], Axes]:
-    """Return the layers and layout that undo any flattening of an argument's axes."""
+    """Return the layers that unflatten the axes of an argument, and the resulting layout."""
     layout, shape = x.layout(name), x.rows(name)
     if layout.merged:
         return arrange(layout, shape, plain(shape)), plain(shape)

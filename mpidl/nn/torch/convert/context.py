@@ -29,8 +29,9 @@ class Axes:
 
     Attributes:
         order: Axis i in mpidl is axis order[i] in the module.
-        merged: The shape (c, ...) that the module flattened, if mpidl flattened it channels last.
-            Empty if the element order is the same.
+        merged: The shape (c, ...) of the sample before the module flattened it. It is set only if
+            mpidl flattened the sample in channels-last order, so that the two element orders
+            differ. Otherwise it is empty.
     """
 
     order: tuple[int, ...]
@@ -159,7 +160,7 @@ class TracedOperation:
         return self.value(name).shape
 
     def rows(self, name: str) -> Shape:
-        """Return `shape`, with positions that were merged into the batch axis restored."""
+        """Return the sample shape, including positions folded into the batch axis."""
         return self.value(name).rows
 
     def axis(self, number: int, name: str = "self") -> int:
@@ -171,7 +172,7 @@ class TracedOperation:
         return axis
 
     def made(self, call: TracedCall) -> Counterpart:
-        """Return the counterpart of an earlier call."""
+        """Return the `Counterpart` (the equivalent mpidl layers) of an earlier call."""
         return self._converted[call]
 
     def depends(self, name: str) -> bool:
@@ -183,11 +184,11 @@ class TracedOperation:
         return isinstance(value, TracedCall) and value in self._converted
 
     def table(self, name: str, shape: Shape) -> WeightOrigin:
-        """Return the origin of the argument `name`, a parameter with a sample's shape."""
+        """Return the `WeightOrigin` of argument `name`, a parameter shaped like one sample."""
         return self.constant(self.call[name], shape)
 
     def numbers(self, value: Any, axes: int) -> tuple[Tensor, NDArray[Any]]:
-        """Return the parameter that a value is rearranged from, and each element's index in it.
+        """Return the parameter behind a rearranged value, and the parameter index of each element.
 
         Args:
             value: A value that does not depend on the module's input.
@@ -202,7 +203,7 @@ class TracedOperation:
         return tensor, numbers.numpy()
 
     def constant(self, value: Any, shape: Shape) -> WeightOrigin:
-        """Return the origin of a value that is a whole parameter with a sample's shape."""
+        """Return the `WeightOrigin` of `value`, an entire parameter shaped like one sample."""
         tensor, numbers = self.numbers(value, len(shape))
         index = numbers.reshape(-1)
         sizes = tuple(size for size in numbers.shape if size != 1)
@@ -229,7 +230,7 @@ class TracedOperation:
         return None
 
     def is_alone(self, call: TracedCall) -> bool:
-        """Return whether each result from `call` up to this call has one consumer."""
+        """Return whether each intermediate result from `call` to this call is used only once."""
         here = self.call
         while here is not call:
             here = here.inputs[0]
@@ -250,5 +251,5 @@ class TracedOperation:
 def weighted(
     layer: Layer, sources: dict[str, WeightOrigin], layout: Axes, before: Sequence[Layer] = ()
 ) -> Counterpart:
-    """Return the counterpart of an operation whose layer takes weights from the module."""
+    """Return the `Counterpart` of an operation whose layer is initialized from module tensors."""
     return Counterpart([*before, layer], layout, weighted=[Weighted(layer, dict(sources))])

@@ -182,7 +182,7 @@ class Converted:
         self._weighted = weighted
 
     def draw_by(self, draw: Draw) -> None:
-        """Set the function that returns a parameter's initial values for an origin and seed."""
+        """Set the function that maps a `WeightOrigin` and a seed to initial values."""
         for layer in self._weighted:
             layer.draw = draw
 
@@ -192,7 +192,7 @@ class Converted:
             layer.weights = weights
 
     def sources(self, shape: Shape) -> Sources:
-        """Return the origin of each parameter, by its name in the model."""
+        """Return the `WeightOrigin` of each parameter, by its name in the model."""
         declare_layers(self.layers, shape)  # names them
         return by_name(self._weighted)
 
@@ -204,7 +204,7 @@ class Conversion:
         module: The module; it is not changed.
         synchronized: Use synchronized batch norm, with statistics over all ranks.
         arguments: How the module takes a batch, or None for one tensor.
-        check: Reject a module whose other passes may differ from the traced one.
+        check: Reject the module if later passes could run other operations than the traced pass.
 
     Attributes:
         arguments: How the module takes a batch, including which fields are integers.
@@ -278,7 +278,7 @@ def _check_layers(module: Any, title: str) -> None:
 
 
 def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
-    """Reject tensors that the converted model would train differently from the module.
+    """Reject a module if conversion would change which of its tensors are trained, or how.
 
     Raises:
         ConfigError: A parameter is used twice, unused or frozen, or a constant would be trained.

@@ -24,11 +24,11 @@ DIGITS = 1e-5  # relative precision with which source code spells constants such
 
 
 class NoNormalForm(Exception):
-    """The expression is outside what `Polynomial` represents."""
+    """Raised if an expression cannot be represented as a `Polynomial`."""
 
 
 class Factor(NamedTuple):
-    """The variable, or a function of a polynomial."""
+    """A factor of a monomial: the variable itself, or a function applied to a polynomial."""
 
     function: str
     argument: Polynomial = ()  # type: ignore[assignment]
@@ -179,7 +179,7 @@ MAX_OPERATIONS = 12  # maximum number of operations in one recognized function
 
 
 def join_functions(calls: Sequence[TracedCall]) -> None:
-    """Replace the last operation of each known function by one call of that function."""
+    """Find formulas of known functions, and replace the last call of each by that function."""
     position = {call: index for index, call in enumerate(calls)}
     for call in reversed(calls):
         if call.op not in ELEMENTWISE:
@@ -190,7 +190,7 @@ def join_functions(calls: Sequence[TracedCall]) -> None:
 
 
 def _find_sources(call: TracedCall, position: dict[TracedCall, int]) -> list[TracedCall]:
-    """Return the calls of which the result is an elementwise function, nearest first."""
+    """Return the earlier calls on which a call's result depends elementwise, nearest first."""
     sources: list[TracedCall] = []
     frontier = {call}
     for _ in range(MAX_OPERATIONS):
@@ -222,7 +222,7 @@ def _recognize(call: TracedCall, source: TracedCall) -> bool:
 
 
 def _name_clamp(call: TracedCall) -> None:
-    """Turn a clamp with constant bounds into `hardtanh`, which has a counterpart."""
+    """Rewrite a clamp with constant bounds as `hardtanh`, which can be converted to a layer."""
     try:
         low, high = _bounds(call)
     except NoNormalForm:
@@ -231,7 +231,7 @@ def _name_clamp(call: TracedCall) -> None:
 
 
 def _normalize(value: Any, source: TracedCall) -> Polynomial:
-    """Return an operand as a function of the source."""
+    """Return an operand as a `Polynomial` whose variable is the result of `source`."""
     if value is source:
         return X
     if not isinstance(value, TracedCall) or not value.varies:
@@ -285,7 +285,7 @@ def _bounds(call: TracedCall) -> tuple[float, float]:
 
 
 def _constant(value: Any) -> float:
-    """Return a number that depends on neither the input, the module's tensors nor chance."""
+    """Evaluate a scalar that does not depend on the input, module tensors or random numbers."""
     if isinstance(value, TracedCall) and not value.varies and not is_random(value):
         try:
             value = replay(value, lambda operand: None) if math.prod(value.size) == 1 else None

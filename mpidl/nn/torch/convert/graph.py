@@ -23,7 +23,7 @@ RECTIFIERS = Conv1D, Conv2D, Conv3D, ConvTranspose2D, BatchNorm, GroupNorm, Resi
 
 
 class Nest:
-    """Builds nested layers from the counterparts of a graph of calls.
+    """Builds nested layers from a graph of traced calls that were each converted to layers.
 
     Args:
         made: Counterparts of all calls, in topological order.
@@ -80,7 +80,7 @@ class Nest:
         return inside
 
     def _is_closed(self, fork: TracedCall, end: TracedCall) -> bool:
-        """Return whether no call outside uses a result between `fork` and `end`."""
+        """Return whether results between `fork` and `end` are used only in that subgraph."""
         inside = self._inside(fork, [end])
         return all(
             user in inside
@@ -121,7 +121,7 @@ class Nest:
         return len(self._users.get(call, [])) > 1
 
     def made(self, call: TracedCall) -> Counterpart:
-        """Return the counterpart of a call."""
+        """Return the `Counterpart` (the equivalent mpidl layers) of a call."""
         return self._counterparts[call]
 
     def step_back(self, call: TracedCall) -> tuple[list[Layer], TracedCall | None]:

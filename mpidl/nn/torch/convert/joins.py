@@ -42,7 +42,7 @@ def _is_whole(table: Tensor | None, value: Any, shape: Shape) -> bool:
 
 
 def add(x: TracedOperation) -> Counterpart:
-    """Convert the sum of two results, or of a result and a constant."""
+    """Convert the sum of two activations, or of an activation and a constant."""
     x.refuse_unless(x["alpha"] == 1, "alpha has no counterpart")
     if x.depends("self") != x.depends("other"):
         name, other = ("self", "other") if x.depends("self") else ("other", "self")
@@ -55,7 +55,7 @@ def add(x: TracedOperation) -> Counterpart:
 
 
 def multiply(x: TracedOperation) -> Counterpart:
-    """Convert the product of two results or of a result and a constant, or stochastic depth."""
+    """Convert stochastic depth, or an activation times another activation or a constant."""
     if x.depends("self") and x.depends("other"):
         return _elementwise(x, "multiply")
     name, other = ("self", "other") if x.depends("self") else ("other", "self")
@@ -80,7 +80,7 @@ def multiply(x: TracedOperation) -> Counterpart:
 
 
 def _parameter(value: Any) -> Tensor | None:
-    """Return the parameter that a value only rearranges or indexes, or None."""
+    """Return the parameter if `value` is just a rearranged or indexed parameter, else None."""
     if isinstance(value, Tensor):
         return value if value.value is None else None
     if not isinstance(value, TracedCall) or value.op not in MOVES | LOOKUPS:
@@ -159,7 +159,7 @@ def _constant(
 def _table(
     x: TracedOperation, value: Any, layout: Axes, shape: Shape
 ) -> tuple[list[Layer], list[Weighted]]:
-    """Return the layers that produce a parameter or some of its rows, and their weight."""
+    """Return layers that output a parameter or some of its rows, and the weight of these layers."""
     tensor, numbers = x.numbers(value, len(shape))
     numbers = numbers.reshape((1,) * (len(shape) - numbers.ndim) + numbers.shape)
     index = numbers.transpose(layout.order)
@@ -221,7 +221,7 @@ def _class_token(x: TracedOperation, calls: Any) -> Counterpart | None:
 
 
 def product(x: TracedOperation) -> Counterpart:
-    """Convert a batched matmul of two results."""
+    """Convert a batched matmul of two activations."""
     names = list(x.call.arguments)
     both = all(x.depends(name) for name in names)
     x.refuse_unless(both, "a matmul with a constant matrix is not supported")

@@ -44,7 +44,7 @@ def part_recurrent(calls: Iterable[TracedCall]) -> None:
 
 
 def _choose_state(call: TracedCall, states: list[TracedCall]) -> None:
-    """Resolve the selection of one final state, which PyTorch stacks along the first axis."""
+    """Replace an index into PyTorch's stacked final states by the state that it selects."""
     if call.op == "select" and call["dim"] == 0:
         state = states[call["index"]]
     elif len(states) == 1 and call.size == states[0].size:
@@ -55,7 +55,11 @@ def _choose_state(call: TracedCall, states: list[TracedCall]) -> None:
 
 
 def _layers(call: TracedCall) -> tuple[TracedCall, list[TracedCall]]:
-    """Expand a call. Return its output sequence and the final state of each layer and direction."""
+    """Expand an LSTM or GRU call into its layers and directions.
+
+    Returns:
+        The output sequence, and the final state of each layer and direction.
+    """
     if call.op == "lstm" and len(call["params"]) % (2 + 2 * call["has_biases"]):
         call.refuse("proj_size has no counterpart")
     _check_states(call)
@@ -125,7 +129,7 @@ def choose_result(x: TracedOperation) -> Counterpart:
 
 
 def select(x: TracedOperation) -> Counterpart:
-    """Convert select. The last step of a recurrent layer becomes `sequences=False`."""
+    """Convert select. Selecting the last time step of an LSTM or GRU sets `sequences=False`."""
     before, axis = x.value("self"), x["dim"] % len(x.value("self").size)
     index = x["index"] % before.size[axis]
     chosen = before

@@ -53,7 +53,7 @@ def _arranged(
     groups: Sequence[Sequence[str]],
     sizes: dict[str, int],
 ) -> Any:
-    """Permute and reshape an operand so that each axis is one group of labels."""
+    """Permute and reshape an einsum operand so that each group of subscripts becomes one axis."""
     order = [labels.index(label) for group in groups for label in group]
     if order != sorted(order):
         size = tuple(full_shape(operand)[axis] for axis in order)

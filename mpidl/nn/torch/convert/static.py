@@ -28,11 +28,11 @@ IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'
 
 @dataclass(frozen=True)
 class RowArguments(Arguments):
-    """Calls a module with the input of its converted layers: rows of all fields, as floats."""
+    """Calls a module on the input format of converted layers: one row of floats per sample."""
 
     @classmethod
     def of(cls, arguments: Arguments) -> RowArguments:
-        """Return the same arguments for rows."""
+        """Return `arguments` as a calling convention that takes rows of concatenated fields."""
         return cls(arguments.fields, arguments.names)
 
     def call(self, module: Any, inputs: Any) -> Any:
@@ -108,7 +108,7 @@ def check_tensor_hooks(module: Any, title: str) -> None:
 
 
 def check_construction(module: Any, other: Any, title: str) -> None:
-    """Reject a module whose dtypes or constants a run of converted layers would not keep.
+    """Reject a module with non-float32 parameters, or with random buffers or attributes.
 
     Args:
         other: Another instance, constructed with another seed.

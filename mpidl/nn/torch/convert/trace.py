@@ -92,7 +92,7 @@ class TracedCall:
 
     @property
     def rows(self) -> Shape:
-        """Like `shape`, but positions that were merged into the batch axis are an axis again."""
+        """The sample shape, including positions that the module folded into the batch axis."""
         if not self.size or self.size[0] % BATCH or self.size[0] == BATCH:
             return self.shape
         return self.size[0] // BATCH, *self.size[1:]
@@ -112,7 +112,7 @@ class TracedCall:
 
     @contextmanager
     def understood(self) -> Iterator[None]:
-        """Report unexpected exceptions in the block as a `ConfigError` about this operation."""
+        """Turn unexpected exceptions in a `with` block into a `ConfigError` naming this call."""
         try:
             yield
         except MpidlError:
@@ -175,7 +175,7 @@ def trace_module(
         module: The module; it is not changed.
         batches: Candidate pairs of calling convention and input (BATCH, ...). The first pair that
             the module accepts is traced.
-        check: Reject a module whose other passes may differ from the recorded one.
+        check: Reject the module if later passes could run other operations than the traced pass.
 
     Raises:
         ConfigError: The module cannot be traced, or a pass modifies it.
@@ -269,7 +269,7 @@ def _forget(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tensor(program: Any, placeholder: str, size: Shape) -> Tensor:
-    """Return the parameter, buffer or lifted constant of a placeholder."""
+    """Return the parameter, buffer or constant that a `torch.export` placeholder stands for."""
     signature = program.graph_signature
     if placeholder in signature.inputs_to_parameters:
         return Tensor(signature.inputs_to_parameters[placeholder].removeprefix(OWN), size)
@@ -371,7 +371,7 @@ def moved(call: TracedCall) -> TracedCall | None:
 
 
 def elements(call: TracedCall) -> tuple[Tensor, Any]:
-    """Return the parameter that a call rearranges, and each result element's index in it."""
+    """Return the parameter that a call rearranges, and the source index of each output element."""
     parameters: list[Tensor] = []
 
     def known(argument: Any) -> Any:

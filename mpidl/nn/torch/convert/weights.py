@@ -65,7 +65,7 @@ Sources = dict[str, WeightOrigin]
 
 
 def source(tensor: Tensor, arrange: Callable[[Values], Values] = np.asarray) -> WeightOrigin:
-    """Return the origin of a parameter that comes from a single tensor."""
+    """Return the `WeightOrigin` of a parameter that comes from a single tensor of the module."""
     return WeightOrigin((tensor,), arrange)
 
 
@@ -97,7 +97,7 @@ class Weighted:
 
 
 def by_name(weighted: Iterable[Weighted]) -> Sources:
-    """Return the origins of all parameters, by their names in the model."""
+    """Return the `WeightOrigin` of each parameter, by its name in the model."""
     return {
         f"{entry.layer.name}.{name}": origin
         for entry in weighted

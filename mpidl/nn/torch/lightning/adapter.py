@@ -1,4 +1,4 @@
-"""Calls the steps of a LightningModule as its Trainer would, and returns terms of a custom step."""
+"""Runs the step methods of a LightningModule, and returns their loss and logged values."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _REMEDY = "log the value of the batch, or use mpidl.step.over_dataset"
 
 
 def read_metric_states(metric: Any, name: str) -> list[Any]:
-    """Return the states of a metric in a form that can be concatenated over micro-batches.
+    """Return the states of a TorchMetrics metric in a form that micro-batches can concatenate.
 
     Raises:
         ConfigError: The merged states would not be those of one pass over all samples.
@@ -86,7 +86,7 @@ class LoggedValues:
         batch_size: int | None = None,
         **ignored: Any,
     ) -> None:
-        """Record a call. The other arguments concern Lightning's display and its ranks."""
+        """Record a call of `self.log`. Lightning's display and distributed options are ignored."""
         where = f"self.log({name!r})"
         reduction = str(getattr(reduce_fx, "__name__", reduce_fx)).lower().replace("avg", "mean")
         is_builtin = isinstance(reduce_fx, str) or reduce_fx in (
@@ -121,7 +121,7 @@ class LoggedValues:
     def _keys(
         self, name: str, on_step: bool | None, on_epoch: bool | None, where: str
     ) -> list[str]:
-        """Return the names of the terms, which are those that Lightning gives its loggers."""
+        """Return the names under which Lightning would pass a logged value to its loggers."""
         on_step = self._is_training_step if on_step is None else on_step
         on_epoch = not self._is_training_step if on_epoch is None else on_epoch
         if not on_epoch and not (on_step and self._is_training_step):
@@ -135,7 +135,7 @@ class LoggedValues:
         return [plain if on_step else step.EPOCH_MEAN + plain]
 
     def take_terms(self) -> dict[str, Any]:
-        """Return the terms, and reset the logged metrics. Collective in training."""
+        """Return the logged values and reset the logged metrics. Collective during training."""
         parts: dict[str, tuple[Callable[..., Any], list[Any]]] = {
             key: (function, [torch.tensor(values, dtype=torch.float64)])
             for key, (function, values) in self._reduced.items()
@@ -161,7 +161,7 @@ Lookup = Callable[[str], Callable[..., Any]]
 
 
 def attach_trainer(module: Any) -> None:
-    """Give a newly constructed LightningModule, and those inside it, `trainer` and `log`."""
+    """Set `trainer` and `log` on a new LightningModule and on the LightningModules it contains."""
     view = TrainerView()
     for part in module.modules():
         cls: type = type(part)
@@ -175,7 +175,7 @@ def attach_trainer(module: Any) -> None:
 
 
 class _Log:
-    """Takes the place of `log` in one module. Outside a step it does nothing."""
+    """Replaces the `log` method of one LightningModule. Calls outside a step method are ignored."""
 
     __slots__ = ("_module",)  # not part of the module's state
 
@@ -200,8 +200,9 @@ def call_lightning(module: Any, method: str, batch: Any, lookup: Lookup) -> Any:
     """Call a step of a module that `attach_trainer` has prepared.
 
     Args:
-        method: "validation_step" also stands for `test_step`, on the test set.
-        lookup: Returns a method of the module by its name, for example compiled.
+        method: Name of the step method. On the test set, "validation_step" also selects
+            `test_step`.
+        lookup: Returns the method of the module with a given name, possibly compiled.
 
     Returns:
         What a custom step of this name returns.
@@ -236,7 +237,7 @@ def _train(module: Any, call: Callable[[str], Any]) -> Any:
 
 
 def _collect(call: Callable[[str], Any], method: str) -> tuple[Any, dict[str, Any]]:
-    """Return the loss that a step returns, and the terms that it logs."""
+    """Run a step method, and return its loss and the values that it logs."""
     logged = LoggedValues(is_training_step=method == _TRAINING)
     token = _logged.set(logged)
     try:

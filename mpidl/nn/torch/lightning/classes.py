@@ -1,4 +1,4 @@
-"""Tells the methods of a user's LightningModule from the stubs that it inherits."""
+"""Distinguishes the methods that a user's LightningModule defines from inherited stubs."""
 
 from __future__ import annotations
 

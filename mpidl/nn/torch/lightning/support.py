@@ -63,7 +63,7 @@ def unsupported(what: str, where: str, remedy: str = "") -> ConfigError:
 
 
 class TrainerView:
-    """Has the supported attributes of Lightning's Trainer, and rejects all others by name."""
+    """A substitute for Lightning's Trainer that raises an error for each unsupported attribute."""
 
     __slots__ = ()  # no state, so checkpoints have nothing to save of it
 
@@ -76,7 +76,7 @@ class TrainerView:
         raise unsupported(f"self.trainer.{name}", f"{caller.co_filename}, {caller.co_name}")
 
     def __bool__(self) -> bool:
-        """Be false outside a run, so that methods such as `to_onnx` act as without a Trainer."""
+        """Return False outside a run, so that methods such as `to_onnx` see no Trainer."""
         at = step.current()
         return bool(at.total_steps or at.step)
 
@@ -165,7 +165,7 @@ def check_one_optimizer(count: int, title: str) -> None:
 
 
 def _attribute_uses(cls: type, bases: tuple[type, ...]) -> Iterator[tuple[CodeType, str, str]]:
-    """Yield each `self.NAME` or `self.NAME.INNER` in the user's methods, whether it runs or not."""
+    """Yield each `self.NAME` or `self.NAME.INNER` that occurs in the code of the user's methods."""
     for owner in cls.__mro__:
         for name, member in vars(owner).items() if owner not in bases else ():
             function = member.fget if isinstance(member, property) else member

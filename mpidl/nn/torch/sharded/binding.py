@@ -33,7 +33,7 @@ def _change_error(where: str) -> ConfigError:
 
 
 class _BucketPager(pager.Pager):
-    """Has a page for each bucket, of which the parameters are views.
+    """A `Pager` with one page (evictable storage) per bucket; parameters are views of these pages.
 
     Args:
         tensors: The trainable parameters by their names in the model.
@@ -99,7 +99,7 @@ class _BucketPager(pager.Pager):
 
 
 class _BucketGradients(Gradients):
-    """Adds gradients to their buckets in whatever order and however often they arrive."""
+    """Accumulates gradients into their buckets. They may arrive in any order, and repeatedly."""
 
     pages: _BucketPager
 

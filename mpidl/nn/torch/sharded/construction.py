@@ -1,8 +1,9 @@
-"""Constructs and tries a module that no rank holds in full.
+"""Constructs and test-runs a module under ZeRO stage 3, where no rank holds all of its parameters.
 
-All ranks run the user's constructor with the same seed, so they compute the same tensors. Each rank
-keeps its block of a tensor that is evicted, and the blocks are gathered when the code returns to
-it. The values are those of an ordinary construction, whatever the code does.
+All ranks run the user's constructor with the same seed, so they compute the same tensors. When a
+tensor is evicted from memory, each rank keeps only its shard. The shards are all-gathered when the
+code accesses the tensor again. The resulting values therefore equal those of an ordinary
+construction, whatever the constructor does.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "data_ptr", "untyped_s
 
 
 class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
-    """Covers the functions that read a tensor without an operation, such as `tolist`."""
+    """Loads evicted tensors for functions that bypass PyTorch's dispatcher, such as `tolist`."""
 
     def __init__(self, pages: ConstructionPager) -> None:
         super().__init__()
@@ -46,10 +47,10 @@ class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
 
 
 class ConstructionPager(pager.Pager):
-    """Pages the parameters of modules that are not bound to the flat buffers.
+    """Evicts and re-gathers the parameters of modules that are not bound to the flat buffers.
 
     Attributes:
-        changes_parameters: A trial pass has written to a trainable parameter.
+        changes_parameters: Whether a test pass before the run has written to a trainable parameter.
     """
 
     def __init__(self, requests: ShardingProtocol) -> None:
@@ -61,7 +62,7 @@ class ConstructionPager(pager.Pager):
         keep_memory(KEPT_IF_SHARDED)
 
     def construct(self, make: Callable[[], Any]) -> Any:
-        """Return the result of `make`, whose parameters are paged if it is a module. Collective."""
+        """Call `make`; if it returns a module, its parameters can be evicted. Collective."""
         first = len(self._sizes)
         if first:
             gc.collect()  # disposable instances have reference cycles
@@ -76,13 +77,16 @@ class ConstructionPager(pager.Pager):
 
     @contextmanager
     def reading(self, activity: str) -> Iterator[None]:
-        """Return a collective block in which the parameters can be read."""
+        """Return a context manager, entered by all ranks, in which parameters can be read."""
         with self.active(activity), _DirectAccess(self):
             yield
 
     @contextmanager
     def trying(self, module: Any) -> Iterator[None]:
-        """Return a collective block for passes of a module whose gradients are not needed."""
+        """Return a context manager for test passes of a module. All ranks must enter it.
+
+        Parameter gradients that are computed inside it are discarded.
+        """
         with self.reading("trying the module"):
             trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
             trainable = [tensor for tensor in trainable if type(tensor) is Parameter]
@@ -101,7 +105,7 @@ class ConstructionPager(pager.Pager):
         return sum(int(t.nbytes) for t in dense if t.requires_grad) > self.requests.bucket_bytes
 
     def find_obstacle(self, module: Any) -> str:
-        """Return why a newly constructed module cannot be gathered in parts, or ""."""
+        """Return why ZeRO stage 3 cannot gather a new module's parameters on demand, or ""."""
         trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
         if self.changes_parameters:
             return "its forward pass changes parameters"
@@ -117,7 +121,7 @@ class ConstructionPager(pager.Pager):
             return tensor.clone()
 
     def release(self, module: Any, device: Any) -> dict[str, Any]:
-        """Replace the values of a module's parameters with placeholders; return them by name."""
+        """Replace a module's parameter data with placeholders, and return the old data by name."""
         values = {}
         for name, tensor in module.named_parameters():
             if self.parameters.pop(id(tensor), None) is not None:
@@ -127,7 +131,7 @@ class ConstructionPager(pager.Pager):
         return values
 
     def pin(self, storages: list[Any]) -> None:
-        """Keep these storages in memory for good."""
+        """Keep these storages in memory permanently, so that they are never evicted."""
         self.use(storages)
         for storage in storages:
             if storage in self._numbers:
@@ -153,7 +157,7 @@ class ConstructionPager(pager.Pager):
         return result
 
     def _keep_parameters(self, module: Any, first: int) -> None:
-        """Pin the pages from number `first` on, except those that only parameters use."""
+        """Pin the storages from page `first` on, so that only parameter storages can be evicted."""
         kept = set()
         if isinstance(module, torch.nn.Module):
             saved = set(map(id, module.state_dict(keep_vars=True).values()))

@@ -1,8 +1,9 @@
-"""Gives tensors memory only while operations use them.
+"""Allocates the memory of sharded tensors only while operations use them.
 
-A page is a storage that is resized to nothing when it is evicted. Its tensors keep their identity,
-and so do the views that autograd has saved. A dispatch mode sees the arguments of every operation
-below autograd, so it does not matter which code reads a parameter, how often, or in which pass.
+A page is a tensor storage that can be evicted, which resizes it to zero bytes. The tensors on a
+page remain the same Python objects, and so do the views that autograd has saved. A
+`TorchDispatchMode` sees the arguments of every operation below autograd and loads their pages. It
+therefore does not matter which code reads a parameter, how often, or in which pass.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def reads_values(name: str) -> bool:
 
 
 class _ShardedView(torch.Tensor):  # type: ignore[misc]
-    """The class of a view outside passes, when reading it would access freed memory."""
+    """The class given to parameter views between passes, so that reading them raises an error."""
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -64,7 +65,7 @@ class _ShardedView(torch.Tensor):  # type: ignore[misc]
 
 
 class _ShardedParameter(_ShardedView, Parameter):  # type: ignore[misc]
-    """The class of a parameter outside passes."""
+    """The class given to sharded parameters between passes, while their memory is freed."""
 
 
 def storages_in(values: Iterable[Any]) -> list[Any]:
@@ -110,11 +111,11 @@ class _Interception(TorchDispatchMode):  # type: ignore[misc]
 
 
 class Pager(ABC):
-    """Keeps the most recently used pages in memory.
+    """Keeps the most recently used pages (evictable tensor storages) in memory.
 
     Attributes:
         parameters: The parameters whose values cannot be read outside `active`, by id.
-        views: Their views, by id.
+        views: The views of these parameters, by id.
     """
 
     def __init__(self, requests: ShardingProtocol) -> None:
@@ -132,7 +133,7 @@ class Pager(ABC):
 
     @abstractmethod
     def _fill(self, number: int, storage: Any) -> None:
-        """Give a page that has memory again its values."""
+        """Restore the values of a page whose memory has just been reallocated."""
 
     @abstractmethod
     def _free(self, number: int, storage: Any) -> None:
@@ -143,14 +144,14 @@ class Pager(ABC):
         """Run an operation with its arguments in memory."""
 
     def add(self, storage: Any) -> None:
-        """Make a storage the next page."""
+        """Register a storage as a new page, so that it can be evicted."""
         number = self._numbers[storage] = len(self._sizes)
         self._storages[number] = storage
         self._sizes.append(storage.nbytes())
         self._resident[number] = storage.nbytes()
 
     def use(self, storages: Iterable[Any]) -> None:
-        """Bring the pages among these storages into memory, in place of others."""
+        """Load those of the storages that are pages into memory, evicting other pages if needed."""
         needed = {self._numbers[storage]: None for storage in storages if storage in self._numbers}
         if not needed:
             return
@@ -187,7 +188,7 @@ class Pager(ABC):
 
     @contextmanager
     def active(self, activity: str) -> Iterator[None]:
-        """Return the collective block in which operations may use the pages."""
+        """Return a context manager, entered by all ranks, in which pages are loaded on demand."""
         if self._is_active:
             yield
             return

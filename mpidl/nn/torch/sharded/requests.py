@@ -1,8 +1,8 @@
-"""Lets ranks request collectives from each other, whatever path their code takes.
+"""Lets any rank request a collective from the others, even if their code takes different paths.
 
-In each round every rank announces one request, or that it waits. All ranks then perform the
-distinct requests in the same order. The rounds depend only on each rank's sequence of requests, so
-they are the same in every run.
+The ranks communicate in rounds. In each round, every rank announces either one request or that it
+is waiting. All ranks then perform the distinct requests in the same order. The rounds depend only
+on each rank's sequence of requests, so they are the same in every run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STAGE_2 = "set sync.stage = 2, which keeps all parameters on each rank"
 
 
 class ShardRequest(IntEnum):
-    """What a rank announces in a round."""
+    """The kinds of message that a rank can announce in a round of `ShardingProtocol`."""
 
     DONE = 0
     FAILED = 1
@@ -37,7 +37,7 @@ class ShardingRanks(NamedTuple):
 
     Attributes:
         block: Returns this rank's range [start, stop) of an array of a given length.
-        all_gather: Fills an array with the block of each rank.
+        all_gather: Fills an array with the range that each rank holds.
         raise_on_all: See `Context.raise_on_all`.
     """
 
@@ -48,14 +48,14 @@ class ShardingRanks(NamedTuple):
 
 
 class ShardingProtocol:
-    """The rounds of the ranks that shard a module.
+    """Coordinates the on-demand collectives of the ranks that shard a module, in rounds.
 
     Args:
         bucket_bytes: Size of a bucket.
 
     Attributes:
-        servers: Performs each kind of request. Takes its index, its size, and whether this rank
-            has made it.
+        servers: For each kind of request, the function that performs it. The function takes the
+            index and size of the request, and whether this rank made the request.
         is_strict: All ranks must make the same requests, because they write the same tensors.
         pager: The `ConstructionPager`, once a module is constructed.
     """
@@ -72,10 +72,10 @@ class ShardingProtocol:
 
     @contextmanager
     def serving(self, activity: str) -> Iterator[None]:
-        """Return a collective block in which ranks may `ask`; a nested block has no effect.
+        """Return a reentrant context manager in which `ask` may be called. Collective.
 
         Raises:
-            MpidlError: The block has failed on any rank; on all ranks.
+            MpidlError: On all ranks, if the code in the context failed on any rank.
         """
         if self._is_open:
             yield
@@ -102,15 +102,18 @@ class ShardingProtocol:
             self.ranks.raise_on_all(error, activity)
 
     def ask(self, kind: ShardRequest, index: int, size: int = 0) -> None:
-        """Perform a collective with all ranks, and those that they ask for in the same round."""
+        """Request a collective and perform it together with all ranks.
+
+        The collectives that other ranks request in the same round are performed too.
+        """
         assert self._is_open, "the other ranks serve requests only inside a block"
         self._round(kind, index, size)
 
     def meet(self) -> None:
-        """Serve the other ranks until all are ready for another collective.
+        """Perform the requests of other ranks until all ranks have called this method.
 
         Raises:
-            ConfigError: Some rank has finished its block without it.
+            ConfigError: Some rank has reached the end of `serving` without calling this method.
         """
         if not self._is_open:
             return
@@ -126,7 +129,7 @@ class ShardingProtocol:
             )
 
     def report_divergence(self) -> None:
-        """Fail the block at its end, because the ranks hold different tensors."""
+        """Record that the ranks hold different tensors, so that `serving` raises on exit."""
         self._has_diverged = True
 
     def _check_agreement(self) -> None:
@@ -158,7 +161,7 @@ SHARDING: ContextVar[ShardingProtocol | None] = ContextVar("sharding", default=N
 
 @contextmanager
 def sharding_modules(requests: ShardingProtocol | None) -> Iterator[None]:
-    """Shard the PyTorch modules of the models that are built in this block; None: do not."""
+    """Shard the PyTorch modules built within a `with` block, unless `requests` is None."""
     token = SHARDING.set(requests)
     try:
         yield

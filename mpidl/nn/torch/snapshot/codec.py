@@ -94,7 +94,7 @@ def _is_inline(value: Any) -> bool:
 
 
 class NodeEncoder:
-    """Encodes one value.
+    """Encodes one nested value as a tree of nodes and a list of byte arrays.
 
     Attributes:
         arrays: The bytes of the tensors and arrays; views of the originals if possible.
@@ -280,7 +280,7 @@ _ATOMS: dict[str, Callable[[bytes], Any]] = {
 
 
 class NodeDecoder:
-    """Decodes one value. Each byte array is used once, so memory is bounded by the input.
+    """Decodes one value. Each byte array is used once, so the input size bounds memory use.
 
     Args:
         device: Device for tensors that were not on the CPU; None leaves them on the CPU.
@@ -408,7 +408,7 @@ _MALFORMED = (
 
 
 def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[Bytes]:
-    """Encode a value as byte arrays: its structure, then one array for each tensor or array.
+    """Encode a value as byte arrays: one for its structure, then one per tensor or NumPy array.
 
     The arrays share memory with contiguous CPU tensors of the value.
 
@@ -417,7 +417,8 @@ def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[
         known: The functions and classes that the value may refer to.
 
     Raises:
-        CheckpointError: A part of the value could not be restored; `where` is its path.
+        CheckpointError: The value contains an object that cannot be serialized; `where` is its
+            path.
     """
     encoder = NodeEncoder(known or KnownCode())
     tree = msgspec.msgpack.encode(encoder.encode(value, path))
@@ -435,7 +436,8 @@ def decode_parts(
         device: Device for tensors that were not on the CPU; None leaves them on the CPU.
 
     Raises:
-        CheckpointError: The bytes are malformed, or name code that is not known.
+        CheckpointError: The bytes are malformed, or refer to a function or class that is not in
+            `known`.
     """
     try:
         tree: nodes.Node = msgspec.msgpack.decode(parts[0].tobytes(), type=nodes.Node)

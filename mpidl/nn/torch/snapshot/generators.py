@@ -77,7 +77,7 @@ def create(saved: dict[str, Any]) -> Any:
 
 
 def reseeded(saved: dict[str, Any], seed: int) -> dict[str, Any]:
-    """Return the state that a generator of the same kind as `saved` has for a seed."""
+    """Return the state of a new generator of the same kind as `saved`, seeded with `seed`."""
     kind = saved["kind"]
     if kind == "torch":
         return state_of(torch.Generator(saved["device"]).manual_seed(seed))
@@ -87,7 +87,7 @@ def reseeded(saved: dict[str, Any], seed: int) -> dict[str, Any]:
 
 
 def _check_position(state: dict[str, Any]) -> None:
-    """Reject buffer positions that NumPy would use as indices without a bounds check."""
+    """Reject a generator state with an out-of-range buffer index, which NumPy would not check."""
     if not (0 <= state["state"].get("pos", 0) <= 624 and 0 <= state.get("buffer_pos", 0) <= 4):
         raise ValueError("the position of a NumPy generator is out of range")
 

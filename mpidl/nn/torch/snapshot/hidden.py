@@ -65,8 +65,8 @@ class _Scan:
 
     Attributes:
         owners: The dicts and lists that hold them, by path.
-        values: Those that can be encoded.
-        opaque: Those that cannot be encoded.
+        values: The buffers and attributes that can be encoded.
+        opaque: The buffers and attributes that cannot be encoded.
     """
 
     def __init__(self, module: Any, path: str) -> None:
@@ -125,11 +125,11 @@ def _can_encode(value: Any, registered: set[int]) -> bool:
 
 @dataclass
 class Differences:
-    """Names of attributes that the saved module and the present one were built differently with.
+    """The attributes whose initial values differ between the saved module and the current module.
 
     Attributes:
-        restored: These have the saved value now.
-        kept: These keep the value that the program gave them.
+        restored: Names of the attributes that were set to their saved values.
+        kept: Names of the attributes that keep the values set by the current program.
     """
 
     restored: list[str] = field(default_factory=list)
@@ -163,7 +163,7 @@ class HiddenState:
         return initial is not value or self._shapes[key] != _shape_of(value)
 
     def capture(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the hidden state for the codec, and the names of new objects that it omits."""
+        """Return the state outside the `state_dict`, and the names of unsavable new objects."""
         scan = _Scan(self._module, self._path)
         values, transient = {}, []
         for key, value in scan.values.items():
@@ -184,7 +184,7 @@ class HiddenState:
         return {"values": values, "transient": transient, "trainable": changed}, omitted
 
     def _is_rebuilt(self, key: Key, value: Any, scan: _Scan) -> bool:
-        """Return whether a restarted program has an object that cannot be encoded."""
+        """Return whether a restarted program recreates this object, which cannot be encoded."""
         if name_of(key) in scan.owners:  # its content is saved item by item
             return name_of(key) in self._initial.owners
         return self._initial.opaque.get(key) is value
@@ -193,11 +193,13 @@ class HiddenState:
         """Apply the result of `capture`; call it before `load_state_dict`.
 
         Tensors, arrays and numeric attributes of modules are restored even if training has not
-        changed them, because `__init__` may have drawn them. Other unchanged values are settings.
+        changed them, because `__init__` may have drawn them at random. Other values that training
+        has not changed are treated as settings, and keep their current values.
 
         Args:
-            same_ranks: Whether there are as many ranks as when the state was saved. If not,
-                unchanged integers are kept too, because they may be the rank or the world size.
+            same_ranks: Whether the world size is the same as when the state was saved. If not,
+                unchanged integers also keep their current values, because they may be the rank or
+                the world size.
         """
         scan, differences = _Scan(self._module, self._path), Differences()
         for key, (replaced, value, outline) in saved["values"].items():
@@ -240,7 +242,11 @@ def _items_of(value: Any) -> Any:
 
 
 def _outline(value: Any) -> Any:
-    """Return the settings in a value: (text,) for a plain one, a dict of outlines, or None."""
+    """Return a summary of the plain settings in a value, used to detect changes to them.
+
+    The summary is `(repr(value),)` for a plain setting or a sequence of them, a dict of summaries
+    for a dict or namespace, and None for any other value.
+    """
     if (items := _items_of(value)) is not None:
         return {key: _outline(item) for key, item in items.items() if type(key) in (str, int)}
     parts = value if isinstance(value, list | tuple) else [value]
@@ -253,7 +259,7 @@ def _merge(name: str, present: Any, saved: Any, initial: Any, kept: list[str]) -
     The user may have changed those on purpose, such as the number of epochs in a configuration.
 
     Args:
-        initial: The outline that the value had in the saving program before training.
+        initial: The `_outline` of the value before training, in the program that saved it.
         kept: Receives the names of the values that differ and are not restored.
     """
     if isinstance(initial, tuple) and _outline(saved) == initial:

@@ -23,7 +23,7 @@ def is_function_or_class(value: Any) -> bool:
 
 
 def base_of(cls: type) -> type | None:
-    """Return the type that holds the content of instances of a user's class.
+    """Return the built-in base type that stores the content of instances of a user's class.
 
     Returns:
         `object` for a dataclass; None if instances of the class cannot be saved.

@@ -126,7 +126,7 @@ class Instance(_Node, tag="instance"):
 
 
 class Alias(_Node, tag="alias"):
-    """A second reference to an object; `index` counts the other nodes in order of completion."""
+    """A repeated reference to an object. `index` is its position among the nodes in post-order."""
 
     index: Index
 

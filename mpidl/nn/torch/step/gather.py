@@ -1,4 +1,4 @@
-"""The tensors of `step.gather`: their encoding for other ranks, and their place in autograd."""
+"""Encodes the tensors of `step.gather` for other ranks, and makes the gather differentiable."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class GatheredTensor:
     """A tensor concatenated over micro-batches.
 
     Attributes:
-        edges: The first row of each micro-batch, and the number of rows.
-        requires_grad: Whether the part of any micro-batch does.
+        edges: The index of the first row of each micro-batch, followed by the total number of rows.
+        requires_grad: Whether the tensor of any micro-batch requires a gradient.
     """
 
     values: Any
@@ -53,7 +53,7 @@ def list_tensors(structure: Any, where: str) -> list[Any]:
     """Return the tensors of an argument of `step.gather`.
 
     Raises:
-        ConfigError: It holds something else, or a tensor without rows.
+        ConfigError: The argument contains a non-tensor, or a tensor without rows.
     """
     tensors: list[Any] = []
     map_leaves(tensors.append, structure)
@@ -67,7 +67,7 @@ def list_tensors(structure: Any, where: str) -> list[Any]:
 
 
 def concatenate(parts: Sequence[Sequence[EncodedTensor]], where: str) -> list[GatheredTensor]:
-    """Concatenate each tensor of a call over the micro-batches.
+    """Concatenate the tensors that the micro-batches passed to the same `step.gather` call.
 
     Raises:
         ConfigError: The micro-batches disagree on the number, dtypes or shapes of the tensors.
@@ -106,10 +106,11 @@ def is_repeated(part: Any, recorded: Any) -> bool:
 
 
 class Attach(torch.autograd.Function):  # type: ignore[misc]
-    """Returns a gathered tensor, whose gradient goes to a leaf until all ranks have summed it.
+    """Returns a gathered tensor, and collects its gradient in a leaf tensor until the all-reduce.
 
-    The unused edge to the local part lets `check` see a user's `autograd.grad` through the gather,
-    which would otherwise miss these derivatives silently.
+    The local tensor `part` is an input of this function although its value is not used. This lets
+    `check` detect when the user calls `autograd.grad` through the gather, which would otherwise
+    silently omit these derivatives.
     """
 
     @staticmethod

@@ -46,10 +46,10 @@ class StepPass(ModulePass):
 
 
 def call_step(module: Any, method: str, batch: Any, lookup: Lookup | None = None) -> Any:
-    """Call a step method of a module that `TorchModule` has constructed, also a LightningModule.
+    """Call a step method of a plain module or LightningModule that `TorchModule` constructed.
 
     Args:
-        lookup: Returns a method of the module by its name, for example compiled.
+        lookup: Returns the method of the module with a given name, possibly compiled.
     """
     lookup = lookup or partial(getattr, module)
     if is_lightning(module):
@@ -92,7 +92,7 @@ class _UntriedBlueprint(ModuleBlueprint):
 
 
 def _calls_batch_norm(module: Any) -> bool:
-    """Return whether the user's methods, or the functions that they name, mention `batch_norm`.
+    """Return whether `batch_norm` appears in the user's methods or in functions they refer to.
 
     A false positive only makes the ranks run their passes in lockstep.
     """
@@ -114,7 +114,7 @@ def _calls_batch_norm(module: Any) -> bool:
 
 
 def _repeatable_backward() -> Any:
-    """Return a block in which compiled backward passes keep their inputs, as a gather needs."""
+    """Return a context in which a compiled backward pass can run twice, as `step.gather` needs."""
     from torch._functorch import config
 
     return config.patch(donated_buffer=False)
@@ -139,7 +139,7 @@ class StepModule(TorchModule):
         self._methods: dict[str, Any] = {}
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        """Reject arrays: the module takes the batches of its own dataset."""
+        """Raise an error: this layer takes batches from the user's dataset, not arrays."""
         raise ConfigError(
             "a module with training_step takes batches, and cannot be called on one array",
             where=self.title,
@@ -166,14 +166,14 @@ class StepModule(TorchModule):
         return call_step(self.module, method, batch, self.method)
 
     def configure_optimizers(self) -> Any:
-        """Return what the module's method of this name returns."""
+        """Return the result of the module's `configure_optimizers`."""
         result = super().configure_optimizers()
         if is_lightning(self.module):
             check_one_optimizer(len(read_optimizers(result)[0]), self.title)
         return result
 
     def seeding(self, context: step.StepContext) -> Seeding:
-        """Return the block that seeds the global generators for a micro-batch."""
+        """Return a context manager that seeds the global generators for a micro-batch."""
         if context.split == "train":
             key = self.runtime.seed, context.step, context.micro_batch, context.phase
         else:
@@ -224,7 +224,11 @@ class StepModule(TorchModule):
     def _invoke_later_phases(
         self, batch: Any, context: step.StepContext, gatherer: step.Gatherer | None
     ) -> Any:
-        """Without `validation_step`, evaluate the first phase that is not skipped."""
+        """Evaluate a module that has no `validation_step` and has skipped its first phase.
+
+        A phase is the part of a step that belongs to one optimizer. The result of the first later
+        phase that is not skipped is returned, or None if there is none.
+        """
         if hasattr(self.module, VALIDATION) or not self.has_optimizers:
             return None
         if not self.phases:  # no run has created the optimizers
@@ -256,7 +260,7 @@ class StepModule(TorchModule):
     def call_metric(
         self, name: str, function: Callable[..., Any], tensors: list[Any], context: step.StepContext
     ) -> Any:
-        """Call the function of a term of `step.over_dataset` on host tensors."""
+        """Call a metric function that was passed to `step.over_dataset`, on CPU tensors."""
         this = StepPass(self.seeding(context), f"{self.title}, {VALIDATION}", context=context)
         with (
             self._device.working(),
@@ -282,7 +286,7 @@ class StepModule(TorchModule):
 
     @contextmanager
     def gathering(self) -> Iterator[None]:
-        """Return a block whose errors all ranks raise, if they gather parameters in passes."""
+        """Return a context in which parameters can be read; see `ParameterBinding.gathering`."""
         with self._device.working(), self._binding.gathering():
             yield
 
@@ -314,5 +318,5 @@ class StepModule(TorchModule):
         return restore
 
     def working(self) -> Any:
-        """Return a block in which PyTorch uses the stream of the backend."""
+        """Return a context manager in which PyTorch uses the CUDA stream of the backend."""
         return self._device.working()

@@ -1,7 +1,8 @@
-"""The batches and results of a custom step: the loss, further named terms, and their denominators.
+"""The batches and results of a user's `training_step`.
 
-A loss that PyTorch has already reduced needs its denominator, so that micro-batches can be weighted
-correctly. `TorchReductions` and `count_targets` recover it.
+The results are terms: the loss and other named values, each with a sum and a denominator. A loss
+that PyTorch has already reduced needs its denominator, so that micro-batches can be weighted
+correctly. `TorchReductions` and `count_targets` recover that denominator.
 """
 
 from __future__ import annotations
@@ -48,10 +49,11 @@ _ADDING = frozenset({"add", "__add__", "__radd__"})
 
 
 class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """A block that records what the losses of `torch.nn.functional` divide their sums by.
+    """A context manager that records the denominator of each `torch.nn.functional` loss.
 
-    It follows a mean through factors that are Python numbers, and adds terms that have the same
-    denominator by construction: sums.
+    A mean keeps its denominator when it is scaled by a Python number. The sum of two losses is
+    tracked only if both are summed losses, because only these are certain to have the same
+    denominator.
     """
 
     def __init__(self) -> None:
@@ -87,7 +89,7 @@ class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return denominator if value._version == version else None  # else `loss += ...`
 
     def denominator_of(self, value: Any) -> float | None:
-        """Return what a tensor is a mean over, `SUM`, or None if it is no result of such a loss."""
+        """Return the denominator of a mean loss, `SUM` for a summed loss, or None if unknown."""
         denominator = self._recorded(value)
         return None if denominator is None else float(denominator)
 
@@ -130,7 +132,8 @@ def _class_denominator(target: Any, weight: Any, ignore_index: int | None) -> An
 def count_targets(term: Any) -> float | None:
     """Return the denominator of a mean that `cross_entropy` or `nll_loss` has returned, else None.
 
-    It is read from the graph, because intercepting a whole step would slow it down.
+    The denominator is read from the autograd graph, because intercepting every operation of a step
+    would be slow.
     """
     node = getattr(term, "grad_fn", None)
     if node is None or not node.name().startswith("NllLoss") or node._saved_reduction != _MEAN:
@@ -144,7 +147,7 @@ def count_targets(term: Any) -> float | None:
 def depends_on_split(
     term: Callable[[Any, Any], Sequence[Any]], outputs: Any, targets: Any, tolerance: float
 ) -> bool:
-    """Return whether parts of a batch give another loss or gradient than the whole batch.
+    """Return whether splitting a batch into micro-batches changes the loss or its gradient.
 
     Args:
         term: Returns the sum and the count of a loss for (outputs, targets). The loss of a batch is
@@ -220,7 +223,7 @@ _FORMS = (
 
 
 class Term(NamedTuple):
-    """The part of a term that one micro-batch contributes.
+    """The contribution of one micro-batch to a loss or metric, as a sum and a count.
 
     Attributes:
         value: The mean or the sum as the step returned it, a tensor or a number.
@@ -241,8 +244,8 @@ class Terms:
 
     Attributes:
         loss: The terms that add up to the loss; empty if there is no loss.
-        named: Further terms, without their `value`.
-        deferred: Terms of `step.over_dataset`.
+        named: The additional named metrics of the step, without their `value`.
+        deferred: The metrics of `step.over_dataset`, which are computed over the whole dataset.
     """
 
     loss: list[Term] = field(default_factory=list)
@@ -264,7 +267,8 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
     """Check what a step has returned for a micro-batch.
 
     Args:
-        samples: Dataset indices of the micro-batch; none for a placeholder, which has no weight.
+        samples: Dataset indices of the micro-batch. Empty for a placeholder micro-batch, which has
+            zero weight.
         where: Names the method and the step in messages.
 
     Raises:
@@ -290,10 +294,10 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
 
 
 def check_differentiable(terms: Terms, samples: Sequence[int], where: str) -> None:
-    """Reject a training loss that would train nothing.
+    """Reject a training loss that is detached from the autograd graph.
 
     Raises:
-        ConfigError: No term of the loss requires a gradient, and some term counts.
+        ConfigError: No term of the loss requires a gradient, although one has a nonzero count.
     """
     is_detached = not any(getattr(term.value, "requires_grad", False) for term in terms.loss)
     if is_detached and any(term.count for term in terms.loss):
@@ -343,7 +347,7 @@ def _parse_term(name: str, term: Any, samples: Sequence[int], where: str) -> Ter
 
 
 def to_number(name: str, value: Any, where: str) -> float:
-    """Convert a scalar of a term.
+    """Convert a scalar that a step has returned, such as a sum or a count, to a Python number.
 
     Raises:
         ConfigError: It is not one real number.

@@ -51,8 +51,9 @@ class Entry:
 
     Attributes:
         holder: The dict, list or tuple that contains the value; for extra state, the module.
-        kind: "value" is data; "stored" is a tensor of the flat buffers; "alias" is an object that
-            was reached before at `first`; "structure" is an object whose contents are entries.
+        kind: "value" for data; "stored" for a tensor in the flat buffers; "alias" for an object
+            that was already found at the path `first`; "structure" for an object whose contents are
+            listed as separate entries.
     """
 
     holder: Any
@@ -72,7 +73,7 @@ def is_buffer(path: Path) -> bool:
 
 
 class Walk:
-    """The entries of an object by path, parents before their children.
+    """Lists the nested attributes and items of an object by path, parents before children.
 
     Args:
         root: A module or any other object with attributes.
@@ -93,7 +94,7 @@ class Walk:
             self._items(vars(root), (), 0)
 
     def _modules(self, root: Any, path: Path, depth: int) -> None:
-        """Visit the registries first, so that every tensor's first path is its usual name."""
+        """Visit registered tensors and submodules first, so that tensors get their usual names."""
         for module, prefix in list(self._register(root, path)):
             self.holders[prefix] = attributes = vars(module)
             for key, value in list(attributes.items()):
@@ -146,7 +147,7 @@ class Walk:
                 self._items(value if is_container else vars(value), path, depth + 1)
 
     def _is_data(self, value: Any, depth: int) -> bool:
-        """Return whether a value can be saved as a whole, without breaking any reference."""
+        """Return whether a value can be saved as one unit without breaking shared references."""
         if type(value) in ATOMS or is_function_or_class(value):
             return True
         if id(value) in self._stored or depth > MAX_DEPTH:
@@ -222,7 +223,8 @@ class Attributes:
 
     Attributes:
         initial: The records of the newly constructed object.
-        unstable: Entries that are always saved, because construction does not reproduce them.
+        unstable: Entries that are always saved, because constructing the object again gives them
+            other values.
     """
 
     def __init__(
@@ -242,7 +244,7 @@ class Attributes:
         self.unstable: frozenset[Path] = frozenset()
 
     def records(self, entries: dict[Path, Entry]) -> Records:
-        """Return the records of entries."""
+        """Return the saved form (`EntryRecord`) of each of these attributes."""
         return {path: self._record(entry) for path, entry in entries.items()}
 
     def _record(self, entry: Entry) -> EntryRecord:
@@ -286,7 +288,7 @@ class Attributes:
         return changes
 
     def restore(self, changes: Iterable[Change], stored: Collection[int] = ()) -> None:
-        """Give the entries the saved values, and all other entries their initial values.
+        """Set the attributes in `changes` to their saved values, and reset all other attributes.
 
         Raises:
             CheckpointError: The object has no place for a saved value.
@@ -298,7 +300,7 @@ class Attributes:
         self.apply([change for path, change in wanted.items() if current.get(path) != change])
 
     def apply(self, changes: Iterable[Change]) -> None:
-        """Set entries: values first, then references to them, then extra state."""
+        """Apply saved changes in order: values, aliases, then PyTorch's extra state."""
         walk = Walk(self._root, {id(e.value) for e in self.entries.values() if e.kind == "stored"})
         for change in sorted(changes, key=_order):
             try:
@@ -357,7 +359,7 @@ class Attributes:
 
 
 def differing(before: Records, after: Records, always: Collection[Path] = ()) -> list[Path]:
-    """Return the paths whose records differ, except those below another path that differs."""
+    """Return the paths whose saved values differ, omitting children of paths that are returned."""
     paths: dict[Path, None] = {}
     for path in {**after, **before}:
         if path in always or before.get(path) != after.get(path):
@@ -370,7 +372,7 @@ def _order(change: Change) -> tuple[bool, bool]:
 
 
 def _overwrite(target: Any, value: Any) -> bool:
-    """Copy a value into an object that other code may refer to; return whether that is possible."""
+    """Copy a value into `target` in place, and return whether that was possible."""
     if type(target) is not type(value):
         return False
     if generators.kind_of(target):
@@ -393,7 +395,7 @@ def _overwrite(target: Any, value: Any) -> bool:
 
 
 class SavedState(msgspec.Struct, frozen=True):
-    """What turns a newly constructed module into the trained one, besides the flat buffers.
+    """The state outside the flat buffers that is needed to restore a trained module.
 
     Attributes:
         seed: Seed of the global generators while the module is constructed.
@@ -415,7 +417,7 @@ def export_state(attributes: Attributes, changes: Sequence[Change], seed: int = 
 
 
 def decode_state(data: bytes, where: str) -> SavedState:
-    """Parse `Export.data`. No bytes, as in checkpoints of earlier releases, mean no changes.
+    """Parse `Export.data`. Empty data, as in checkpoints of earlier releases, means no changes.
 
     Raises:
         CheckpointError: The bytes are malformed.

@@ -32,7 +32,7 @@ from mpidl.usercode.python_state import list_names
 
 
 class ModuleBlueprint:
-    """Constructs a module, and tries other instances of it so that the module stays untouched.
+    """Constructs a module, and runs test passes on separate instances to leave it unchanged.
 
     Args:
         make: Returns a new module.
@@ -40,10 +40,10 @@ class ModuleBlueprint:
 
     Attributes:
         module: The instance to train, constructed with `seed`.
-        trials: By the shape of a sample.
+        trials: The results of the test passes, by the shape of a sample.
         unstable: Entries that differ between two constructions with the same seed.
-        ignores_samples: Whether it has state that advances in each training pass regardless of the
-            samples, such as a counter, and no other advancing state.
+        ignores_samples: Whether training passes change the module's state, but only in ways that do
+            not depend on the samples, as with a counter.
     """
 
     def __init__(self, make: Callable[[], Any], title: str, arguments: Arguments) -> None:
@@ -59,7 +59,7 @@ class ModuleBlueprint:
         self._overlapping: list[str] = []
 
     def trial(self, shape: Shape) -> ModuleTrial:
-        """Return the trial for samples of this shape.
+        """Return the results of test passes on samples of this shape.
 
         Raises:
             ConfigError: The module fails on such samples.
@@ -97,7 +97,7 @@ class ModuleBlueprint:
         return trial
 
     def _ignores_samples(self, trial: ModuleTrial) -> bool:
-        """Return whether batches of other values and sizes advance the state in the same way."""
+        """Return whether the module's state changes identically for any batch values and size."""
         records = []
         for index in range(2):
             module = self.factory.create(0)
@@ -114,7 +114,10 @@ class ModuleBlueprint:
         return not {*map(display_name, differing(*records))} & {*trial.effects.advancing}
 
     def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
-        """Try a module whose own dtypes fail; earlier releases converted every module."""
+        """Repeat the test passes in float32, after they failed with the module's own dtypes.
+
+        Earlier releases converted every module to float32.
+        """
         tensors = named_tensors(self.module).values()
         if any(tensor.is_floating_point() and tensor.dtype != torch.float32 for tensor in tensors):
             self.factory.cast = torch.float32
@@ -125,14 +128,17 @@ class ModuleBlueprint:
         raise error
 
     def _compare(self, other: Any) -> None:
-        """Find what construction does not reproduce, and what binding would separate."""
+        """Find the attributes that differ between two instances built with the same seed.
+
+        Also find the tensors that share memory, which they would no longer do in the flat buffers.
+        """
         entries = unstable_paths(self.module, other)
         self.unstable = frozenset(entries)
         self._unseeded = [display_name(p) for p, value in entries.items() if is_mutable(value)]
         self._overlapping = overlapping_tensors(self.module)
 
     def warnings(self) -> Iterator[str]:
-        """Yield how the module differs from the one that plain PyTorch would train."""
+        """Yield a warning for each difference from training the module in plain PyTorch."""
         if self.factory.converted and self.factory.cast != torch.float64:
             reason = (
                 "the module does not run with its own dtypes; give all its tensors and "

@@ -24,7 +24,7 @@ from mpidl.nn.torch.tracking.attributes import (
 
 @dataclass(frozen=True)
 class Effects:
-    """What trial passes did to the state of a module. Only warnings depend on it being complete.
+    """How test passes changed a module's state. If a change is missed, only a warning is lost.
 
     Attributes:
         advancing: State that each training pass changes and that the results can depend on.
@@ -53,7 +53,7 @@ class EffectProbe:
     """Compares the state of a disposable module between trial passes.
 
     Args:
-        module: Not run yet.
+        module: A module that has not run a pass yet.
     """
 
     def __init__(self, module: Any) -> None:
@@ -67,7 +67,7 @@ class EffectProbe:
         return self.attributes.records(Walk(self._module, self._trainable).entries)
 
     def classify(self, run: Callable[[int, bool], Any], statistics: Collection[int]) -> Effects:
-        """Classify what the passes so far have changed, with further passes if anything has.
+        """Classify the state changes of the passes so far, running more passes if there are any.
 
         Args:
             run: Runs the module on the batch with a given number, in training mode or not.

@@ -37,7 +37,8 @@ class ModuleFactory:
         cast: The dtype that all floating-point tensors are converted to; None keeps them.
         converted: Names of the tensors whose dtype the last construction changed.
         first_pass: Runs a module once, which creates its lazy parameters.
-        copies: `make` returns parts that exist already, so its result is copied.
+        copies: Whether the result of `make` is copied, because it reuses existing tensors or
+            submodules.
         shared: Entries that all instances have in common, such as a global tensor.
         is_lazy: The module is constructed with lazy parameters.
         pager: Shards the parameters of new instances among the ranks; None: each rank has all.
@@ -60,7 +61,7 @@ class ModuleFactory:
         return self.pager.construct(partial(self.create_whole, seed))
 
     def trying(self, module: Any) -> AbstractContextManager[None]:
-        """Return the block for the passes of a disposable instance; collective like `create`."""
+        """Return a context manager for test passes of an instance. Collective with a `pager`."""
         return nullcontext() if self.pager is None else self.pager.trying(module)
 
     def create_whole(self, seed: int) -> Any:
@@ -96,7 +97,7 @@ def share_parts(first: Any, second: Any) -> bool:
 
 
 def shared_paths(first: Any, second: Any) -> list[Path]:
-    """Return the mutable values that two modules have in common, each in a holder of its own."""
+    """Return the paths at which separate containers of two modules hold the same mutable value."""
     others = Walk(second).entries
     return [
         path

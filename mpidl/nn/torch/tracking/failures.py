@@ -20,7 +20,7 @@ _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|foun
 
 
 def is_user_error(error: BaseException) -> bool:
-    """Return whether an exception is the module's own, and not one of MPI or of the machine."""
+    """Return whether an exception comes from the user's code rather than from MPI or the system."""
     import torch  # `describe_failure` also serves datasets, which may not use PyTorch
 
     if isinstance(error, MpidlError | MemoryError | OSError | torch.cuda.OutOfMemoryError):
