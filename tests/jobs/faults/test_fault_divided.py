@@ -38,6 +38,6 @@ def test_fewer_replicas_then_a_waiting_rank_then_whole_models(run_folder: Path) 
     settings = "parallel.tensor=2", COPIES
     lost = train(4, run_folder, *SHRINK, *settings, faults=faults)
     assert lost.status == 0 and lost.result["steps"] == 21, lost.err
-    ranks = re.findall(r"going on\D*(\d)", lost.err)
+    ranks = re.findall(r"continuing with\D*(\d)", lost.err)
     assert ranks == ["2", "2", "1"], lost.err
     assert lost.err.count("from memory") == 3, lost.err
