@@ -98,7 +98,10 @@ def choose_lazy_settings(
     """
     if earlier is not None:
         if manifest is not None and earlier.spec.target.class_names:
-            what = "the model has named classes, which only stored samples can be matched with"
+            what = (
+                "the model has named classes, which only stored samples can be matched with, but "
+                "this dataset is read without being stored"
+            )
             raise ConfigError(what, where=WHERE, remedy="pass a dataset object, with store=True")
         tree = earlier.settings(sections, manifest.fields if manifest else ())
     elif manifest is not None:

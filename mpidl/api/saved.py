@@ -186,7 +186,7 @@ def wait_for_copy(source: Path, target: Path, about: About) -> None:
             pass
         time.sleep(0.05)
     raise CheckpointError(
-        f"rank 0 has not saved the run there within {PATIENCE:.0f} seconds",
+        f"rank 0 has not saved the run to this folder within {PATIENCE:.0f} seconds",
         file=target,
         remedy="let all ranks call save, or rank 0 alone",
     )

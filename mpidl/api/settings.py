@@ -150,7 +150,8 @@ def _name_loss(loss: Any, folder: Path) -> Any:
             return {"name": name, **options}
     if not is_code_object:
         raise ConfigError(
-            f"a run cannot construct this object of the class {kind.__name__} again",
+            f"a run cannot construct this object of the class {kind.__name__} again, as it must to "
+            "resume or load",
             where=WHERE,
             setting="loss",
             remedy='give a function or class, with its arguments as in loss={"name": MyLoss, '

@@ -92,7 +92,7 @@ def train(
     outcome = TrainingJob(config, make, prepare, _finish).run(context)
     if outcome is None:
         raise ConfigError(
-            "this rank was a spare, and has no model",
+            "this rank was a spare, and has no model: it stood by to replace a failed rank",
             setting="fault.spares",
             remedy="when training from Python, set fault={'spares': 0}",
         )

@@ -59,19 +59,22 @@ class AugmentConfig(Selection, frozen=True):
         """Reject incompatible combinations of augmentations."""
         if "crop" in self.entries and "patch" in self.entries:
             raise place.error(
-                f"{place.name('crop')} and {place.name('patch')} both choose a window",
+                f"{place.name('crop')} and {place.name('patch')} both choose a window of the "
+                "image, so they cannot be combined",
                 "crop",
                 remedy="use patch if whole images are too large for a step, else crop",
             )
         if "crop" in self.entries and "roll" in self.entries:
             raise place.error(
-                f"{place.name('crop')} and {place.name('roll')} both shift the samples",
+                f"{place.name('crop')} and {place.name('roll')} both shift the samples, so they "
+                "cannot be combined",
                 "crop",
                 remedy="use roll if fields are periodic, else crop",
             )
         if "mixup" in self.entries and "cutmix" in self.entries:
             raise place.error(
-                f"{place.name('mixup')} and {place.name('cutmix')} both mix the samples",
+                f"{place.name('mixup')} and {place.name('cutmix')} both mix the samples, so they "
+                "cannot be combined",
                 "mixup",
                 remedy="use one of them",
             )

@@ -134,7 +134,7 @@ class Moving(Augmentation):
         if len(target) > 1 and not self.samples.has_field_targets:
             raise self.error(
                 f"would move inputs of shape {self.samples.shape}, but not their targets of shape "
-                f"{target}, which have other axes"
+                f"{target}, which have other axes than the inputs"
             )
 
     @abstractmethod

@@ -52,7 +52,8 @@ class Mixing(Augmentation):
         """Reject targets with several class labels, which cannot be averaged."""
         if self.samples.targets == "classes" and not self.one_class:
             raise self.error(
-                f"mixes targets, but these are classes of the shape {self.samples.target_shape}"
+                f"mixes targets, but these are classes of the shape {self.samples.target_shape}: "
+                "several class labels per sample cannot be averaged"
             )
 
     @property

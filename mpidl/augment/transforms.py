@@ -168,7 +168,8 @@ class Rotate(Moving):
             """Require at least one of `turns` and `reflect`."""
             if not (self.turns or self.reflect):
                 raise place.error(
-                    f"{place.name('turns')} and {place.name('reflect')} are both false",
+                    f"{place.name('turns')} and {place.name('reflect')} are both false, so the "
+                    "augmentation has no effect",
                     "turns",
                     remedy="set one to true, or remove the augmentation",
                 )
@@ -181,7 +182,8 @@ class Rotate(Moving):
         self.needs_space((2, 3), "fields (height, width, channels)")
         if options.turns and samples.taken[-1] != samples.taken[-2]:
             raise self.error(
-                f"turns fields that are not square: {samples.taken_shape}",
+                f"turns fields that are not square: {samples.taken_shape}; a rotation by 90 "
+                "degrees would change their shape",
                 "set augment.rotate.turns = false (mirrored fields only)",
             )
         self._check_pairs("vectors", options.vectors, samples.channels)
@@ -257,7 +259,8 @@ class Jitter(Pointwise):
             """Require at least one nonzero option."""
             if not (self.brightness or self.contrast or self.saturation):
                 raise place.error(
-                    f"{place.name('brightness')}, contrast and saturation are all 0",
+                    f"{place.name('brightness')}, contrast and saturation are all 0, so the "
+                    "augmentation has no effect",
                     "brightness",
                     remedy="set one above 0, or remove the augmentation",
                 )

@@ -235,7 +235,10 @@ class DataConfig(Section, frozen=True):
                 what = f"data.{key}_args is set, but data.{key} does not name a class or function"
                 raise place.error(what, f"{key}_args", remedy=f"remove data.{key}_args")
         if "train" in self.custom_splits and self.balance != "none":
-            what = "data.balance needs the labels of a stored dataset, and data.train is custom"
+            what = (
+                "data.balance needs the labels of a stored dataset, and data.train is custom "
+                "(defined by Python code)"
+            )
             remedy = f"store it with 'mpidl shard {self.folders[0]}', or remove data.balance"
             raise place.error(what, "balance", remedy=remedy)
         if self.workers and not (self.custom_splits or self.source):

@@ -202,7 +202,9 @@ class OptimConfig(Choice, frozen=True):
         """Check that the schedule and the parameter groups suit the optimizer."""
         if self.schedule == "step" and not self.milestones:
             what = f"the step schedule needs {place.name('milestones')}"
-            raise place.error(what, "schedule", remedy="for example milestones = [3, 5]")
+            raise place.error(
+                what, "schedule", remedy="list the milestones, for example milestones = [3, 5]"
+            )
         if self.changes_momentum and not OPTIMIZERS[self.name].momentum_option:
             what = f"{self.name} has no momentum that the one_cycle schedule could change"
             remedy = "set optim.one_cycle.cycle_momentum = false, or choose another schedule"
@@ -326,7 +328,10 @@ class TrainConfig(Section, frozen=True):
         enough = max(4, 1 << (self.global_batch - 1).bit_length())
         if count <= enough:
             return
-        what = f"{name} is {count}, but a global batch has {self.global_batch} samples"
+        what = (
+            f"{name} is {count}, but a global batch has {self.global_batch} samples, too few for "
+            "that many micro-batches"
+        )
         if count <= MOST_EMPTY:
             place.note(f"{what}: {enough} micro-batches give the same result")
             return

@@ -50,7 +50,7 @@ class Admission(Access):
         for shard in manifest.shards:
             if shard.sha256 is None:
                 raise SecurityError(
-                    f"holds no SHA-256 of {shard.file}",
+                    f"holds no SHA-256 of {shard.file}, so that file cannot be verified",
                     file=where,
                     remedy="make the index with 'mpidl index --checksum', then sign it",
                 )

@@ -138,7 +138,8 @@ class BackwardPasses:
             f"expected {self.count} backward passes per rank before a step, got {passes}",
             where="mpidl.fleet",
             remedy="set micro_batches of DistributedOptimizer to the number of passes per step "
-            "over all ranks, and pass on_gradients_ready to each; if a rank runs out of samples, "
+            "over all ranks, and pass on_gradients_ready to each backward call; if a rank runs out "
+            "of samples, "
             "use empty batches (x[:0])",
         )
 

@@ -184,7 +184,10 @@ class OwnModel:
 
         given, settings = self._split_options(options)
         for name in self._missing(options):
-            what = f"the argument {name!r} must be set: a custom step takes no sizes from the data"
+            what = (
+                f"the argument {name!r} must be set: a custom step takes no sizes from the data "
+                "(mpidl does not infer constructor arguments for a module with training_step)"
+            )
             raise self._error(what, f"model.{name}", f"set model.{name}, or give it a default")
         if settings.pop("kernels", "pytorch") == "mpidl":
             what = "a module with training_step cannot run on the kernels of mpidl"

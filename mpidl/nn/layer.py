@@ -282,7 +282,8 @@ class Layer(ABC):
         cls.recordable = vars(cls).get("recordable", False)
         if not base and not isinstance(getattr(cls, "kind", None), str):
             raise ConfigError(
-                f"the layer class {cls.__name__} does not define its kind",
+                f"the layer class {cls.__name__} does not define its kind (the class attribute "
+                "'kind')",
                 where=f"class {cls.__module__}.{cls.__qualname__}",
                 remedy='set the prefix of its parameter names, for example kind = "my_layer"; '
                 "or declare a base class with class Base(Layer, base=True)",

@@ -229,7 +229,8 @@ class Model:
             if current != spec.shape:
                 raise ShapeError(
                     f"{spec.name} has the shape {current} for samples of shape {self.input_shape}, "
-                    f"but {spec.shape} for {tuple(input_shape)}",
+                    f"but {spec.shape} for {tuple(input_shape)}: parameter shapes must not depend "
+                    "on the input size",
                     remedy="choose a fully convolutional model",
                 )
         self.accept(input_shape)

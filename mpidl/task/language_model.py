@@ -90,7 +90,8 @@ class LanguageModel(Task):
             )
         if field.shape[0] < 2:
             raise DataError(
-                f"windows of {field.shape[0]} token(s) have no next token",
+                f"windows of {field.shape[0]} token(s) have no next token to predict: a sequence "
+                "needs at least 2 tokens",
                 file=where,
                 remedy="shard the text again with a larger --window",
             )

@@ -113,7 +113,8 @@ def _find_grid(variables: Sequence[FieldSpec], dimensions: int) -> Shape:
         return frame[: max(*shared, len(frame) - 1)]
     if dimensions == AUTO and (len(frame) == 2 or (len(frame) > 2 and len(variables) > 1)):
         raise ConfigError(
-            f"the last axis of the frames {frame} of {name!r} may be channels or space",
+            f"the last axis of the frames {frame} of {name!r} may be channels or space: the number "
+            "of spatial axes is ambiguous",
             setting="task.dimensions",
             remedy=f"set task.dimensions to {len(frame) - 1} or {len(frame)}",
         )
@@ -238,7 +239,8 @@ class Rollout(Task):
             for name in getattr(options, setting):
                 if name not in manifest.fields or (name in options.static and setting != "static"):
                     raise ConfigError(
-                        f"{name!r} must be a field of the dataset, and either static or a forcing",
+                        f"{name!r} must be a field of the dataset, and either static or a forcing "
+                        "(listed in only one of task.static and task.forcings)",
                         setting=f"task.{setting}",
                         remedy=f"choose from {', '.join(manifest.fields)}; 'mpidl shard' stores a "
                         "variable without time if --feature names it",

@@ -92,7 +92,10 @@ def save_model(
         return path
     try:
         if (home / "checkpoints").is_dir():
-            what = "contains a run of mpidl train, whose model would be loaded instead"
+            what = (
+                "contains a run of mpidl train, whose model would be loaded instead of the module "
+                "being saved"
+            )
             raise ConfigError(what, file=folder, remedy="name another folder")
         saved = _rebuild(_unwrap(module), samples, y, model, task, _statistics(mean, std))
     except MpidlError as error:

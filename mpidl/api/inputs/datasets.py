@@ -153,7 +153,8 @@ def _add_named(data: LazyData, x: Any, request: GivenData, shares: dict[str, flo
     )
     if is_split or request.y is not None:
         raise ConfigError(
-            f"x is {x!r}, so y and fractions for validation or test cannot be given",
+            f"x is {x!r}, so y and fractions for validation or test cannot be given: a dataset "
+            "named by its code has its own labels and cannot be split",
             where=WHERE,
             remedy='name the held-out data too, as validation="data.py:NAME"',
         )

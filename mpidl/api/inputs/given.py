@@ -166,7 +166,7 @@ def _read(pair: Pair, seed: int, *, streamed: bool) -> Pair:
     if not streamed:
         return take_column(pair)
     if pair.y is not None:
-        remedy = "let x give pairs: zip(x, y)"
+        remedy = "make x yield (sample, label) pairs: zip(x, y)"
         raise ConfigError("y cannot be given with an iterator", where=WHERE, remedy=remedy)
     return write_down(pair.x, seed)
 
@@ -207,7 +207,7 @@ def _invalid_split(split: str, argument: Any) -> ConfigError:
     value = str(argument) if isinstance(argument, Path) else argument
     shown = repr(value) if isinstance(value, str | int | float) else f"a {type(value).__name__}"
     return ConfigError(
-        f"{split} is {shown}",
+        f"{split} is {shown}, but must be a fraction or separate samples",
         where=WHERE,
         remedy=f"give a fraction of the samples, as {split}=0.2, or separate samples: {split}=(x, "
         "y)",

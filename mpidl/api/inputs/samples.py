@@ -92,7 +92,7 @@ def take_column(pair: Pair) -> Pair:
                 f"has no column {name!r}; its columns are {known}",
                 where="x",
                 column=str(name),
-                remedy="name one of these as y, or give y itself",
+                remedy="name one of these as y, or give y itself as an array of labels",
             )
     rest = x[[name for name in x.columns if name not in names]]
     return Pair(rest, x[names[0] if len(names) == 1 else names])

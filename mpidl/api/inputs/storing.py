@@ -72,7 +72,9 @@ def compare_samples(
     gathered = context.allgather_object((local, samples), tuple[str, int])
     digests = {rank: digest for rank, (digest, count) in enumerate(gathered) if count}
     if not digests:
-        raise DataError("there are no samples", where="x", remedy="give some", agreed=True)
+        raise DataError(
+            "there are no samples", where="x", remedy="give at least one sample", agreed=True
+        )
     if context.size == 1:
         return local, False
     identical = len(set(digests.values())) == 1 and len(digests) == context.size

@@ -172,7 +172,9 @@ def read_manifest(
     """
     where = ", ".join(map(str, folders))
     if not manifest.samples:
-        raise DataError("has no samples", file=where, remedy="shard data that has some")
+        raise DataError(
+            "has no samples", file=where, remedy="shard data that has at least one sample"
+        )
     features = _features(manifest, wish, where)
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")

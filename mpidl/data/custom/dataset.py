@@ -117,7 +117,8 @@ class CustomDataset:
             samples = construct(samples, arguments or {}, code.name, setting, seed)
         elif arguments:
             raise ConfigError(
-                f"{code.name} is an object, so it cannot take arguments",
+                f"{code.name} is an object, so it cannot take arguments: it has already been "
+                "constructed",
                 setting=_arguments_key(setting),
                 remedy="name a class or a function instead",
             )

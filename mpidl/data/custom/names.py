@@ -77,7 +77,8 @@ def require_object(setting: str, name: str) -> Any:
     """
     if (value := find_object(setting)) is None:
         raise ConfigError(
-            f"{setting} is {name}, an object of the program that started this run",
+            f"{setting} is {name}, an object of the program that started this run, so it cannot be "
+            "loaded by name",
             setting=setting,
             remedy="call mpidl.fit with that object, the same output and resume=True; or name its "
             f'code: {setting} = "data.py:NAME"',

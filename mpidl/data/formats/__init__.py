@@ -278,7 +278,10 @@ def _check_roles(roles: Roles, where: str) -> None:
             file=where,
             column=sorted(both)[0],
             remedy=MessageText(
-                "name it with ", Option("--feature"), " or with ", Option("--label")
+                "give it only one role: name it with ",
+                Option("--feature"),
+                " or with ",
+                Option("--label"),
             ),
         )
 

@@ -176,7 +176,10 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
     files = Hdf5Samples(paths, "file", replace(roles, labels=roles.features[:1]), None)
     static, numbers = files.source(None), read_values(source, "file")
     if clashing := [*static.sizes, *static.fields.keys() & source.fields.keys()]:
-        what = f"the static field {clashing[0]!r} must have one shape and a name of its own"
+        what = (
+            f"the static field {clashing[0]!r} must have one shape and a name of its own: its "
+            "shape varies between files, or another field has the same name"
+        )
         raise DataError(what, file=paths[0], column=clashing[0], remedy="omit it, or rename it")
 
     def read(start: int, stop: int) -> Arrays:

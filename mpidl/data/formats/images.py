@@ -137,7 +137,8 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
     else:
         return
     raise DataError(
-        f"its folders {', '.join(names)} are {what} by their names, not classes",
+        f"its folders {', '.join(names)} are {what} by their names, not classes; expected one "
+        "folder per class",
         file=folder,
         remedy=remedy,
     )

@@ -142,7 +142,8 @@ def _samples_first(arrays: Arrays, labels: set[str], where: str) -> Arrays:
     if sum(fits) != 1:
         shapes = ", ".join(f"{name} {array.shape}" for name, array in large.items())
         raise DataError(
-            f"samples may lie along the first axis or the last one: {shapes}",
+            "the sample axis is ambiguous; samples may lie along the first axis or the last one: "
+            f"{shapes}",
             file=where,
             option="--axes",
             remedy=f"name the axes: --axes {next(iter(large))}=y,x,sample; drop other arrays: "

@@ -329,7 +329,8 @@ def _windows(
     samples = max(0, count - 1) // window
     if not samples:
         raise DataError(
-            f"the text has {count} token(s), and one window takes {window + 1}",
+            f"the text has {count} token(s), and one window takes {window + 1} (the sequence "
+            "length plus one target token)",
             file=where,
             option="--window",
             remedy="give more text, or a smaller --window",

@@ -135,7 +135,10 @@ def _index(path: Path) -> list[_Sample]:
                 files = members.setdefault(f"{folder}/{stem}", {})
                 kind = "data" if f".{suffix}".lower() in _DATA else f".{suffix}".lower()
                 if kind in files:
-                    raise ValueError(f"member {info.name!r} is the second of its sample")
+                    raise ValueError(
+                        f"member {info.name!r} is the second of its sample with the same kind of "
+                        "content"
+                    )
                 files[kind] = _Member(info.name, info.offset_data, info.size)
     except (*MALFORMED, tarfile.TarError) as error:
         raise unusable(error, path, _REMEDY) from error

@@ -67,7 +67,8 @@ def _open(path: Path) -> Group:
         size = math.prod(array.chunks) * np.dtype(array.dtype).itemsize
         if size > MAX_CHUNK:
             raise DataError(
-                f"array {name!r} has chunks of {size:,} bytes, each of which is read whole",
+                f"array {name!r} has chunks of {size:,} bytes, each of which is read whole; the "
+                "chunks are too large",
                 file=path,
                 column=name,
                 remedy=f"write it again with chunks of at most {MAX_CHUNK:,} bytes",

@@ -249,7 +249,8 @@ class Draw:
         total = self.epoch_samples or samples
         if total > max(MOST_TIMES * samples, MANY):
             raise ConfigError(
-                f"data.epoch_samples is {total:,}, and the data have {samples:,} samples",
+                f"data.epoch_samples is {total:,}, and the data have {samples:,} samples: the "
+                "epoch is too long for this dataset",
                 setting="data.epoch_samples",
                 remedy=MessageText("lower it, and raise ", SettingName("train.epochs"), " instead"),
                 agreed=True,
@@ -283,7 +284,7 @@ class Draw:
 
 def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:
     return DataError(
-        f"{what}: it cannot be drawn from",
+        f"{what}: it cannot be drawn from when training batches are sampled",
         where=str(reader.folder),
         setting=setting,
         file=reader.folder,

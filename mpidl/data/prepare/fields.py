@@ -138,7 +138,7 @@ def infer_fields(source: Source) -> dict[str, Field]:
             raise DataError(
                 f"field {name!r} has dtype {np.dtype(field.dtype)}, which cannot be trained on",
                 column=name,
-                remedy="convert it to numbers; names of classes with "
+                remedy="convert it to numbers; encode names of classes with "
                 "numpy.unique(y, return_inverse=True)[1]",
             )
         if 0 in field.shape:
@@ -245,7 +245,7 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
     statistics = statistics_of(moments, field.shape)
     if not statistics.is_finite:
         raise DataError(
-            f"the standard deviation of {name!r} is beyond float64",
+            f"the standard deviation of {name!r} is beyond float64: computing it overflows",
             column=name,
             remedy="scale the field, or repair its largest values",
         )

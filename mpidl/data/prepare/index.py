@@ -255,7 +255,8 @@ def _roles(
     chosen = [name for name in fields if name not in others]
     if not chosen:
         raise DataError(
-            f"no dataset is a feature by its shape: {', '.join(others)}",
+            "the features cannot be chosen automatically, because no dataset is a feature by its "
+            f"shape: {', '.join(others)}",
             file=first.path,
             option="--feature",
             remedy="name one with --feature",

@@ -72,7 +72,8 @@ def _numbers(words: Sequence[str], before: Sequence[str], where: str) -> NDArray
             f"the class {new[0]!r} is not in the earlier dataset, which has "
             f"{', '.join(before[:20])}",
             file=where,
-            remedy="correct the class name; for a new class, shard the files of both together, and "
+            remedy="correct the class name; for a new class, shard the files of both datasets "
+            "together, and "
             "start "
             "a new run",
         )

@@ -36,14 +36,15 @@ def parse_split(text: str, names: str) -> dict[str, float]:
         raise ConfigError(
             f"--split is {text!r}, but must be fractions above 0 that add up to 1",
             option="--split",
-            remedy="as in --split 0.9,0.1",
+            remedy="give one fraction per split, as in --split 0.9,0.1",
         )
     plain = all(name and name not in (".", "..") and "/" not in name for name in parts)
     if len(set(parts)) != len(fractions) or len(parts) != len(fractions) or not plain:
         raise ConfigError(
             f"--split-names is {names!r}, but must be {len(fractions)} different names of folders",
             option="--split-names",
-            remedy="as in --split 0.8,0.1,0.1 --split-names train,validation,test",
+            remedy="give one name per fraction, as in --split 0.8,0.1,0.1 --split-names "
+            "train,validation,test",
         )
     return dict(zip(parts, fractions, strict=True))
 
@@ -118,7 +119,8 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
     for name, part in splits.items():
         if not len(part):
             raise DataError(
-                f"the part {name!r} is empty: all its samples overlap the previous part",
+                f"the part {name!r} is empty: all its samples overlap the previous part of the "
+                "split in time",
                 option="--split",
                 remedy="choose a larger fraction, or smaller --frames",
             )
@@ -148,7 +150,8 @@ def divide_groups(groups: Indices, fractions: Mapping[str, float], seed: int) ->
     _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     if len(sizes) < len(fractions):
         raise DataError(
-            f"there are {len(sizes)} group(s) for {len(fractions)} parts",
+            f"there are {len(sizes)} group(s) for {len(fractions)} parts, but each part of the "
+            "split needs at least one group",
             option="--group",
             remedy="name a column with more different values, or choose fewer parts",
         )

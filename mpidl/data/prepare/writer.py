@@ -405,7 +405,8 @@ class _Writer:
                     f"field {name!r} changes its dtype or shape at sample "
                     f"{self.source.number(low)}",
                     column=name,
-                    remedy="make the source uniform",
+                    remedy="make the source uniform: give this field one dtype and shape in all "
+                    "samples",
                 )
             self.tallies[name].add(self._checked(name, arrays[name], low), field.role)
         return arrays

@@ -406,7 +406,7 @@ def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> No
         raise _manifest_error(
             path,
             f"it claims {manifest.samples} samples in {manifest.rows} steps, but its windows are "
-            f"{windows.samples} and need {windows.steps}",
+            f"{windows.samples} and need {windows.steps} time steps",
         )
     if any(field.ragged for field in manifest.fields.values()):
         raise _manifest_error(path, "windows of a series cannot have ragged fields")
@@ -426,7 +426,8 @@ def _check_shard(path: Path, shard: Shard) -> None:
     if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
         raise _manifest_error(
             path,
-            f"shard {shard.file!r} has no SHA-256, or has entries that are only valid in place",
+            f"shard {shard.file!r} has no SHA-256, or has entries that are only valid in place "
+            "(for files indexed by 'mpidl index')",
         )
 
 
@@ -435,7 +436,9 @@ def _check_in_place(path: Path, shard: Shard) -> None:
         raise _manifest_error(path, f"the path {shard.file!r} of a file in place is not absolute")
     if shard.mtime_ns is None or shard.datasets is None:
         raise _manifest_error(
-            path, f"{shard.file!r} lacks mtime_ns or datasets, which files in place need"
+            path,
+            f"{shard.file!r} lacks mtime_ns or datasets, which files in place need (files indexed "
+            "by 'mpidl index')",
         )
     if shard.groups is not UNSET and (len(shard.groups) != shard.samples or shard.first):
         raise _manifest_error(path, f"{shard.file!r} must have one group for each sample")

@@ -128,7 +128,7 @@ class ExaminedFile:
             if name.strip("/") in (path, key, path.rpartition("/")[2]):
                 return key
         raise DataError(
-            f"has no dataset {name!r} that can be a field",
+            f"has no dataset {name!r} that can be a field: it is missing or was excluded",
             file=self.path,
             column=name,
             remedy=nearest(name, self.paths.values()),
@@ -398,7 +398,7 @@ def _check_readable(dataset: Any, file: Path) -> None:
                 "not have",
                 file=file,
                 column=dataset.name,
-                remedy=f"compress it with another one: {REPACK}",
+                remedy=f"compress it with another filter: {REPACK}",
             )
 
 
@@ -422,7 +422,7 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                     file=file.path,
                     column=name,
                     remedy=MessageText(
-                        "index files of one kind together; name their common fields with ",
+                        "only index files of one kind together; name their common fields with ",
                         Option("--feature"),
                         " and ",
                         Option("--label"),

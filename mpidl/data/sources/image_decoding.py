@@ -97,7 +97,7 @@ class ImageReader:
                 frames = getattr(image, "n_frames", 1)
                 if frames > 1 and image.format != "MPO":  # MPO: a photo with embedded previews
                     raise DataError(
-                        f"holds {frames} images",
+                        f"holds {frames} images, but must hold exactly one",
                         file=path,
                         remedy="save each as a file, or all as one array in HDF5 or .npy",
                     )
@@ -301,7 +301,11 @@ class Masks:
         masks = [self._read(*pair) for pair in self._pairs[start:stop]]
         for (_, path), mask in zip(self._pairs[start:stop], masks, strict=True):
             if mask.max() > np.iinfo(self._dtype).max:
-                raise _error(path, f"has the value {mask.max()}, others have 8 bits")
+                raise _error(
+                    path,
+                    f"has the value {mask.max()}, others have 8 bits, and all masks must have the "
+                    "same bit depth",
+                )
         return np.array(masks, self._dtype)
 
     def _read(self, image: Path, path: Path) -> NDArray[Any]:

@@ -288,7 +288,8 @@ def _all_words(source: Source, label: str, where: str) -> NDArray[Any]:
             word = _class_name(text)
             if not word:
                 raise DataError(
-                    f"sample {len(words)} has {text!r} as its label {label!r}",
+                    f"sample {len(words)} has {text!r} as its label {label!r}, which is not a "
+                    "valid class",
                     file=where,
                     column=label,
                     remedy="give it a class, or remove the sample",

@@ -121,7 +121,7 @@ def missing_column(source: Source, name: str, where: str) -> DataError:
     """Return the error for a missing time or series column."""
     hint = nearest(name, [*(source.plan or OPEN).columns])
     return DataError(
-        f"has no column {name!r}, by which its series are read",
+        f"has no column {name!r}, by which its series are read (ordered or grouped)",
         file=where,
         column=name,
         remedy=hint

@@ -232,7 +232,7 @@ def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
     if longest < span:
         which = "the longest series without gaps" if len(stops) > 1 else "it"
         raise DataError(
-            f"{which} has {longest:,} steps, and a sample needs {span:,}",
+            f"{which} has {longest:,} steps, and a sample needs {span:,} consecutive steps",
             file=where,
             option="--frames",
             remedy="choose smaller --frames or --ahead, or give a longer series",

@@ -211,7 +211,8 @@ class Store:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not is_own(self.folder):
             raise DataError(
-                "is a link, belongs to another user, or others can write to it",
+                "is unsafe as a staging folder: it is a link, belongs to another user, or others "
+                "can write to it",
                 where=f"node {self.node}, {self.folder}",
                 setting="stage.folder",
                 file=self.folder,
@@ -225,7 +226,7 @@ class Store:
             yield
         except OSError as error:
             raise DataError(
-                f"copies cannot be kept there: {error.strerror}",
+                f"node-local copies cannot be kept there: {error.strerror}",
                 where=f"node {self.node}, {error.filename or self.folder}",
                 setting="stage.folder",
                 file=error.filename or self.folder,

@@ -157,7 +157,9 @@ class RemoteSource:
     def _error(self, name: str, error: Exception) -> DataError:
         where, error = f"{self._url}/{name}", _reason(error)
         if isinstance(error, FileNotFoundError):
-            return DataError("does not exist there", file=where, remedy="check the URL")
+            return DataError(
+                "does not exist on the remote storage", file=where, remedy="check the URL"
+            )
         return unreadable(errno_of(error), where) or DataError(
             f"cannot be read: {type(error).__name__}: {error}",
             file=where,

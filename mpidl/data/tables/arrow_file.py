@@ -75,7 +75,9 @@ class ArrowTable(StoredTable):
         batches = reading.take(start, stop)
         if sum(batch.num_rows for batch in batches) != stop - start:
             raise DataError(
-                "has fewer rows than it promises", file=self._parts[0].path, remedy=_REMEDY
+                "has fewer rows than it promises in its metadata",
+                file=self._parts[0].path,
+                remedy=_REMEDY,
             )
         return batches
 
@@ -177,7 +179,7 @@ def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
             f"has the columns {', '.join(part.schema.names)}, where {first.path} has "
             f"{', '.join(first.schema.names)}",
             file=part.path,
-            remedy="shard tables of one kind together",
+            remedy="only shard tables of one kind together, with the same columns",
         )
     for column, other in zip(part.schema, first.schema, strict=True):
         if column.type != other.type:

@@ -361,7 +361,10 @@ def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged
             start += batch.num_rows
         for name in arrays:
             if name not in ragged and len({cells.shape[1:] for cells in chunks.get(name, ())}) > 1:
-                what = f"the column {name!r} of lists changes their length"
+                what = (
+                    f"the column {name!r} of lists changes their length between rows, but all "
+                    "lists must have the same length"
+                )
                 raise DataError(
                     what, file=table.where, column=name, remedy="pad the lists to one length"
                 )

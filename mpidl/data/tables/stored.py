@@ -183,7 +183,7 @@ def _length(column: Any, name: str, where: str) -> int:
         return int(kind.list_size)
     if not has_any_length(kind):
         raise DataError(
-            f"the column {name!r} holds {kind}",
+            f"the column {name!r} holds {kind}, but a list type is expected",
             file=where,
             column=name,
             remedy=f"ignore it with {write_option('--read', name, 'drop')}",

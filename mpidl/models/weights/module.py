@@ -53,9 +53,10 @@ def find_submodule(model: Model, is_wanted: Callable[[Any], bool], kind: str) ->
     if len(parts) > 1 and len(trained) != 1:
         names = ", ".join(name.rstrip(".") for name in parts)
         raise ConfigError(
-            f"the module must have one trained {kind}, but has {len(trained)} among {names}",
+            f"the module must have one trained {kind}, but has {len(trained)} among {names} (a "
+            "submodule counts as trained if a parameter requires a gradient)",
             setting="model.name",
-            remedy="choose one in Python, from mpidl.load(RUN).module",
+            remedy="choose one of these submodules in Python, from mpidl.load(RUN).module",
         )
     return next(iter(trained or parts.values()), None)
 

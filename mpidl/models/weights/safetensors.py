@@ -193,7 +193,8 @@ def read_json_config(path: Path) -> dict[str, Any]:
         raise CheckpointError(
             f"the file cannot be read: {error}",
             file=path,
-            remedy="download it again; it describes the model in the same folder",
+            remedy="download it again; this configuration file is needed to load the weights in "
+            "the same folder",
         ) from error
     return settings if isinstance(settings, dict) else {}
 
@@ -282,7 +283,8 @@ def _reject(problems: list[str], path: Path | str) -> None:
         raise CheckpointError(
             "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
             file=path,
-            remedy="build the model with the options of the file",
+            remedy="build the model with the options of the file, that is, those used when the "
+            "weights were saved",
         )
 
 

@@ -462,7 +462,7 @@ class PerField(Concat):
 
     def output_shape(self, shape: Shape) -> Shape:
         if shape != (self._ends[-1],):
-            raise self.shape_error(shape, f"the fields have {self._ends[-1]} elements")
+            raise self.shape_error(shape, f"the fields have {self._ends[-1]} elements in total")
         pairs = zip(self.parts, self._shapes, strict=True)
         return self._joined_shape([self._part_shape(*part, field) for part, field in pairs])
 

@@ -124,7 +124,9 @@ class GlobalAvgPool(Layer):
 
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) < 2:
-            raise self.shape_error(shape, "averaging needs positions and channels")
+            raise self.shape_error(
+                shape, "averaging needs positions and channels (a spatial axis and a channel axis)"
+            )
         return (shape[-1],)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:

@@ -62,7 +62,8 @@ class Dense(Layer):
         super().__init__()
         if tied is not None and tied.rows != units:
             raise ConfigError(
-                f"a dense layer of {units} outputs is tied to an embedding of {tied.rows} tokens",
+                f"a dense layer of {units} outputs is tied to an embedding of {tied.rows} tokens, "
+                "but the two sizes must be equal",
                 remedy="set units to the vocabulary size of the embedding",
             )
         if relu:

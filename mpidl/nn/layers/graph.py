@@ -249,7 +249,8 @@ class LayerGraph(Composite):
             if (len(node.inputs) > 1) != bool(node.join) or max(node.inputs, default=-1) > index:
                 raise ConfigError(
                     f"node {index + 1} of a LayerGraph has invalid inputs {node.inputs}",
-                    remedy="refer only to earlier nodes, and set join exactly if there are several "
+                    remedy="refer only to earlier nodes, and set join if and only if there are "
+                    "several "
                     "inputs",
                 )
 

@@ -204,7 +204,7 @@ class Pick(Layer):
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) < 2 or not -shape[0] <= self.index < shape[0]:
             raise self.shape_error(
-                shape, f"the layer needs two or more axes and index {self.index} on the first"
+                shape, f"the layer needs two or more axes and index {self.index} on the first axis"
             )
         return shape[1:]
 

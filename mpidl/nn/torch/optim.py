@@ -116,7 +116,9 @@ def _read_scheduler(entry: Any, monitor: Any, optimizers: list[Any]) -> Schedule
     if not all(hasattr(scheduler, method) for method in methods):
         raise optimizer_error(f"expected a scheduler, got {name}", _FORMS)
     if scheduler.optimizer not in optimizers:
-        raise optimizer_error(f"the optimizer of {name} is not returned", _FORMS)
+        raise optimizer_error(
+            f"the optimizer of {name} is not returned by configure_optimizers", _FORMS
+        )
     interval, frequency = config.get("interval", "epoch"), config.get("frequency", 1)
     if interval not in ("step", "epoch"):
         raise optimizer_error(f"the interval of {name} is {interval!r}", 'use "step" or "epoch"')

@@ -181,7 +181,8 @@ class LoopContents:
             raise CheckpointError(
                 f"holds {', '.join(names)}, not {', '.join(expected)}",
                 file=file,
-                remedy="give State the same names, or another folder",
+                remedy="give State the same names as when the checkpoint was saved, or use another "
+                "folder",
             )
 
     def restore(self, entries: Entries, current: dict[str, Any], *, same_ranks: bool) -> None:

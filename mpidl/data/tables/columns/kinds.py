@@ -232,7 +232,7 @@ def _refuse_marks(column: Column) -> None:
     if sure and column.said.kind != "number" and not column.said.missing:
         raise column.error(
             f"the column {column.name!r} has {mark:g}, where all others lie between "
-            f"{profile.low:g} and {profile.high:g}",
+            f"{profile.low:g} and {profile.high:g}: this outlier may be a code for missing data",
             f"if it means a missing value, add --missing-value {mark:g}, or for this column only "
             f"{column.say(f'{mark:g}', '--missing-value')}; if it is data, add "
             f"{column.say('number')}",
@@ -251,7 +251,10 @@ def no_number(column: Column) -> DataError:
         f"{column.say('word')} if these are categories"
     )
     if not numbers:
-        remedy = "write numbers there, or true and false; the column cannot be read as others are"
+        remedy = (
+            "write numbers there, or true and false; the column cannot be read as others are, "
+            "because none of its values is a number"
+        )
     return column.error(
         f"{place} has {text[:40]!r} in column {column.name!r}, which is not a number", remedy
     )

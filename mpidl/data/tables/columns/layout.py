@@ -103,7 +103,8 @@ class Planner(NamedTuple):
             taken = (name == "features" and scalars) or (name == "label" and labels)
             if name in arrays and taken:
                 raise DataError(
-                    f"the column {name!r} of lists has the name of the field of other columns",
+                    f"the column {name!r} of lists has the name of the field of other columns: "
+                    "this name is reserved for the field that combines them",
                     file=self.where,
                     column=name,
                     remedy="rename it",
@@ -152,7 +153,7 @@ class Planner(NamedTuple):
         """Reject a feature of an unusable type, or with missing values that are not allowed."""
         if plan.kind not in FEATURES:
             raise DataError(
-                f"the column {name!r} is not a number, as {plan.why}",
+                f"the column {name!r} is not a number, because {plan.why}",
                 file=self.where,
                 column=name,
                 remedy="drop it, or specify its type, as in "

@@ -140,7 +140,9 @@ def make_all(
             continue
         if call.op not in converters:
             raise ConfigError(
-                f"the operation {call.op} has no counterpart", where=call.where, remedy=REMEDY
+                f"the operation {call.op} has no counterpart among mpidl's layers",
+                where=call.where,
+                remedy=REMEDY,
             )
         with call.understood():
             counterparts[call] = converters[call.op](TracedOperation(call, counterparts, users))
@@ -264,7 +266,7 @@ def _check_layers(module: Any, title: str) -> None:
     for name, submodule in module.named_modules():
         if getattr(submodule, "momentum", 0) is None:
             raise ConfigError(
-                "momentum=None has no counterpart",
+                "momentum=None has no counterpart in mpidl's batch norm",
                 where=", ".join(filter(None, (title, name))),
                 remedy="choose a momentum, or train the module in PyTorch",
             )

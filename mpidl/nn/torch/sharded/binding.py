@@ -25,7 +25,8 @@ OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has be
 
 def _change_error(where: str) -> ConfigError:
     return ConfigError(
-        "with ZeRO stage 3, a pass must not change the parameters of the module",
+        "with ZeRO stage 3, a forward or backward pass must not change the parameters of the "
+        "module",
         where=where,
         setting="sync.stage",
         remedy=STAGE_2,

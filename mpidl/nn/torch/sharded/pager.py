@@ -58,9 +58,10 @@ class _ShardedView(torch.Tensor):  # type: ignore[misc]
                 return torch.empty(args[0].shape, dtype=args[0].dtype, device="meta")
         raise ConfigError(
             f"with ZeRO stage 3, parameters have values only in forward and backward passes, but "
-            f"{name} was called on one outside of them",
+            f"{name} was called on a parameter outside of these passes",
             setting="sync.stage",
-            remedy=f"use it in forward or in the step, keep only clones of it, or {STAGE_2}",
+            remedy="use the parameter in forward or in the step, keep only clones of it, or "
+            f"{STAGE_2}",
         )
 
 

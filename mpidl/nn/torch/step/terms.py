@@ -279,7 +279,9 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
     for name, value in (result if isinstance(result, Mapping) else {LOSS: result}).items():
         if not isinstance(name, str) or not name or name in RESERVED:
             reason = f"cannot be the name of a term, which must be none of {sorted(RESERVED)}"
-            raise step_error(f"{name!r} {reason}", where, "rename the term")
+            raise step_error(
+                f"{name!r} {reason}", where, "rename the term (the named loss or metric)"
+            )
         if value is None:
             continue
         if name == LOSS:
