@@ -288,7 +288,7 @@ class Binder:
         if not isinstance(arg, np.ndarray) or arg.dtype != structs()[argument.kind] or arg.ndim:
             raise self._error(
                 f"takes a {argument.kind} as {argument.name!r}, got {type(arg).__name__}",
-                "pass the record of a geometry",
+                "pass the record of a geometry, a 0-d structured NumPy array of that type",
             )
 
     def _check_array(self, argument: Argument, dtype: np.dtype[Any], arg: Any) -> None:

@@ -157,7 +157,8 @@ def note_attempt(folder: Path, step: int) -> None:
         raise CheckpointError(
             f"the last {MOST_JOBS} jobs have ended without coming {reached}",
             file=folder.parent,
-            remedy=f"'mpidl why {folder.parent}' says why; then delete {folder / ATTEMPTS}",
+            remedy=f"'mpidl why {folder.parent}' says why; fix the cause, then delete "
+            f"{folder / ATTEMPTS}",
         )
     folder.mkdir(parents=True, exist_ok=True)
     write_file(folder / ATTEMPTS, msgspec.json.encode(Attempts(max(step, before.step), count)))

@@ -154,8 +154,8 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
         try:
             loaded = load(path)
             if loaded.meta.step != step_in_name(path):  # a former state under a newer name
-                what = f"is of step {loaded.meta.step}: it was renamed"
-                raise DamagedCheckpoint(what, file=path, remedy="name it as it was")
+                what = f"is of step {loaded.meta.step}, not the step in its name: it was renamed"
+                raise DamagedCheckpoint(what, file=path, remedy="restore the original file name")
         except (DamagedCheckpoint, NotAdmitted) as error:
             logger.status(f"WARNING: passing over {error.where}: {error.what}")
             newest_damaged = newest_damaged or path

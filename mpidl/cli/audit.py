@@ -118,7 +118,8 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
         raise DataError(
             "no audit log has a record of this file's checksum",
             file=file,
-            remedy="pass the log folder of the job that wrote it, and an unmodified file",
+            remedy="pass the log folder of the job that wrote the file, and check that the file is "
+            "unmodified",
         )
     if not args.json:
         for link in links:

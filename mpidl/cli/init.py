@@ -106,7 +106,8 @@ def _check_arguments(args: InitCommand) -> None:
     for name in map(str, filter(None, (*args.data, args.validation, args.test))):
         if is_custom_dataset(name) and not args.model:
             raise ConfigError(
-                f"a built-in model is chosen from stored samples, but {name} is a custom dataset",
+                f"choosing a built-in model requires stored samples to inspect, but {name} is a "
+                "custom dataset",
                 option="--model",
                 remedy="name your module with --model job.py:NAME, or store the samples with "
                 "'mpidl shard'",
@@ -124,7 +125,8 @@ def _write_custom(args: InitCommand) -> JsonObject:
     config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
     if args.task not in (AUTO, "custom") or args.feature or args.label or not is_custom(config):
         raise ConfigError(
-            f"--model takes a module with training_step, and no --task, --feature or --label; got "
+            "--model takes a module with training_step, and cannot be combined with --task, "
+            "--feature or --label; got "
             f"{args.model}",
             option="--model",
             remedy="for another model, run 'mpidl init' without --model, and edit [model]",

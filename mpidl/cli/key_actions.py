@@ -208,7 +208,7 @@ def rotate(args: RotateKeys) -> Result:
     if args.out is not None:
         if args.revoke:
             raise ConfigError(
-                "certificates can be revoked only on the machine of the authority",
+                "certificates can be revoked only on the machine of the certificate authority",
                 option="--revoke",
                 remedy="omit --revoke here, and run 'mpidl keys revoke' there",
             )

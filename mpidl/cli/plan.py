@@ -213,7 +213,7 @@ def _read_kinds(text: str) -> list[tuple[int, float]]:
     matches = [re.fullmatch(r"(\d{1,6})x(\d+(?:\.\d+)?)", part.strip()) for part in text.split(",")]
     groups = [(int(match[1]), float(match[2]) / 1e3) for match in matches if match]
     if len(groups) < len(matches) or not all(count and seconds for count, seconds in groups):
-        remedy = "write ranks x milliseconds, such as 8x250,4x750"
+        remedy = "write groups of ranks x milliseconds, such as 8x250,4x750"
         raise ConfigError(
             f"expected COUNTxMS groups, got {text!r}", option="--unlike", remedy=remedy
         )

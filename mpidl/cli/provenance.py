@@ -129,7 +129,7 @@ def describe_checkpoint(path: Path) -> Provenance:
         raise CheckpointError(
             "does not record the code and data that it was trained with",
             file=path,
-            remedy="train with this mpidl, or resume the run for at least one step",
+            remedy="train with this version of mpidl, or resume the run for at least one step",
         )
     dependencies = {("mpidl", job.code): None for job in meta.origins}
     dependencies |= {pair: None for job in meta.origins for pair in job.data.items()}

@@ -102,7 +102,10 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
     folder = args.data or next(iter(source.config.data.held_out.values()), None)
     where, what, remedy = str(args.checkpoint), "", ""
     if source.meta.quantized is not None:
-        what, remedy = "is quantized already", "name the run that it was made from"
+        what, remedy = (
+            "is quantized already",
+            "name the original run, from which this model was made",
+        )
     elif folder is None:
         what, remedy = (
             "the run has no test data and no validation data",

@@ -95,5 +95,5 @@ def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
             raise SecurityError(
                 f"no file is sealed for {', '.join(unknown)}, but for {', '.join(sorted(present))}",
                 file=", ".join(map(str, paths)),
-                remedy="name one of them",
+                remedy="name one of the current recipients",
             )

@@ -49,7 +49,8 @@ class WhyCommand(Command, frozen=True):
             raise DataError(
                 f"has flight records of only {len(job_folders)} job(s)",
                 file=run_folder,
-                remedy="name the folder train.output of a run; its jobs are counted back from 0",
+                remedy="name the folder train.output of a run; its jobs are counted back from 0, "
+                "the latest job",
             )
         folder = job_folders[-1 - self.job]
         flights, runs = look(folder)
@@ -89,7 +90,7 @@ def find_run(named: Path) -> Path:
     if not status.folder:
         raise DataError(
             f"{status.state.phase}{status.reason and f': {status.reason}'}; its script has left no "
-            "checkpoint, and with that no records of its ranks",
+            "checkpoint, and therefore no flight records of its ranks",
             where=f"job {status.job}",
             remedy=f"read its log: {status.log}",
         )

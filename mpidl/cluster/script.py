@@ -44,8 +44,8 @@ def check_mpirun(launcher: str, setup: Sequence[str]) -> None:
         return
     python, _, text = done.stdout.rpartition(f"{MARK}\n")[2].partition("\n")
     if done.returncode == 127:  # of Bash: there is no such command
-        what = f"jobs would not find {program!r}: this node has none after the lines of the setup"
-        remedy = f"{LOAD}; where only compute nodes have it, load it there as well"
+        what = f"jobs would not find {program!r}: this node has none after cluster.setup has run"
+        remedy = f"{LOAD}; if only compute nodes have the program, load it there as well"
         raise ConfigError(what, setting="cluster.setup", remedy=remedy)
     version = vendor.read_launcher(text)
     _check_survival(launcher, version, text)

@@ -75,7 +75,9 @@ def simulate(algorithm: Algorithm, buffers: Sequence[NDArray[Any]], op: str = "s
             raise CollectiveError(f"deadlock: these ranks wait forever: {stuck}")
     lost = {pair: len(queue) for pair, queue in mail.items() if queue}
     if lost:
-        raise CollectiveError(f"messages were never received, (from, to): count = {lost}")
+        raise CollectiveError(
+            f"messages were never received; their counts by (sender, receiver) are {lost}"
+        )
     return traffic
 
 

@@ -32,7 +32,7 @@ class Cores:
             return None
         return PlatformError(
             f"a rank may use {self.used} of the {self.allotted} cores allotted to it; "
-            "the launcher has bound it to them",
+            "the launcher has bound the rank to that subset",
             remedy="mpirun --bind-to none, or I_MPI_PIN=off for Intel MPI (mpidl divides a node's "
             "cores among its ranks); "
             "with srun, --cpus-per-task=N; in a batch script of SLURM 21.08, "

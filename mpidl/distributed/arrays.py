@@ -82,7 +82,7 @@ def as_array(given: Any) -> Any:
         return _from_dlpack(given)
     except (BufferError, RuntimeError, TypeError, ValueError, ImportError) as error:
         raise CollectiveError(
-            f"cannot reach the memory of a {type(given).__name__}: {error}",
+            f"cannot access the memory of a {type(given).__name__}: {error}",
             remedy="pass a dense array of real numbers; or work on a copy and use that: "
             "copy = numpy.array(x)",
         ) from error

@@ -126,7 +126,7 @@ class ProcessGroup:
         where = f"rank {rank()}"
         if self._freed:
             what = f"group {self.name!r} has been freed"
-            return CollectiveError(what, where=where, remedy="make a new one")
+            return CollectiveError(what, where=where, remedy="make a new group")
         return CollectiveError(
             f"this process is not in group {self.name!r} of ranks {list(self.ranks)}",
             where=where,

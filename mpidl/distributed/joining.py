@@ -39,7 +39,9 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
     everyone = world()
     if not everyone.joinable:
         raise CollectiveError(
-            "this world is not joinable", where="join", remedy="start with init(joinable=True)"
+            "this world is not joinable, which join requires",
+            where="join",
+            remedy="start with init(joinable=True)",
         )
     group = everyone.group()
     while True:
@@ -84,7 +86,8 @@ def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
     checks.operation(op, array.dtype, "")
     if array.dtype.num not in NUMBERS:
         raise CollectiveError(
-            f"all_reduce ({op}) of {array.dtype} cannot be joined",
+            f"all_reduce ({op}) of {array.dtype} cannot be joined: joinable=True does not support "
+            "this dtype",
             remedy="use a float or integer dtype",
         )
     _exchange(everyone, everyone.group(), (0, array.size, NUMBERS[array.dtype.num], OP_CODES[op]))

@@ -162,7 +162,7 @@ class Monitor(threading.Thread):
         elif late > 5 * GRACE:
             logger.error(
                 "ranks were lost, and a rank that does not answer is alone on its node, where no "
-                "other can end it\n  what to do: check the nodes, then resume with --resume"
+                "other rank can end it\n  what to do: check the nodes, then resume with --resume"
             )
             mpi.load().COMM_WORLD.Abort(1)
         elif self._comm is not None:

@@ -230,9 +230,9 @@ class Engine:
         blocks = blocks or 16 * columns
         if blocks < columns:
             raise ConfigError(
-                f"a cache of {blocks} blocks cannot hold one sequence of {self.length} tokens",
+                f"a KV cache of {blocks} blocks cannot hold one sequence of {self.length} tokens",
                 where="blocks",
-                remedy=f"use at least {columns}",
+                remedy=f"use at least {columns} blocks",
             )
         self.vocabulary = int(model.ends.output_shape[-1])
         self.pool = BlockPool(blocks, BLOCK)

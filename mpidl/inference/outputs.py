@@ -133,7 +133,7 @@ class TopClasses(Output):
     def check(self) -> None:
         classes = self.predictor.spec.target.classes or 0
         if self.predictor.spec.task != "classification":
-            raise self.error("needs a classification, a class for each sample")
+            raise self.error("needs a classification task, with one class for each sample")
         digits = re.fullmatch("[1-9][0-9]{0,8}", self.argument)
         self._count = int(self.argument) if digits else 0
         if not 1 <= self._count <= classes:
@@ -219,7 +219,9 @@ def choose_outputs(wanted: Sequence[str], predictor: Predictor) -> list[Output]:
         OUTPUTS.check(name)
         output = OUTPUTS[name](name, argument, predictor)
         if name == "top_k" and any(other.name == name for other in outputs):
-            raise output.error("is given twice, for the same arrays", "give one number of classes")
+            raise output.error(
+                "is given twice, and both would write the same arrays", "give one number of classes"
+            )
         outputs.append(output)
     return outputs
 

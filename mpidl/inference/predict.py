@@ -129,7 +129,7 @@ class Predictor:
             raise ConfigError(
                 f"cannot {action} a module with training_step: its inputs have no fixed form",
                 file=self.path,
-                remedy="use 'mpidl predict', or take the module with mpidl.load(RUN).module, or "
+                remedy="use 'mpidl predict', or get the module with mpidl.load(RUN).module, or "
                 "its weights with 'mpidl export RUN weights.safetensors'",
             )
 

@@ -195,7 +195,9 @@ def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) ->
         from mpidl.nn import Coordinates
 
         if any(isinstance(inner, Coordinates) for layer in layers for inner in layer.walk()):
-            raise ShapeError("its coordinates would be relative to the patch, not to the sample")
+            raise ShapeError(
+                "the model's coordinates would be relative to the patch, not to the sample"
+            )
         actual = model.admit(layers, shape)
     except (ValueError, ShapeError) as error:
         raise _parts_refused(config.name, shape, str(error)) from error

@@ -79,7 +79,7 @@ def open_collate(config: Config) -> Collate | None:
     if not callable(target):
         what = f"{data.collate} must be callable, but is a {type(target).__name__}"
         raise ConfigError(
-            what, setting="data.collate", remedy="name a function of a list of samples"
+            what, setting="data.collate", remedy="name a function that takes a list of samples"
         )
     return cast("Collate", target)
 

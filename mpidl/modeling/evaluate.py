@@ -114,7 +114,7 @@ class EpochAverage:
             data = b"{}" if saved is None else saved.tobytes()
             self._terms = msgspec.json.decode(data, type=dict[str, tuple[float, Rate]])
         except UNDECODABLE as error:
-            what = f"cannot read the saved terms of the epoch: {error}"
+            what = f"cannot read the saved terms (logged values) of the epoch: {error}"
             raise CheckpointError(what, remedy="use an earlier checkpoint") from error
         loss = state.take_number("loss", math.nan)
         accuracy = state.take_number("accuracy", 0.0)

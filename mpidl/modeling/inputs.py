@@ -95,7 +95,7 @@ def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:
     known = spec.fields if spec.apart and not data.legacy_inputs else {}
     if unknown := [name for name in data.exact or () if name not in known]:
         raise ConfigError(
-            f"{unknown[0]!r} must be a field that the model takes by itself",
+            f"{unknown[0]!r} must be a field that the model takes by itself, as a separate input",
             where=where,
             setting="data.exact",
             remedy=f"choose from {', '.join(known)}"

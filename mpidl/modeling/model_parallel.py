@@ -282,7 +282,7 @@ class DividedForward(Forward):
         stage = chunk * stages.size + stages.rank
         if stage == 0:
             if x is None:
-                raise BackendError("the ranks of the first stage need the samples")
+                raise BackendError("the ranks of the first pipeline stage need the samples")
             return self.samples.take_inputs(x[low:high])
         shape, number = self.samples.input_shapes[chunk], stage * len(edges) + index
         buffer = self._space.get("input", (high - low, *shape), self.model.parameters.compute_dtype)

@@ -38,7 +38,7 @@ def name_model(model: Any, folder: Path) -> Any:
     if not is_module(model):
         kind = type(model).__name__
         raise ConfigError(
-            f"model is an object of the class {kind}, and no module of PyTorch",
+            f"model is an object of the class {kind}, which is not a PyTorch module",
             where="mpidl.fit",
             remedy=f"give the class or function that makes it: model={kind}",
         )

@@ -139,12 +139,13 @@ def _check_pairs(layers: Sequence[Layer], splits: Mapping[str, Split]) -> None:
             if needs != bool(sharded_by) and (needs or not isinstance(layer, BY_CHANNEL)):
                 name = layer.name if layer is not None else "the end of the sequence"
                 raise ConfigError(
-                    f"{sharded_by} leaves its outputs divided, but {name} needs whole ones"
+                    f"{sharded_by} leaves its outputs divided, but {name} needs whole ones "
+                    "(unsharded inputs)"
                     if sharded_by
                     else f"{name} needs divided inputs, but gets whole ones",
                     where="the rules of the model (split)",
-                    remedy='after a layer with "columns" comes one with "rows", with nothing but '
-                    "activations and pooling between them",
+                    remedy='follow a layer split by "columns" with a layer split by "rows", '
+                    "with nothing but activations and pooling between them",
                     agreed=True,
                 )
             if not isinstance(layer, BY_CHANNEL):

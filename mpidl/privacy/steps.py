@@ -204,7 +204,7 @@ def check_resumed(saved: Guarantee | None, now: PrivateSteps | None, where: str)
         )
         remedy = (
             f"set privacy.noise = {before.noise!r} instead of epsilon to train for longer, and "
-            "keep the rest of the section, the batch and the data; or start a new run"
+            "keep the rest of [privacy], the batch size and the data; or start a new run"
         )
     raise ConfigError(
         f"the run to resume is {what}", where=where, remedy=remedy, agreed=True, setting="privacy"

@@ -71,7 +71,7 @@ def check_open(context: Context, channel: ChannelConfig) -> None:
     """Raise SecurityError if the settings require an encrypted channel that is not open."""
     if channel.name != OFF and context.channel == OFF:
         raise SecurityError(
-            "the settings ask for encrypted ranks, but the channel was not opened",
+            "the settings ask for encrypted messages between ranks, but the channel was not opened",
             setting="security.channel",
             remedy="call mpidl.storage.open_channel first, or set MPIDL_CHANNEL",
         )
@@ -154,7 +154,7 @@ class SecurityConfig(Section, frozen=True):
             raise place.error(
                 f"{place.name('seal_for')} names a recipient twice",
                 "seal_for",
-                remedy="name each once",
+                remedy="name each recipient once",
             )
         if self.plaintext and (self.seal_for or self.require_sealed):
             other = place.name("seal_for" if self.seal_for else "require_sealed")

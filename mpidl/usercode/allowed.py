@@ -151,9 +151,10 @@ def _find_checked(named: Code, sha256: str, guard: Guard) -> Code:
             return trained
         imports = ", or one of its imports has," if named.with_current_imports().imports else ""
         raise ConfigError(
-            f"has changed{imports} since the model was trained that names {named.name!r}",
+            f"has changed{imports} since the model was trained; the model refers to this code as "
+            f"{named.name!r}",
             file=named.path,
-            remedy=f"name the file as it was: {CODE.name}=FILE; {COPY}",
+            remedy=f"name the file as it was at training time: {CODE.name}=FILE; {COPY}",
         )
     if _agreed.get():
         return code

@@ -128,8 +128,8 @@ class OpenChoice(Choice, frozen=True):
                 where=where,
                 setting=f"{self.SECTION}.{self.KEY}",
                 file=where,
-                remedy="put back the file, of which the run has a copy in its folder 'code', or "
-                "start a new run: model.weights takes the parameters of this one (mpidl export)",
+                remedy="put back the file (the run has a copy in its folder 'code'), or "
+                "start a new run: model.weights takes the parameters of this run (mpidl export)",
                 agreed=True,
             )
 

@@ -60,7 +60,7 @@ def make_options(
         optional = parameter.default is not parameter.empty or name in known
         if name in taken or not name.isidentifier() or name.startswith("_"):
             if not optional and name in taken and taken[name]:
-                what = f"the argument {name!r} has the name of another setting of that section"
+                what = f"the argument {name!r} has the name of another setting in its TOML section"
                 raise ConfigError(what, where=where, remedy="rename it, or give it a default")
             continue
         kind = _settable(hints.get(name), parameter.default)

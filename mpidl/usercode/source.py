@@ -50,10 +50,12 @@ def write_source(thing: Callable[..., Any]) -> str:
     except Unwritable as error:
         shown = name if name.isidentifier() else "Net"
         raise ConfigError(
-            f"{name!r} cannot be written to a file, where a checkpoint would find it again: "
+            f"{name!r} cannot be written to a file automatically, and checkpoints need its source "
+            "code in a file: "
             f"{error}",
             where="mpidl.fit",
-            remedy="write it into a file of its own, such as net.py (in a notebook: %%writefile "
+            remedy="write it into a file of its own by hand, such as net.py (in a notebook: "
+            "%%writefile "
             f'net.py), and pass model="net.py:{shown}"',
         ) from None
     return definitions.text()

@@ -118,7 +118,8 @@ class Int8Ops(Launcher):
         """
         if (w.k, w.runs) != (g.taps * g.in_channels, g.runs) or (pool > 1 and g.out_size[0] > 1):
             raise ShapeError(
-                f"weights packed as {w.k} inputs in {w.runs} runs do not match this convolution",
+                f"weights packed as {w.k} inputs in {w.runs} runs (padded input ranges) do not "
+                "match this convolution",
                 where="int8_conv",
                 remedy="pack the weights with runs=g.runs, and use pooling only with 2-D images",
             )

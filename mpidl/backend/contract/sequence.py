@@ -223,6 +223,6 @@ def _row_stride(arrays: dict[str, Array], shape: tuple[int, ...]) -> int:
                 f"{name} has shape {array.shape}, strides {array.strides}; expected {shape} "
                 f"with contiguous heads and the same token stride in {', '.join(arrays)}",
                 where="attention",
-                remedy="copy it with ascontiguousarray(...)",
+                remedy="copy the array with ascontiguousarray(...)",
             )
     return next(iter(seen))

@@ -225,7 +225,7 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
             remedy = (
                 "call mpidl.torch.save_model(FOLDER, model, x, y) in the loop, after "
                 "state.restore() or training; x and y are some samples and their targets. Then "
-                "give this command FOLDER, which may be the folder of the state"
+                "give this command FOLDER, which may be the folder of the saved training state"
             )
         raise CheckpointError(
             "was saved by a custom training loop, and does not say what its model is",

@@ -63,7 +63,9 @@ def write_pieces(
         file.seek(0)
         parts = _write_blocks(path, offsets, _read_back(file, copied))
     if parts != [part for part, _ in copied]:
-        raise OSError(errno.EIO, f"the disk of {local} returns other data than were written")
+        raise OSError(
+            errno.EIO, f"the disk of {local} returns data that differ from what was written"
+        )
     return parts
 
 

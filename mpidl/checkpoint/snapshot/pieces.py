@@ -232,7 +232,7 @@ def distribute_pieces(
     error = None
     if missing:
         error = CheckpointError(
-            f"{missing} elements are in no rank's memory",
+            f"{missing} elements are in no rank's memory, so the training state cannot be restored",
             remedy="resume from the last checkpoint in a file, with --resume",
         )
     context.raise_on_all(error, "restoring from memory")

@@ -49,7 +49,7 @@ def local_disk(setting: str) -> Path | None:
     folder = node_folder(setting, "checkpoint.local")
     if not os.access(folder, os.W_OK | os.X_OK):
         raise ConfigError(
-            f"{folder} is no folder that can be written to on node {socket.gethostname()}",
+            f"{folder} is not a writable folder on node {socket.gethostname()}",
             where=f"checkpoint.local = {setting!r}",
             setting="checkpoint.local",
             file=folder,

@@ -252,7 +252,8 @@ def _read(report: Path, log: Path, job: str) -> Report:
         reason = read_reason(log) or (lines[-1] if lines else "it has written nothing")
         raise PlatformError(
             f"job {job} failed: {reason}",
-            remedy=f"its output is in {log}; if compute nodes lack Python or MPI ({sys.prefix}), "
+            remedy=f"read the job's output in {log}; if compute nodes lack Python or MPI "
+            f"({sys.prefix}), "
             "install mpidl in a folder that they share, or correct cluster.setup",
             where="",
             file=log,

@@ -40,7 +40,8 @@ def open_batches(
         with context.fail_together(f"opening {name}"):
             if Path(name).exists() and not is_dataset([Path(name)]):
                 raise DataError(
-                    "a custom step takes a stored or custom dataset, but this is a raw file or "
+                    "a model with a custom step takes a stored or custom dataset, but this is a "
+                    "raw file or "
                     "folder",
                     file=name,
                     remedy="convert it with 'mpidl shard' as the training data was, or name a "

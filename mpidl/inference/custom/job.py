@@ -85,7 +85,8 @@ class CustomPredictionJob(PredictionJob):
     def _prepare(self) -> None:
         if self.settings.join or any(self.settings.source.values()):
             raise ConfigError(
-                "a custom step takes datasets, so --join and options for raw files do not apply",
+                "a model with a custom step takes datasets, so --join and options for raw files do "
+                "not apply",
                 option="--join" if self.settings.join else "",
                 remedy="remove them",
             )

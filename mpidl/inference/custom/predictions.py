@@ -251,5 +251,5 @@ class StepPredictions:
             f"but is {actual} for the {count} sample(s) from {samples.start}",
             self._layer.title,
             "for outputs of variable size, let predict_step return a list with a tensor for each "
-            "sample; only the first axis of these may vary",
+            "sample; only the first axis of these tensors may vary",
         )

@@ -61,7 +61,7 @@ class Onnx(Exporter):
             raise ConfigError(
                 "a quantized model cannot be exported to ONNX",
                 file=predictor.path,
-                remedy="export the run that it was made from, and quantize the ONNX model",
+                remedy="export the original, unquantized run, and quantize the ONNX model",
             )
         fields = _stored_fields(predictor.config.data.folders)
         names = [field.name for field in predictor.spec.features]

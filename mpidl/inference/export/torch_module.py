@@ -93,7 +93,8 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
         ) from error
     if decision := findings.describe_decision():
         raise ConfigError(
-            f"an ONNX model would keep the outcome of one pass: {decision}",
+            "an ONNX model would keep the outcome of one traced forward pass for all inputs: "
+            f"{decision}",
             where=ACTIVITY,
             remedy=TENSOR_CODE,
         )

@@ -97,7 +97,7 @@ class RawSamples:
                 f"{', '.join(wanted.columns)}",
                 file=self._where,
                 column=lacking[0],
-                remedy="add what is missing, with the names that the training data had",
+                remedy="add the missing columns, with the names that the training data had",
             )
         shapes = {name: field.shape for name, field in self._fields.items()}
         return DataError(

@@ -132,7 +132,11 @@ class PredictionJob:
         choice = DataChoice.typed(str(paths[0]), self.settings.arguments)
         if len(paths) > 1 and (choice.is_custom or self.predictor.is_custom):
             what = f"expected one dataset, got {len(paths)}"
-            raise ConfigError(what, where="mpidl predict", remedy="predict each by itself")
+            raise ConfigError(
+                what,
+                where="mpidl predict",
+                remedy="run 'mpidl predict' separately for each dataset",
+            )
         return choice
 
     def _predict(

@@ -186,7 +186,8 @@ def layout_of(prediction: Prediction, samples: SampleSource, data: str) -> Predi
     )
     if layout.chunks * sums * 8 > SUM_BYTES:
         raise ConfigError(
-            f"the metrics have {sums:,} numbers for each of {layout.chunks:,} chunks",
+            f"the metrics have {sums:,} numbers for each of {layout.chunks:,} chunks of samples, "
+            "too many to store",
             option="--metrics",
             remedy="omit --metrics, and use 'mpidl evaluate'",
         )

@@ -126,7 +126,7 @@ class _JoinedConv(Layer):
             raise CheckpointError(
                 "a model for inference has no gradients",
                 where=f"layer {self.name}",
-                remedy="use a checkpoint of the run that it was made from",
+                remedy="use a checkpoint of the run that the inference model was made from",
             )
 
         return y, backward

@@ -83,7 +83,7 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
             rounded = host.astype(kind)
         if not np.isfinite(rounded.astype(np.float32)).all():
             raise CheckpointError(
-                f"{name} is not finite as {kind}",
+                f"{name} is not finite as {kind}, the storage dtype",
                 option="--storage",
                 remedy="choose float32 or bfloat16, or another checkpoint",
             )
@@ -154,7 +154,7 @@ def _misfit(saved: ckpt.Checkpoint) -> CheckpointError:
     return CheckpointError(
         "does not fit the model that its own settings describe",
         file=saved.path,
-        remedy="use the mpidl that wrote it",
+        remedy="use the version of mpidl that wrote this file",
     )
 
 

@@ -51,7 +51,8 @@ def check_size(path: Path, size: int) -> None:
             f"{size / 2**20:,.0f} MiB of predictions are too many for a file {path.suffix}, which "
             f"rank 0 writes alone (at most {MOST_BYTES >> 20} MiB)",
             file=path,
-            remedy=f"name a file {path.with_suffix(HDF5).name}: all ranks write it, of any size",
+            remedy=f"name a file {path.with_suffix(HDF5).name}: all ranks write that format, at "
+            "any size",
         )
 
 

@@ -106,7 +106,7 @@ class SealedStore(PredictionFile):
         plain = self._cipher.decrypt(encrypted, seal, f"{chunk} {name}") if is_whole else None
         if plain is None:
             raise DataError(
-                f"chunk {chunk} of {name!r} is not authentic",
+                f"chunk {chunk} of {name!r} is not authentic: it was damaged or modified",
                 file=self.path,
                 column=name,
                 remedy="start again with --restart",

@@ -515,7 +515,7 @@ def _lock(handle: int, path: Path) -> None:
         raise DataError(
             "another prediction writes this file now",
             file=path,
-            remedy="wait for its end, or choose another --out",
+            remedy="wait for that prediction to end, or choose another --out",
         ) from error
     except OSError:
         pass

@@ -135,7 +135,7 @@ class _LocalEvaluation:
                 if not self.is_lockstep:
                     raise
                 raise ConfigError(
-                    "step.gather cannot run in an evaluation under stage 3 of zero",
+                    "step.gather cannot run in an evaluation under stage 3 of ZeRO",
                     where=self._where,
                     setting="sync.stage",
                     remedy="set sync.stage = 2, or define a validation_step without step.gather",
@@ -174,7 +174,9 @@ class _LocalEvaluation:
             values[name] = to_number(name, result, self._where)
             if not math.isfinite(values[name]):
                 what = f"the term {name!r} must be finite, but is {values[name]}"
-                remedy = "correct its function; the last checkpoint is intact"
+                remedy = (
+                    "correct the function that computes this value; the last checkpoint is intact"
+                )
                 raise NumericsError(what, where=self._where, remedy=remedy)
         return values
 

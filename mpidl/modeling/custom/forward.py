@@ -333,10 +333,11 @@ class ForwardPasses:
         rows = gathered.rows(index)
         if not self._is_alone and not is_repeated(part, gathered.values[rows]):
             raise step_error(
-                "a repeated forward pass must give step.gather the same values, but gave others",
+                "a repeated forward pass must give step.gather the same values as the first pass, "
+                "but gave different values",
                 self._where,
-                "keep state and generators in attributes of the module, or set "
-                "train.micro_batches to the number of ranks, which repeats no pass",
+                "keep state and random number generators in attributes of the module, or set "
+                "train.micro_batches to the number of ranks, so that no pass is repeated",
             )
         values = gathered.values.to(part.device)
         if not gathered.requires_grad:

@@ -58,7 +58,8 @@ def check_standard(config: Config, model: Model) -> None:
             raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or add that method")
     if config.task.name == AUTO and defines(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
-            "a function that returns a module with training_step cannot take sizes from the data",
+            "a function that returns a module with training_step cannot take sizes from the data "
+            "(the arguments input_shape and outputs)",
             where=config.model.name,
             setting="model.name",
             remedy="replace input_shape and outputs with options of [model], or set task.name to a "

@@ -134,7 +134,7 @@ class _Divided(Wrapper, base=True):
                 f"{size} outputs cannot be divided among {group.size} ranks",
                 where=f"layer {layer.name}",
                 remedy="choose a wider layer or a smaller parallel.tensor, or remove the layer "
-                "from the rules of the model (split)",
+                "from the tensor-parallel rules of the model (split)",
                 agreed=True,
             )
         local: Any = copy.copy(layer)

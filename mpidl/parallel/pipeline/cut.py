@@ -88,9 +88,10 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
     edges = [0, *places, len(layers)]
     if len(names) != stages - 1 or any(low >= high for low, high in pairwise(edges)):
         raise ConfigError(
-            f"{', '.join(names)} do not begin the {stages - 1} stage(s) after the first",
+            f"{', '.join(names)} do not begin the {stages - 1} stage(s) after the first: each of "
+            "these pipeline stages needs the name of its first layer",
             setting="parallel.cut_at",
-            remedy=f"name {stages - 1} of these, in their order: {', '.join(known[1:])}",
+            remedy=f"name {stages - 1} of these layers, in their order: {', '.join(known[1:])}",
             agreed=True,
         )
     ranges = [range(low, high) for low, high in pairwise(edges)]

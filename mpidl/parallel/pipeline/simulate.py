@@ -127,7 +127,7 @@ def _check_complete(
     } | {Action("exchange", micro_batches - 1, chunk) for chunk in range(chunks)}
     for rank, plan in enumerate(plans):
         if len(plan) != len(whole) or set(plan) != whole:
-            raise ConfigError(f"rank {rank} does not do each pass once")
+            raise ConfigError(f"rank {rank} does not run each pass exactly once")
 
 
 # The public name

@@ -295,13 +295,13 @@ def check(log: ScannedLog, heads: SignedHeads) -> list[LogFinding]:
     if not heads.every and not heads.findings:
         problems.append(LogFinding(name, 0, "has no signed head", unfinished=True))
     if log.torn:
-        what = f"the last line is torn, {log.torn} bytes of it are ignored"
+        what = f"the last line is torn (partly written), {log.torn} bytes of it are ignored"
         problems.append(LogFinding(name, len(log.records) + 1, what, unfinished=True))
     tail = len(log.records) - signed
     if tail > 0:
         what = f"{tail} record(s) from here on are not signed"
         problems.append(LogFinding(name, signed + 1, what, unfinished=True))
     elif log.records and log.records[-1].action != CLOSED and not problems:
-        what = "has no end: the job was killed or still runs, or an old log was restored"
+        what = "has no end record: the job was killed or still runs, or an old log was restored"
         problems.append(LogFinding(name, len(log.records), what, unfinished=True))
     return problems

@@ -240,7 +240,7 @@ def _open(folder: Path, name: str) -> tuple[str, Path, int]:
     raise DataError(
         f"{MOST_STEPS} processes write logs of this name already",
         file=folder / (name + LOG),
-        remedy="run fewer steps of one job at once",
+        remedy="run fewer job steps of one job at once",
     )
 
 

@@ -177,7 +177,8 @@ def check_new() -> None:
     for path in (authority_folder() / "root.pem", site_folder() / "root.pem"):
         if path.exists():
             raise ConfigError(
-                "there is a root already; replacing it would invalidate everything it has signed",
+                "there is a root already (a root certificate); replacing it would invalidate "
+                "everything it has signed",
                 file=path,
                 remedy="set MPIDL_KEYS and MPIDL_SITE to other folders for another site",
             )
@@ -335,7 +336,9 @@ def end_former(opened: Authority, list_days: float = LIST_DAYS) -> int:
     """
     path = opened.folder / "former-root.pem"
     if not path.exists():
-        raise SecurityError("there is no former root", file=path, remedy="see 'mpidl keys show'")
+        raise SecurityError(
+            "there is no former root certificate", file=path, remedy="see 'mpidl keys show'"
+        )
     number = opened.revoke({load_certificates(path)[0].serial_number}, list_days)
     for old in (opened.site / FILE, path):
         old.unlink(missing_ok=True)

@@ -71,7 +71,10 @@ def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
         sealing: True to encrypt, False to decrypt.
     """
     if suite not in SUITES or len(secret) != KEY:
-        raise SecurityError(f"no key for {suite!r}", remedy=f"choose one of {', '.join(SUITES)}")
+        raise SecurityError(
+            f"no key for {suite!r}: the cipher suite is unknown, or the key has the wrong length",
+            remedy=f"choose one of {', '.join(SUITES)}",
+        )
     return _fastest(suite)(suite, secret, sealing)  # type: ignore[no-any-return]
 
 

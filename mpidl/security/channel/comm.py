@@ -68,7 +68,7 @@ class SecureComm(Protected):
         raise SecurityError(
             f"there is no encrypted {name} between ranks",
             setting="security.channel",
-            remedy="use mpidl.collectives, or turn the channel off",
+            remedy="use mpidl.collectives, or turn the encrypted channel off",
         )
 
     # --- properties ---

@@ -47,7 +47,8 @@ def load_credentials(named: str = "") -> Credentials:
     named = named or JOB_CERTIFICATE.value
     if not named:
         raise SecurityError(
-            "encrypted ranks need a certificate of the job, but none is configured",
+            "encrypted messages between ranks need a certificate of the job, but none is "
+            "configured",
             setting="security.channel.certificate",
             remedy=f"make one with 'mpidl keys issue --job', and set {JOB_CERTIFICATE.name} to its "
             "folder",
@@ -120,7 +121,8 @@ class EncryptedRanks:
         if context.channel != "off":
             if scope == "all" != context.channel:
                 raise SecurityError(
-                    f"the ranks are encrypted between nodes only ({CHANNEL.name}), but the "
+                    f"messages of the ranks are encrypted between nodes only ({CHANNEL.name}), but "
+                    "the "
                     'settings ask for scope = "all"',
                     setting="security.channel.scope",
                     remedy=f"set {CHANNEL.name}=all",
@@ -151,4 +153,6 @@ class EncryptedRanks:
         signatures = objects.allgather(comm, signature, bytes, limit=2 * SIGNATURE)
         with context.fail_together("authenticating the other ranks"):
             return handshake.finish(signatures)
-        raise AssertionError("fail_together has raised")
+        raise AssertionError(
+            "unreachable: fail_together must raise an error if the handshake fails"
+        )

@@ -138,7 +138,7 @@ def check_wanted(wanted: CertificateTemplate) -> None:
     if not timedelta(0) < wanted.lifetime <= rules.longest:
         raise ConfigError(
             f"{wanted.name}: {wanted.lifetime} is not a valid lifetime for a {kind} certificate",
-            remedy=f"choose one of at most {rules.longest.days} days",
+            remedy=f"choose a lifetime of at most {rules.longest.days} days",
         )
     wrong = sorted(set(wanted.purposes) - rules.purposes)
     if wrong or (not wanted.purposes and kind != "site"):

@@ -168,7 +168,11 @@ def ask_passphrase(what: str, *, new: bool = False) -> bytes:
     elif sys.stdin is not None and sys.stdin.isatty():
         passphrase = getpass.getpass(f"passphrase of {what}: ").encode()
         if new and getpass.getpass("repeat the passphrase: ").encode() != passphrase:
-            raise SecurityError("the two entries differ", where="passphrase", remedy="start again")
+            raise SecurityError(
+                "the two entries differ: the same passphrase must be typed twice",
+                where="passphrase",
+                remedy="start again",
+            )
     else:
         raise SecurityError(
             f"the passphrase of {what} cannot be prompted for: there is no terminal",
@@ -229,7 +233,8 @@ def load_key(path: Path, passphrase: bytes | None = None) -> PrivateKey:
         raise SecurityError(
             "the passphrase is wrong, or the file is damaged",
             file=path,
-            remedy="type it again; a forgotten one cannot be recovered: 'mpidl keys issue' makes "
+            remedy="type it again; a forgotten passphrase cannot be recovered: 'mpidl keys issue' "
+            "makes "
             "new keys",
         )
     return key

@@ -140,7 +140,8 @@ def check_name(site: str, kind: Kind, name: str = "", submitter: str = "") -> Na
         words = [word for word in (site, name, submitter) if word]
         raise ConfigError(
             f"{kind} {' '.join(repr(word[:80]) for word in words)}: not a valid name",
-            remedy="use 1 to 64 lowercase letters, digits, '.', '-', '_'; first and last a letter "
+            remedy="use 1 to 64 lowercase letters, digits, '.', '-', '_'; begin and end with a "
+            "letter "
             "or "
             "digit, no two dots in a row",
         )

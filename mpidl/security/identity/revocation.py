@@ -166,7 +166,8 @@ class Seen:
         """
         if number < self._known(what):
             raise SecurityError(
-                f"was rolled back: it has number {number}, and {self._known(what)} was seen before",
+                f"was rolled back: it has number {number}, but the later number "
+                f"{self._known(what)} was seen before",
                 file=where,
                 remedy="find out who put the old file there, and fetch the newest one",
             )

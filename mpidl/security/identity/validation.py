@@ -74,7 +74,7 @@ def check_path(
     """
     if not 1 <= len(chain) <= MOST_CERTIFICATES:
         raise SecurityError(
-            f"has {len(chain)} certificates",
+            f"has {len(chain)} certificates, which is too few or too many",
             where="chain of certificates",
             remedy=REISSUE,
         )

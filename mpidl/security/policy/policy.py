@@ -302,8 +302,12 @@ def check_right(right: str, has_object: bool) -> Right:
         raise ConfigError(f"there is no right {right[:80]!r}", remedy=nearest(right, RIGHTS))
     if has_object != (known in OBJECTS):
         what = OBJECTS.get(known, "data")
-        lacks = f"needs the name of one of the {what}" if known in OBJECTS else "has no object"
-        raise ConfigError(f"the right {known!r} {lacks}", remedy=DOCUMENTS)
+        lacks = (
+            f"needs the name of one of the {what}"
+            if known in OBJECTS
+            else "has no object, so it takes no dataset or model name"
+        )
+        raise ConfigError(f"the access right {known!r} {lacks}", remedy=DOCUMENTS)
     return known
 
 

@@ -139,7 +139,7 @@ class SealingKey:
         count = len({recipient.key for recipient in recipients})
         if not 0 < count <= MOST_RECIPIENTS or count < len(recipients):
             what = f"a file must have 1 to {MOST_RECIPIENTS} different recipients, got"
-            raise SecurityError(f"{what} {len(recipients)}", remedy="name each once")
+            raise SecurityError(f"{what} {len(recipients)}", remedy="name each recipient once")
         key, suite = secrets.token_bytes(32), _suite()
         public = crypto("asymmetric.x25519").X25519PublicKey.from_public_bytes
         wrapped = tuple(
@@ -311,7 +311,7 @@ class Keyring:
                 f"the header has recipient change {header.generation - 1}, but you have made "
                 f"change {known - 1}: an earlier header was put back",
                 file=where,
-                remedy="find out who did; re-wrap the file with --new-key",
+                remedy="find out who put the earlier header back; re-wrap the file with --new-key",
             )
 
     def remember_generation(self, header: Header, path: Path) -> None:

@@ -117,7 +117,7 @@ class Envelope:
             material, dsse = bundle.verificationMaterial, bundle.dsseEnvelope
             key, chain = material.publicKey, material.x509CertificateChain
             if (key is None) == (chain is None):
-                raise ValueError("one of publicKey and x509CertificateChain")
+                raise ValueError("expected exactly one of publicKey and x509CertificateChain")
             return Envelope(
                 _from_base64(dsse.payload),
                 dsse.payloadType,
@@ -140,7 +140,7 @@ def encode_for_signing(payload: bytes, payload_type: str) -> bytes:
 def _once(pairs: list[tuple[str, Any]]) -> None:
     """Reject duplicate JSON keys, because parsers disagree on which value wins."""
     if len({name for name, _ in pairs}) < len(pairs):
-        raise ValueError("a name comes twice")
+        raise ValueError("a JSON key occurs twice")
 
 
 def _to_base64(data: bytes) -> str:
@@ -152,7 +152,7 @@ def _from_base64(text: str) -> bytes:
     try:
         data = base64.b64decode(text, validate=True)
     except binascii.Error as error:
-        raise ValueError("base64") from error
+        raise ValueError("invalid base64") from error
     if _to_base64(data) != text:
         raise ValueError("base64 that is not canonical")
     return data

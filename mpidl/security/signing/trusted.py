@@ -76,7 +76,7 @@ class TrustedSigners:
                 if b"BEGIN PUBLIC KEY" in raw:
                     key = load_pem_public_key(raw)
                     if not is_supported(key):
-                        raise ValueError("kind of key")
+                        raise ValueError("unsupported kind of key")
                     assert isinstance(key, PublicKey)
                     keys[key_hint(key)] = key
                 elif b"BEGIN X509 CRL" in raw:
@@ -224,6 +224,6 @@ def _revoked(
         raise SecurityError(
             "no trusted root has signed this revocation list",
             file=path,
-            remedy="name the root's certificate before it, or get the list again",
+            remedy="name the root's certificate before the list, or get the list again",
         )
     return [(crl.issuer, entry.serial_number) for entry in crl]

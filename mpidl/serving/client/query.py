@@ -144,7 +144,7 @@ def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
     lengths = {name: len(array) for name, array in inputs.items()}
     if len(set(lengths.values())) > 1:
         what = f"the inputs have different numbers of samples: {lengths}"
-        raise DataError(what, file=path, remedy="save the same number of samples of each")
+        raise DataError(what, file=path, remedy="save the same number of samples of each input")
     if not all(lengths.values()):
         raise DataError("has no samples", file=path, remedy="check the file")
     return inputs
@@ -331,4 +331,4 @@ def _infer(
             if shape != (rows, *spec.shape):
                 raise client.malformed(f"the output {spec.name!r} has the shape {shape}")
         return outputs
-    raise AssertionError("there is at least one attempt")
+    raise AssertionError("unreachable: there is at least one attempt")

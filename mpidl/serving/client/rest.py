@@ -255,7 +255,8 @@ class Client:
             raise PlatformError(
                 f"no server answers: {error or type(error).__name__}",
                 where=self.where,
-                remedy="check that it still runs (squeue); one that was killed leaves its "
+                remedy="check that the server still runs (squeue); a server that was killed leaves "
+                "its "
                 "endpoint.json behind. Start it again, or wait for it with --wait",
             ) from error
         if len(text) > MOST_ANSWER:

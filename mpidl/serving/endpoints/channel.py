@@ -237,7 +237,8 @@ def _malformed(path: Path, error: Exception) -> DataError:
     return DataError(
         f"cannot be read: {error}",
         where=path.name,
-        remedy="save the inputs by name with numpy.savez under another name, then rename the file",
+        remedy="save the inputs by name with numpy.savez under a temporary file name, then rename "
+        "the file",
         file=path,
     )
 

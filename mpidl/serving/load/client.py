@@ -132,7 +132,7 @@ def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, N
         dtype = check_datatype(spec.name, spec.datatype)
         if dtype.kind not in "fiu":
             raise ConfigError(
-                f"input {spec.name[:80]!r} is {spec.datatype}",
+                f"input {spec.name[:80]!r} is {spec.datatype}, which the benchmark cannot generate",
                 where=where,
                 remedy="measure a model whose inputs are numbers",
                 column=spec.name[:80],

@@ -183,7 +183,7 @@ def unpack(message: Buffer) -> tuple[Head, Buffer]:
         raise MpidlError(f"a message of {message.size} bytes is too short for a header")
     head = Head(*_HEAD.unpack_from(message.data))
     if head.kind not in Kind._value2member_map_ or head.size != message.size - HEAD:
-        raise MpidlError(f"a message of {message.size} bytes has an impossible head {head}")
+        raise MpidlError(f"a message of {message.size} bytes has an impossible header {head}")
     return head, message[HEAD:]
 
 
@@ -202,7 +202,9 @@ def split(body: Buffer, specs: Sequence[TensorSpec], rows: int) -> list[NDArray[
         MpidlError: The body's size does not match the specs.
     """
     if body.size != rows * sum(spec.row_bytes for spec in specs):
-        raise MpidlError(f"a message of {rows} samples has {body.size} bytes")
+        raise MpidlError(
+            f"a message of {rows} samples has {body.size} bytes, which is not the expected size"
+        )
     arrays, place = [], 0
     for spec in specs:
         size = rows * spec.row_bytes

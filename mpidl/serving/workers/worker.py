@@ -265,7 +265,8 @@ class ServedModel:
             array = np.asarray(columns[spec.name], spec.dtype)
             if array.shape[1:] != spec.shape:
                 raise DataError(
-                    f"the output {spec.name!r} has the shape {array.shape}", column=spec.name
+                    f"the output {spec.name!r} has the shape {array.shape}, not its declared shape",
+                    column=spec.name,
                 )
             if array.dtype.kind == "f":
                 _check_finite(spec.name, array)

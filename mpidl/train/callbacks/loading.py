@@ -134,7 +134,7 @@ def _check_hooks(name: str, callback: Any) -> None:
         is_similar = key.startswith("on_") or f"on_{key}" in HOOKS
         is_similar |= bool(difflib.get_close_matches(key, known, 1, 0.85))
         if is_similar and inspect.isroutine(inspect.getattr_static(callback, key, None)):
-            remedy = f"{nearest(key, known)}; start the name of a helper with an underscore"
+            remedy = f"{nearest(key, known)}; start the name of a helper method with an underscore"
             raise _invalid(name, f"{key} is not a hook", remedy)
     hooks = [hook for hook in HOOKS if hasattr(callback, hook)]
     if not hooks:

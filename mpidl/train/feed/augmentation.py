@@ -74,7 +74,8 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
     apart = inputs.scalar is None
     if "jitter" in chosen and apart:
         raise ConfigError(
-            "augment.jitter compares channels, but each has a normalization of its own",
+            "augment.jitter mixes channels, so they need a common normalization, but each has a "
+            "normalization of its own",
             setting="augment.jitter",
             remedy='set data.normalize = "field"',
         )
@@ -88,7 +89,8 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
     ):
         if getattr(options, key) and separate:
             raise ConfigError(
-                f"augment.rotate.{key} turns components of vectors, but each channel has a "
+                f"augment.rotate.{key} turns components of vectors, which mixes channels, but each "
+                "channel has a "
                 "normalization of its own",
                 setting=f"augment.rotate.{key}",
                 remedy=remedy,

@@ -81,9 +81,9 @@ class Teacher:
             values = saved.buffers.get(name, np.empty(0))
             if values.shape != array.shape or values.dtype not in (array.dtype, np.float32):
                 raise CheckpointError(
-                    "does not fit its own model",
+                    "does not fit its own model, which its saved settings describe",
                     file=saved.path,
-                    remedy="use the mpidl that wrote it",
+                    remedy="use the version of mpidl that wrote this file",
                 )
             array[...] = self.ops.to_device(values)
             digests.append(compute_digest(values))
@@ -104,9 +104,10 @@ class Teacher:
             ):
                 raise ConfigError(
                     f"the teacher has learned from {reader.place} without differential privacy, "
-                    "and would pass on what it knows of single samples",
+                    "so distillation could leak information about individual samples",
                     setting=SETTING,
-                    remedy="choose a teacher of other data, or one with the section [privacy]",
+                    remedy="choose a teacher that was trained on other data, or with the section "
+                    "[privacy]",
                 )
 
     def teach(

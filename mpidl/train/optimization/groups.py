@@ -31,7 +31,8 @@ def assign_groups(config: OptimConfig, parameters: FlatParameters) -> list[Param
             raise ConfigError(
                 f"group {number} is empty: earlier groups match all of {list(patterns)}",
                 setting=SETTING,
-                remedy="list it before them: a parameter belongs to the first group that matches",
+                remedy="list this group before the earlier groups: a parameter belongs to the "
+                "first group that matches",
             )
         logger.info(f"parameter group {number}: {list_names(names)}")
         groups.append(ParameterGroup(frozenset(names), lr / config.lr, options))

@@ -196,7 +196,7 @@ class Restorer:
     def _check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
         """Reject a checkpoint of a different run. All ranks reach the same result."""
         if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
-            what = "other parameters are frozen than in the run to resume"
+            what = "the set of frozen parameters differs from that of the run to resume"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
             raise _mismatch(what, "model.frozen", where, remedy)
         self._check_dataset(meta, where)
@@ -234,7 +234,8 @@ class Restorer:
                 "checkpoint was written"
             )
             remedy = (
-                "the order of the data depends on its length: restore the dataset, or start a new "
+                "the order of the data depends on the number of samples: restore the dataset, or "
+                "start a new "
                 f'run in another train.output with model.weights = "{self.config.train.output}"'
             )
             raise _mismatch(what, "data.train", where, remedy)

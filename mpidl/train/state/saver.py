@@ -159,7 +159,7 @@ class Saver:
         protection = choose_protection(self.config.security.seal_for, self.context, stored=True)
         if protection and self.config.checkpoint.memory_steps:
             raise ConfigError(
-                "an input is encrypted, but a state in node memory would not be",
+                "an input is encrypted, but a checkpoint in node memory would not be encrypted",
                 setting="checkpoint.memory_steps",
                 remedy="remove checkpoint.memory_steps, or set security.plaintext = true",
                 agreed=True,

@@ -103,7 +103,7 @@ class AllReduce(SynchronousStrategy):
             raise ConfigError(
                 "the gradient noise scale cannot be measured with model parallelism ([parallel])",
                 setting="sync.noise_scale",
-                remedy="measure it in a run without that section",
+                remedy="measure it in a run without the section [parallel]",
             )
         other = "noise_scale" if options.noise_scale else "compression"
         if options.masked and (options.noise_scale or options.compression.name != "none"):

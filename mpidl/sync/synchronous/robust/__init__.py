@@ -185,7 +185,7 @@ class Robust(SynchronousStrategy):
                 f"{options.aggregate} of {run.ranks} rank(s) tolerates {most} faulty rank(s), not "
                 f"{options.tolerate}",
                 setting="sync.tolerate",
-                remedy="use more ranks, tolerate fewer, or another aggregate",
+                remedy="use more ranks, lower sync.tolerate, or choose another aggregate",
             )
 
     def __init__(

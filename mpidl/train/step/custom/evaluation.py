@@ -77,7 +77,7 @@ class StepEvaluator(Evaluator):
         names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
         for setting, name in self.needed.items():
             if name not in names:
-                remedy = f"return it under the key {name!r}, or set {setting}"
+                remedy = f"return the value under the key {name!r}, or set {setting}"
                 raise ConfigError(
                     f"{setting} needs the term {name!r}, but the validation step "
                     "(validation_step, or else training_step) returns "
