@@ -36,7 +36,7 @@ def test_ranks_train_as_one_rank_does(context, folder, job):
     if context.size == 3:  # the micro-batches, and so the seeds of the collate method, differ
         assert len(set(context.allgather_object(loss, float))) == 1
         return
-    assert loss == (pytest.approx(expected_loss) if job == "built-in" else expected_loss)
+    assert loss == (expected_loss if job == "step" else pytest.approx(expected_loss))
     if job != "zero":
         np.testing.assert_array_equal(values, expected_values)
 
