@@ -86,7 +86,8 @@ def pages() -> dict[Path, str]:
     for page, (title, _) in PAGES.items():
         if page == "torch" and not HAS_TORCH:
             continue
-        blocks = [f"# {title}", "<!-- Generated from docstrings by scripts/document.py -->"]
+        header = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
+        blocks = [f"# {title}", header]
         for package in packages_of(page):
             blocks += [f"## `{package}`", *markdown(load(package).__doc__)]
             for name in public_names()[package]:

@@ -24,7 +24,7 @@ from pathlib import Path
 from tests.paths import ROOT
 
 PACKAGE = ROOT / "mpidl"
-FORMER = re.compile(r"mpidl\.(former|migrations)\b|.*\.former$")
+FORMER = re.compile(r"mpidl\.(compat|migrations)\b|.*\.former$")
 LISTS = ("0.1.0", "0.2.0", "present")
 
 
