@@ -2,8 +2,8 @@
 # test.sh [--tier quick|rest] SECTION...: run sections of the tests; by default, both tiers.
 #
 # Sections start in the given order, two at a time, and print their output when they end. The
-# summary gives the time and result of each, and what was skipped and why. With CI=true a missing
-# dependency is a failure. SEED=N runs the tests in a random order.
+# summary gives the time and result of each, what was skipped and why, and the failed tests. With
+# CI=true a missing dependency is a failure. SEED=N runs the tests in a random order.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tier=both
@@ -137,6 +137,11 @@ list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reaso
         awk -F '\t' '{ n[$2] += $1 } END { for (r in n) printf "%6d  %s\n", n[r], r }' | sort -rn
 }
 
+list_failures() {  # print pytest's summary line for each failed test, and mypy's errors
+    find "$logs" -name '*.log' -exec grep -ahE '^(FAILED|ERROR) |^[^ ]+\.py:[0-9]+: error:' {} + |
+        tr -d '\000' | sort -u | cut -c1-300
+}
+
 [ $# != 0 ] || { sed -n '2s/^# /usage: /p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 # Before any section starts, so that all of them find the same packages
 [[ " $* " != *" peer "* ]] || scripts/setup.sh peers
@@ -151,5 +156,9 @@ list_skips | grep . || echo "  none"
 printf '\n=== sections (%d s in total)\n' "$SECONDS"
 cat "$logs/results" "$logs/missing"
 failed=$(cat "$logs/results" "$logs/missing" | grep -c ' FAILED ')
-if [ "$failed" != 0 ]; then printf '\n%s section(s) failed\n' "$failed"; exit 1; fi
+if [ "$failed" != 0 ]; then
+    printf '\n%s section(s) failed\n' "$failed"
+    list_failures | head -n 12
+    exit 1
+fi
 printf '\nall sections%s passed\n' "$([ ! -s "$logs/missing" ] || echo ' that could run')"
