@@ -100,7 +100,7 @@ GPU_AWARE = Variable(
 GPU_TRIALS = Variable(
     "MPIDL_GPU_TRIALS",
     "on",
-    "`off`: skip the GPU kernel self-test, which otherwise runs once per machine and version",
+    "`off`: skip the GPU kernel self-test, which otherwise runs once per GPU model and version",
     ("on", "off"),
 )
 NCCL = Variable(

@@ -87,12 +87,18 @@ __device__ inline void multiply_stage(Sums &sums, const Pack *left, const Pack *
 #pragma unroll
                 for (int k = 0; k < 2; k++) {
                     const unsigned main[2] = {b.main[k * 2], b.main[k * 2 + 1]};
-                    if (EXACT) {
-                        const unsigned rest[2] = {b.rest[k * 2], b.rest[k * 2 + 1]};
-                        mma(sums.v[i][j + k], a[i].rest, main, REAL());
-                        mma(sums.v[i][j + k], a[i].main, rest, REAL());
+                    if (!EXACT) {
+                        mma(sums.v[i][j + k], a[i].main, main, REAL());
+                        continue;
                     }
-                    mma(sums.v[i][j + k], a[i].main, main, REAL());
+                    // Tensor cores truncate their sums, and that bias would grow with the depth.
+                    // So each product starts from zero and is added with ordinary rounding.
+                    const unsigned rest[2] = {b.rest[k * 2], b.rest[k * 2 + 1]};
+                    float product[4] = {};
+                    mma(product, a[i].rest, main, REAL());
+                    mma(product, a[i].main, rest, REAL());
+                    mma(product, a[i].main, main, REAL());
+                    for (int at = 0; at < 4; at++) sums.v[i][j + k][at] += product[at];
                 }
         }
     }

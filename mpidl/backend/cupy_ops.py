@@ -92,6 +92,12 @@ class CupyOps(
         other.tf32, other._products = True, make_products(tf32=True)
         return other
 
+    def with_launcher(self, launcher: KernelLauncher) -> CupyOps:
+        """Return a copy of this backend that launches its kernels with `launcher`."""
+        other = copy(self)
+        other._launcher = launcher
+        return other
+
     def launch(self, name: str, *args: Any) -> None:
         launch_passes = _MULTI_PASS.get(name)
         if launch_passes is None:

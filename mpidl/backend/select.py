@@ -258,22 +258,41 @@ def choose(name: str, local_rank: int = 0) -> ChosenBackend:
 
 def _try_gpu(local_rank: int) -> ChosenBackend:
     """Select a backend from the GPU's self-test results, running the self-test if needed."""
-    from cupy.cuda import runtime
+    from cupy.cuda import Device, runtime
 
     from mpidl.backend.cuda.checks.ways import take_ways
 
     if environment.GPU_TRIALS.value == "off":
         return ChosenBackend("cupy")
-    from mpidl.backend.cuda.checks.prove import prove
+    from mpidl.backend.cuda.checks.prove import ExclusiveGpuError, prove
 
     device = local_rank % int(runtime.getDeviceCount())
-    verdict = prove(device)
+    try:
+        verdict = prove(device)
+    except ExclusiveGpuError:
+        verdict = None
+    Device(device).synchronize()  # raises if another process has the GPU, or its memory is full
+    if verdict is None:
+        return _skip_self_test(device)
     if verdict.problem:
         remedy = "run 'mpidl doctor --gpu', or set MPIDL_GPU_TRIALS=off to use the GPU anyway"
         problem = f"GPU {device} cannot be used: {verdict.problem}"
         return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
     take_ways(device, verdict.unused)
     return ChosenBackend("cupy", unused=verdict.unused)
+
+
+def _skip_self_test(device: int) -> ChosenBackend:
+    """Use a GPU in exclusive mode that this process has opened, without its fast paths."""
+    from mpidl.backend.cuda.checks.ways import WAYS, take_ways
+
+    reason = (
+        "the self-test cannot run, because this program has already opened the GPU in exclusive "
+        "mode; run 'mpidl doctor --gpu' once on such a node"
+    )
+    unused = dict.fromkeys(WAYS, reason)
+    take_ways(device, unused)
+    return ChosenBackend("cupy", unused=unused)
 
 
 def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
@@ -327,8 +346,9 @@ def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
         )
     if speaks:
         _report_cpu(choice)
-    for way, reason in choice.unused.items() if speaks else ():
-        logger.notice(f"the GPU is used without {way}: {reason}")
+        for reason in dict.fromkeys(choice.unused.values()):
+            ways = ", ".join(way for way in choice.unused if choice.unused[way] == reason)
+            logger.notice(f"the GPU is used without {ways}: {reason}")
     return choice.backend
 
 

@@ -191,23 +191,13 @@ def _connect(group: Any) -> tuple[DeviceCollectives | None, str]:
     communicator, problem = nccl.connect(group.comm, group.world)
     if communicator is None:
         return None, problem
-    collectives = DeviceCollectives(communicator)
-    if not objects.smallest(group.comm, int(_passes_self_test(collectives))):
-        communicator.release()
-        return None, "a first sum by NCCL was wrong"
-    return collectives, f"NCCL {ranks[0].version} over {group.size} GPUs"
+    return DeviceCollectives(communicator), f"NCCL {ranks[0].version} over {group.size} GPUs"
 
 
 def _examine() -> nccl.Examined:
     if NCCL.value == "0":
         return nccl.Examined(f"{NCCL.name}=0")
     try:
-        import cupy
-
-        from mpidl.backend.cuda.checks.ways import ways_of
-
-        if not ways_of(int(cupy.cuda.Device().id))["nccl"]:
-            return nccl.Examined("the NCCL self-test failed: run mpidl doctor --gpu")
         return nccl.examine()
     except Exception as error:  # a library that does not fit, a GPU that does not answer
         return nccl.Examined(f"NCCL cannot be used: {error or type(error).__name__}")
@@ -225,18 +215,6 @@ def _obstacle(ranks: list[nccl.Examined], nodes: tuple[int, ...]) -> str:
         if other != rank:
             return f"ranks {other} and {rank} share a GPU, which NCCL rejects: use one rank per GPU"
     return ""
-
-
-def _passes_self_test(collectives: DeviceCollectives) -> bool:
-    """Run an all-reduce with a known result, and return whether the result is correct.
-
-    This also makes NCCL connect the GPUs before any CUDA graph is captured.
-    """
-    import cupy
-
-    values = cupy.full(collectives.size, collectives.rank + 1.0, np.float32)
-    collectives.run("all_reduce", values, "sum")
-    return bool((values.get() == collectives.size * (collectives.size + 1) / 2).all())
 
 
 def reads_devices(group: Any) -> bool:

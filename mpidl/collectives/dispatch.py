@@ -100,6 +100,7 @@ def choose(
 
 BY_NCCL = ("auto", "nccl")  # algorithms
 NAP = 5e-5  # interval in seconds for polling a CUDA event
+NOT_READY = 600  # cudaErrorNotReady
 
 
 def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> Algorithm:
@@ -200,11 +201,14 @@ def run_by_nccl(
 
 def _wait_or_raise(event: Any) -> None:
     """Wait for `event`, and raise if a rank fails, since the result is then undefined."""
+    from cupy.cuda import runtime
+
     before = losses.count()
-    while not event.done:
+    while runtime.eventQuery(event.ptr) == NOT_READY:  # `event.done` stays False after a GPU fault
         if losses.happened(before):
             raise losses.error()
         time.sleep(NAP)
+    event.synchronize()  # raises the fault
     if losses.happened(before):
         raise losses.error()
 

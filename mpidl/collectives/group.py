@@ -114,8 +114,6 @@ class Group(Activity):
         protected: Whether messages are encrypted, which disables native MPI reductions.
         requests: `MPI.Request`, or its equivalent for an encrypted communicator.
         route: Transport for device arrays, or None until the first device collective.
-        stream_ordered: Whether device collectives are enqueued on a CUDA stream and can be
-            graph-captured.
         mixed: Whether only some of the ranks use a GPU.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
         plan: Cache of this rank's rounds by algorithm and length.
@@ -128,7 +126,7 @@ class Group(Activity):
             self._connect(comm)
         self.route: Route | None = None
         self._aware: bool | None = None
-        self.stream_ordered = self.size == 1
+        self._is_queued = False  # whether device collectives return before they are complete
         self.guard = GUARD.value
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
@@ -179,8 +177,17 @@ class Group(Activity):
             if (collectives := self.route.by_nccl) is not None:
                 self.comms.append(collectives.communicator)  # revoked with the others
                 self.queue = DeviceQueue(collectives.communicator.problem)
-                self.stream_ordered = not losses.survivable()
+                self._is_queued = not losses.survivable()
         return self.route
+
+    @property
+    def stream_ordered(self) -> bool:
+        """Whether device collectives are only enqueued on a stream, so a graph can capture them.
+
+        With the guard on, each call also waits for the other ranks on the host. A rank that replays
+        a graph would skip that wait, and a rank that captures again would then hang.
+        """
+        return self.size == 1 or (self._is_queued and self.guard != "on")
 
     @property
     def gpu_aware(self) -> bool:

@@ -36,6 +36,7 @@ mpidl.backend.contract.pointwise mpidl.backend.contract.basic
 mpidl.backend.cuda.batch_norm mpidl.backend.cuda.normalization
 mpidl.backend.cuda.checks.problems mpidl.backend.select
 mpidl.backend.cuda.group_norm mpidl.backend.cuda.normalization
+mpidl.backend.cuda.links mpidl.comm.device.nccl
 mpidl.backend.cuda.numbers mpidl.backend.cuda.staging
 mpidl.backend.cuda.products mpidl.backend.cuda.matmul
 mpidl.backend.cuda.products.cublas mpidl.backend.cuda.matmul.gemm

@@ -70,8 +70,10 @@ class RunInfo:
         """Return whether results are bitwise identical to a single-rank run.
 
         This requires a rank count that is a power of two and divides the number of micro-batches.
+        On GPUs it is False, so that gradients use NCCL's all-reduce, whose order is not fixed.
         """
-        return self.ranks & (self.ranks - 1) == 0 and self.micro_batches % max(self.ranks, 1) == 0
+        divides = self.micro_batches % max(self.ranks, 1) == 0
+        return self.host_memory and divides and self.ranks & (self.ranks - 1) == 0
 
 
 @with_former_names

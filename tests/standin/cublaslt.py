@@ -242,6 +242,7 @@ class _Problem:
         _require(all(layout.get(4) >= layout.get(2) for layout in self.layouts))
         self._check_stack()
         _require(self.epilogue in EPILOGUES)
+        assert k > 1 or not self.epilogue & (DRELU | DGELU | SUMS_OF_A), "illegal memory access"
         if self.epilogue != 1:
             _require(self.exact == np.float32, NOT_SUPPORTED)
             _require(not self._has_vector() or self.product.get(8))

@@ -8,6 +8,7 @@ CAPTURE_UNJOINED, CAPTURE_ISOLATION, CAPTURE_IMPLICIT, CAPTURED_EVENT = 904, 905
 _MEANING = {
     INVALID_VALUE: "cudaErrorInvalidValue: invalid argument",
     OUT_OF_MEMORY: "cudaErrorMemoryAllocation: out of memory",
+    46: "cudaErrorDevicesUnavailable: CUDA-capable device(s) is/are busy or unavailable",
     INVALID_DEVICE: "cudaErrorInvalidDevice: invalid device ordinal",
     INVALID_HANDLE: "cudaErrorInvalidResourceHandle: invalid resource handle",
     CAPTURE_UNSUPPORTED: "cudaErrorStreamCaptureUnsupported: operation not permitted when stream "

@@ -352,6 +352,13 @@ struct Fragments {
 };
 typedef float Four __attribute__((vector_size(16), may_alias));
 
+// a + b rounded toward zero, which is how tensor cores add to their accumulator.
+static float add_truncating(float a, float b) {
+    const double exact = (double)a + b;
+    const float sum = (float)exact;
+    return __builtin_fabs(sum) > __builtin_fabs(exact) ? __builtin_nextafterf(sum, 0) : sum;
+}
+
 // d + a b of the warp whose fragments are in `shared`, each element in the order of k.
 template <int K, int run>
 static void multiply_warp(float (&d)[16][8], const char (*shared)[64]) {
@@ -363,16 +370,16 @@ static void multiply_warp(float (&d)[16][8], const char (*shared)[64]) {
     const auto right = (const Four(*)[2])b;
     for (int row = 0; row < 16; row++) {
         const Fragments *const own = lanes + row % 8 * 4;
-        for (int i = 0; i < 8; i++) d[row][i] = own[i / 2].d[row / 8 * 2 + i % 2];
-        Four low = *(const Four *)d[row], high = *(const Four *)(d[row] + 4);
+        Four low = {}, high = {};
 #pragma GCC unroll 16
         for (int k = 0; k < K; k++) {
             const float left = own[k / run % 4].a[(k / (4 * run) * 2 + row / 8) * run + k % run];
             low += left * right[k][0];
             high += left * right[k][1];
         }
-        *(Four *)d[row] = low;
-        *(Four *)(d[row] + 4) = high;
+        for (int i = 0; i < 8; i++)
+            d[row][i] =
+                add_truncating(own[i / 2].d[row / 8 * 2 + i % 2], (i < 4 ? low : high)[i % 4]);
     }
 }
 

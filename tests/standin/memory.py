@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, insort
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 
 from tests.standin import device
 from tests.standin.counters import counters
+from tests.standin.errors import OUT_OF_MEMORY, CUDARuntimeError
 from tests.standin.settings import settings
 
 UNIT = 512  # bytes that an allocation is rounded to
@@ -30,6 +32,14 @@ class OutOfMemoryError(MemoryError):
 def taken(number: int) -> int:
     """Bytes that all pools have of a device."""
     return _taken.get(number, 0)
+
+
+def check_room(size: int) -> SimpleNamespace:
+    """Mock `cupy.cuda.Memory`: raise if the device is full. The pool then allocates the bytes."""
+    number = device.current_device()
+    if taken(number) + size > settings.memory:
+        raise CUDARuntimeError(OUT_OF_MEMORY)
+    return SimpleNamespace(ptr=0, device_id=number)
 
 
 class Chunk:
@@ -142,6 +152,7 @@ class MemoryPool:
     """`cupy.cuda.MemoryPool`: free blocks for each device and stream."""
 
     def __init__(self, allocator: Any = None) -> None:
+        self._allocator = allocator or check_room
         self._arenas: dict[tuple[int, int], Arena] = {}
         self._lock = threading.RLock()
         self._total: dict[int, int] = {}
@@ -161,7 +172,9 @@ class MemoryPool:
             return MemoryPointer(Memory(chunk, self, number), 0)
 
     def _fresh(self, arena: Arena, size: int, number: int) -> Chunk:
-        if taken(number) + size > settings.memory:
+        try:
+            self._allocator(size)
+        except CUDARuntimeError:
             self.free_all_blocks()
         if taken(number) + size > settings.memory:
             raise OutOfMemoryError(
@@ -184,6 +197,10 @@ class MemoryPool:
             for queue in list(device.gpu().queues.values()):
                 device.advance(queue, queue.issued)
             self._count(-sum(arena.release() for arena in arenas), number)
+
+    def set_limit(self, size: int) -> None:
+        """Accept only "no limit"."""
+        assert size == 0
 
     def used_bytes(self) -> int:
         """Bytes in use on the current device."""

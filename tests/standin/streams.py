@@ -46,6 +46,11 @@ class Event:
         if not settings.late:
             device.advance(queue, queue.issued)
 
+    @property
+    def ptr(self) -> Event:
+        """The handle that functions of the runtime take."""
+        return self
+
     def _note(self) -> None:
         self.time = time.perf_counter()
 

@@ -12,14 +12,21 @@ from dataclasses import replace
 from itertools import cycle
 from typing import Any
 
+import numpy as np
+
 from tests.standin import fake_cupy
 from tests.standin.errors import CUDARuntimeError
+from tests.standin.kernels import CompileException
 
 KERNELS = ("relu_forward", "relu_backward", "bias_act", "maxpool2d_forward")
 
 
 def lost(*args: Any) -> None:
     raise CUDARuntimeError(1)
+
+
+def unavailable(*args: Any) -> None:
+    raise CUDARuntimeError(46)
 
 
 def faulty(launch: Any, faults: dict[str, str]) -> Any:
@@ -31,6 +38,10 @@ def faulty(launch: Any, faults: dict[str, str]) -> Any:
         fault = faults.get(name, "")
         if fault == "raise":
             raise RuntimeError("an illegal instruction")
+        if fault == "memory":
+            raise MemoryError("Out of memory allocating 512 bytes")
+        if fault == "compile":
+            raise CompileException("identifier is undefined")
         if fault == "lose":  # as after an invalid access: nothing works any more
             CupyOps.synchronize = lost  # type: ignore[method-assign]
             lost()
@@ -58,9 +69,13 @@ def main() -> int:
     trials.CASES = {name: trials.CASES[name] for name in KERNELS}
     trials.OPERATIONS = {"sums": operations.whole_sum}
     trials.WAYS = {
-        name: replace(way, trial=operations.whole_sum) for name, way in trials.WAYS.items()
+        name: replace(way, trial=operations.whole_sum, others=())
+        for name, way in trials.WAYS.items()
     }
     trials.compile_all = lambda ops: {}
+    trials.list_variants = lambda ops, way=None: [trials.KernelVariant(np.dtype(np.float32))]
+    if "exclusive" in faults:
+        CupyOps.synchronize = unavailable  # type: ignore[method-assign]
     measured = cycle((0.2, 0.1) if faults.get("slow") else (0.1, 0.2))
     trials.measure = lambda ops, work: next(measured)
     return trials.run(int(sys.argv[1]), frozenset(sys.argv[2:]))

@@ -32,7 +32,14 @@ class Tiling(NamedTuple):
 
 
 def tiling(
-    rows: int, cols: int, depth: int, copies: int, *, exact: bool = False, each: int = 1
+    rows: int,
+    cols: int,
+    depth: int,
+    copies: int,
+    *,
+    exact: bool = False,
+    each: int = 1,
+    large: bool = False,
 ) -> Tiling:
     """Choose the widest tiles that keep the GPU busy; use split-K if there are too few tiles.
 
@@ -44,9 +51,11 @@ def tiling(
         exact: Whether each float32 operand is split into two TF32 parts, which leaves too few
             registers for wide tiles.
         each: Target number of blocks per multiprocessor.
+        large: Choose the tile width as if there were enough tiles.
     """
     down = -(-rows // ROWS) * copies
-    wide = 128 if cols > 64 and not exact and down * -(-cols // 128) >= DEVICE else 64
+    large = large or down * -(-cols // 128) >= DEVICE
+    wide = 128 if cols > 64 and large and not exact else 64
     tiles = down * -(-cols // wide)
     splits = max(1, min(each * DEVICE // max(1, tiles), depth // (DEPTH * LEAST)))
     return Tiling(splits, tiles * splits, wide)
@@ -58,11 +67,12 @@ class DeviceConvOps(ConvOps):
     Attributes:
         capability: The compute capability of the device, (major, minor).
         tf32: Whether float32 operands may be rounded to TF32.
+        large_tiles: Whether small convolutions use the tiles of large ones, for the self-test.
         ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
     """
 
     capability: tuple[int, int] = (0, 0)
-    tf32 = False
+    tf32 = large_tiles = False
     ways: dict[str, bool]
 
     def conv_forward(
@@ -85,7 +95,9 @@ class DeviceConvOps(ConvOps):
         depth = g.taps * (g.in_channels // g.groups) * x.itemsize
         rows = len(x) * math.prod(g.out_size)
         exact = self._is_exact(x)
-        cut = tiling(rows, g.out_channels // g.groups, depth, g.groups, exact=exact)
+        cut = tiling(
+            rows, g.out_channels // g.groups, depth, g.groups, exact=exact, large=self.large_tiles
+        )
         parts = self._parts_of(out, cut.splits)
         how = _packed(g, x, w, out, b), int(exact), int(relu)
         self.launch("conv_forward", x, w, b, out, parts, g.record(len(x)), *cut, *how)
@@ -105,7 +117,14 @@ class DeviceConvOps(ConvOps):
         depth = g.taps * (g.out_channels // g.groups) * dy.itemsize // phases
         pixels = len(dy) * math.prod(sizes)
         exact = self._is_exact(dy)
-        cut = tiling(pixels, g.in_channels // g.groups, depth, g.groups * phases, exact=exact)
+        cut = tiling(
+            pixels,
+            g.in_channels // g.groups,
+            depth,
+            g.groups * phases,
+            exact=exact,
+            large=self.large_tiles,
+        )
         parts = self._parts_of(out, cut.splits)
         how = _packed(g, dy, w, out), int(exact)
         self.launch("conv_input_gradient", dy, w, out, parts, g.record(len(dy)), *cut, *how)
@@ -125,7 +144,9 @@ class DeviceConvOps(ConvOps):
         pixels = len(x) * math.prod(g.out_size)
         rows, cols = g.taps * (g.in_channels // g.groups), g.out_channels // g.groups
         exact = self._is_exact(x)
-        cut = tiling(rows, cols, pixels * x.itemsize, g.groups, exact=exact, each=2)
+        cut = tiling(
+            rows, cols, pixels * x.itemsize, g.groups, exact=exact, each=2, large=self.large_tiles
+        )
         parts = self._parts_of(dw, cut.splits)
         sums = dw if parts is None else parts
         how = _packed(g, x, dy, sums), int(exact)

@@ -15,18 +15,31 @@ from mpidl.log import logger
 Work = Callable[[], None]
 
 
+def _allocate(size: int) -> Any:
+    """Allocate a block for the pool of the graphs.
+
+    On CUDA's out-of-memory error, a CuPy pool frees its unused blocks and tries again. Graphs still
+    have the addresses of those blocks, so raise an error that the pool does not handle.
+    """
+    try:
+        return cp.cuda.MemoryPointer(cp.cuda.Memory(size), 0)
+    except cp.cuda.runtime.CUDARuntimeError as error:
+        raise MemoryError(str(error)) from error
+
+
 class Graphs:
     """Captures CUDA graphs on one device. After one failed capture, all work runs eagerly.
 
-    A graph needs its temporaries at fixed addresses, so each graph has a private memory pool. The
-    pool is freed when the graph's launch function is garbage collected.
+    A graph needs its temporaries at fixed addresses. Graphs never run concurrently, so they share
+    one memory pool, and an array allocated during a capture is valid only until another graph is
+    launched. The pool is emptied when the last launch function is garbage collected.
     """
 
     def __init__(self) -> None:
         self._device = cp.cuda.Device()
         self._stream = cp.cuda.Stream(non_blocking=True)
-        self._retired: list[Any] = []
-        self._recording = False
+        self._pool = cp.cuda.MemoryPool(_allocate)
+        self._live = 0  # graphs that exist or are being captured
         self.failed = False
 
     def capture(self, work: Work) -> Work:
@@ -34,25 +47,28 @@ class Graphs:
         work()  # compiles kernels and selects algorithms, which is not allowed during capture
         if self.failed:
             return work
-        pool = cp.cuda.MemoryPool()
+        self._live += 1
+        if self._live == 1:
+            cp.get_default_memory_pool().free_all_blocks()  # the temporaries of the eager run
+            self._pool.set_limit(size=0)  # at a limit, the pool would also free blocks
         try:
-            graph = self._record(work, pool)
+            graph = self._record(work)
         except Exception as error:
             self.failed = True
-            self._retire(pool)
+            self._release()
             logger.notice(f"no CUDA graphs ({type(error).__name__}: {error}): kernels run eagerly")
             return work
 
         def launch() -> None:
             graph.launch()
 
-        weakref.finalize(launch, self._retire, pool).atexit = False
+        weakref.finalize(launch, self._release).atexit = False
         return launch
 
-    def _record(self, work: Work, pool: Any) -> Any:
+    def _record(self, work: Work) -> Any:
         """Capture the launches of `work` into a graph without executing them."""
         stream = self._stream
-        with stream, cp.cuda.using_allocator(pool.malloc), self._undisturbed():
+        with stream, cp.cuda.using_allocator(self._pool.malloc), _without_gc():
             stream.begin_capture()
             try:
                 work()
@@ -62,25 +78,21 @@ class Graphs:
                 raise
             return stream.end_capture()
 
-    @contextmanager
-    def _undisturbed(self) -> Iterator[None]:
-        """Prevent device memory from being freed, including by the garbage collector."""
-        enabled = gc.isenabled()
-        gc.disable()
-        self._recording = True
-        try:
-            yield
-        finally:
-            self._recording = False
-            if enabled:
-                gc.enable()
+    def _release(self) -> None:
+        """Count a destroyed graph, and free the unused memory of the pool after the last one."""
+        self._live -= 1
+        if not self._live:
+            with self._device:
+                self._pool.free_all_blocks()
 
-    def _retire(self, pool: Any) -> None:
-        """Free a destroyed graph's memory pool, or retry later if its arrays are still in use."""
-        self._retired.append(pool)
-        if self._recording:
-            return
-        with self._device:
-            for each in self._retired:
-                each.free_all_blocks()
-            self._retired = [each for each in self._retired if each.total_bytes()]
+
+@contextmanager
+def _without_gc() -> Iterator[None]:
+    """Prevent the garbage collector from freeing device memory, which would end a capture."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            gc.enable()

@@ -42,9 +42,14 @@ _KIND = attrgetter(
 
 
 class KernelLauncher:
-    """Compiles kernels on first use, checks and converts their arguments, and launches them."""
+    """Compiles kernels on first use, checks and converts their arguments, and launches them.
 
-    def __init__(self) -> None:
+    Args:
+        long_indices: Use 64-bit indices for all arrays, not only for very large ones.
+    """
+
+    def __init__(self, *, long_indices: bool = False) -> None:
+        self._long_indices = long_indices
         self._callers: dict[str, _Caller] = {}
         self._functions: dict[Any, Any] = {}
         self._modules: dict[Any, Any] = {}
@@ -61,7 +66,7 @@ class KernelLauncher:
         """Launch kernel `name` with its arguments in the order of the table."""
         caller = self._callers.get(name)
         if caller is None:
-            caller = self._callers[name] = _Caller(name, KERNELS[name], self.function)
+            caller = self._callers[name] = _Caller(name, self.function, self._long_indices)
         for part, positions in caller.passes:
             self(part, *[args[position] for position in positions])
         if not caller.passes:
@@ -119,7 +124,8 @@ class _Caller:
         function: Returns the compiled kernel; see `KernelLauncher.function`.
     """
 
-    def __init__(self, name: str, kernel: Kernel, function: Callable[..., Any]) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], long_indices: bool) -> None:
+        kernel, self._long_indices = KERNELS[name], long_indices
         self.passes = [
             (part, [kernel.position[argument.name] for argument in KERNELS[part].arguments])
             for part in kernel.passes
@@ -171,7 +177,8 @@ class _Caller:
         self._check_place(args)
         grid, block = cover(self._kernel, args)
         largest = max(_extent(args[i]) for i in self._arrays if args[i] is not None)
-        defines = "-DIDX=int" if largest < LARGE else "-DIDX=i64", *self._defines(args)
+        is_long = self._long_indices or largest >= LARGE
+        defines = "-DIDX=i64" if is_long else "-DIDX=int", *self._defines(args)
         function = self._function(self._name, dtype, *defines) if all(grid) else None
         fixed = tuple(_fix(self._kernel.arguments, args))
         prepared = _Prepared(function, grid, block, fixed, accumulator(dtype).type)

@@ -16,7 +16,6 @@ from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.backend.contract.sequence import CacheView
-from mpidl.backend.cuda import links
 from mpidl.backend.waves import Waves
 
 Work = Callable[[], Sequence[Any]]
@@ -87,33 +86,63 @@ def rounded_product(make: ExampleInputs, size: int) -> Work:
     return work
 
 
-def exchange(make: ExampleInputs, size: int) -> Work:
-    """Return a test workload that runs an NCCL all-reduce over the GPUs of this machine."""
-    x, ranks = make.normal(1000 * size, dtype=np.float32), 4
+def biased(make: ExampleInputs, size: int, *, relu: bool = False) -> Work:
+    """Return a test workload that runs a matmul with a bias, and optionally a ReLU."""
+    x, w, b, y = _dense_layer(make, size)
 
     def work() -> Sequence[Any]:
-        return (links.multiply(x, ranks) if make.ops.name == "cupy" else x * ranks,)
+        make.ops.matmul(x, w, y, b, relu=relu)
+        return (y,)
 
     return work
 
 
-def dense(make: ExampleInputs, size: int) -> Work:
-    """Return a test workload that runs fused dense layers forward and backward."""
+def _dense_layer(make: ExampleInputs, size: int) -> tuple[Array, Array, Array, Array]:
+    """Return the input, weight, bias and output of a dense layer."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
-    x, w, b = make.normal(rows, inputs), make.normal(inputs, outputs), make.normal(outputs)
-    # No sum is so close to 0 that rounding decides whether the ReLU lets its gradient pass
-    far = make.normal(outputs, least=1.0) * make.dtype.type(8 * inputs**0.5)
-    dy, z, y, rectified = make.normal(rows, outputs), *(make.empty(rows, outputs) for _ in range(3))
-    dw, db, back = make.sums(inputs, outputs), make.sums(outputs), make.normal(outputs, outputs)
-    dz, dr, space = make.empty(rows, outputs), make.empty(rows, outputs), make.ops.workspace()
+    x, w = make.normal(rows, inputs), make.normal(inputs, outputs)
+    return x, w, make.normal(outputs), make.empty(rows, outputs)
+
+
+def activated(make: ExampleInputs, size: int, *, kind: str, backward: bool = False) -> Work:
+    """Return a test workload that runs a dense layer with an activation, as in training.
+
+    Args:
+        kind: "relu" or "gelu_tanh".
+        backward: Run only the next layer's input gradient through the activation.
+    """
+    x, w, b, y = _dense_layer(make, size)
+    if kind == "relu":  # keep the sums away from 0, where rounding would decide the gradient
+        b = make.normal(len(b), least=1.0) * make.dtype.type(8 * len(w) ** 0.5)
+    dy, later = make.normal(*y.shape), make.normal(len(b), len(b))
+    z, dz, space = make.empty(*y.shape), make.empty(*y.shape), make.ops.workspace()
+
+    def run_forward() -> Any:
+        if kind == "relu":
+            return make.ops.dense_rectified(x, w, b, y, space.get)
+        make.ops.dense_activated(x, w, b, z, y, kind)
+        return z
+
+    saved, before = run_forward(), y if kind == "relu" else z
 
     def work() -> Sequence[Any]:
-        make.ops.dense_activated(x, w, b, z, y, "gelu_tanh")
-        bits = make.ops.dense_rectified(x, w, far, rectified, space.get)
+        if backward:
+            _gradient(make.ops, (dy, later, dz), kind, saved, (before, y))
+            return (dz,)
+        run_forward()
+        return before, y
+
+    return work
+
+
+def bias_gradient(make: ExampleInputs, size: int) -> Work:
+    """Return a test workload that computes the weight and bias gradients of a dense layer."""
+    x, w, b, y = _dense_layer(make, size)
+    dy, dw, db = make.normal(*y.shape), make.sums(*w.shape), make.sums(len(b))
+
+    def work() -> Sequence[Any]:
         make.ops.dense_backward(x, w, dy, dw, db, None)
-        _gradient(make.ops, (dy, back, dz), "gelu_tanh", z, (z, y))
-        _gradient(make.ops, (dy, back, dr), "relu", bits, (rectified, rectified))
-        return z, y, rectified, dw, db, dz, dr
+        return dw, db
 
     return work
 
@@ -145,6 +174,11 @@ def convolution(make: ExampleInputs, size: int) -> Work:
         _convolve(make, size, 4, 32 * min(size + 3, 16)),
     ]
     return lambda: [result for work in works for result in work()]
+
+
+def unaligned_convolution(make: ExampleInputs, size: int) -> Work:
+    """Return a test workload with a convolution whose channels do not fill 16-byte vectors."""
+    return _convolve(make, size, 4, 67)
 
 
 def _convolve(make: ExampleInputs, images: int, side: int, channels: int) -> Work:
@@ -236,9 +270,9 @@ def caching(make: ExampleInputs, size: int) -> Work:
     return work
 
 
-def attention(make: ExampleInputs, size: int) -> Work:
+def attention(make: ExampleInputs, size: int, *, dim: int = 64) -> Work:
     """Return a test workload that runs causal attention forward and backward."""
-    tokens, heads, dim = 40 * size, 2, 64
+    tokens, heads = 40 * size, 2
     shape = min(size, 8), tokens, heads, dim
     q, k, v, dout = (make.normal(*shape) for _ in range(4))
     out, dq, dk, dv = (make.empty(*shape) for _ in range(4))
@@ -336,7 +370,7 @@ def graph(make: ExampleInputs, size: int) -> Work:
     again = make.ops.capture(passes)
     x[...] = x * 0.5
 
-    def work() -> Sequence[Any]:
+    def work(operands: Any = (x, w, h)) -> Sequence[Any]:  # a graph does not keep its arrays alive
         again()
         return (y,)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.comm import mpi, objects
+from mpidl.log import logger
 
 BYTE = 0  # ncclInt8
 # dtype number -> (NCCL type code, NCCL values per element). NCCL has no int16, and would accumulate
@@ -26,6 +28,8 @@ TYPES = {
     )
 }
 OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
+CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first all-reduce
+_FAILED, _RUNNING, _DONE = range(3)
 
 
 class Examined(NamedTuple):
@@ -189,7 +193,8 @@ def _pointers(array: Any) -> tuple[int, int]:
 
 # Groups with the same ranks share a communicator: it uses hundreds of MiB of GPU memory and orders
 # their calls across streams. Threads must not share one, as their call order may differ by rank.
-_communicators: dict[tuple[tuple[int, ...], threading.Thread], Communicator] = {}
+# A string is the reason why the ranks could not connect; they do not try again.
+_communicators: dict[tuple[tuple[int, ...], threading.Thread], Communicator | str] = {}
 
 
 def connect(comm: Any, world: list[int]) -> tuple[Communicator | None, str]:
@@ -204,46 +209,86 @@ def connect(comm: Any, world: list[int]) -> tuple[Communicator | None, str]:
     from cupy.cuda import Device
 
     key = tuple(world), threading.current_thread()
-    communicator = _communicators.get(key)
-    is_reusable = (
-        communicator is not None and not communicator.lost and communicator.gpu == Device().id
+    cached = _communicators.get(key)
+    is_current = isinstance(cached, str) or (
+        cached is not None and not cached.lost and cached.gpu == Device().id
     )
-    if not objects.smallest(comm, int(is_reusable)) or communicator is None:
-        communicator, problem = _connect(comm)
-        problems = objects.allgather(comm, problem, str)
-        if any(problems) or communicator is None:
-            if communicator is not None:
-                communicator.Revoke()
-            rank, text = next((rank, text) for rank, text in enumerate(problems) if text)
-            return None, f"NCCL on rank {rank}: {text}; set NCCL_DEBUG=WARN for details"
-        _communicators[key] = communicator
-        mpi.before_finalize(communicator.free)
-    communicator.users += 1
-    return communicator, ""
+    if not objects.smallest(comm, int(is_current)) or cached is None:
+        cached = _communicators[key] = _connect(comm)
+        if isinstance(cached, Communicator):
+            mpi.before_finalize(cached.free)
+        elif comm.Get_rank() == 0:
+            logger.notice(f"GPUs communicate through MPI, which is slower: {cached}")
+    if isinstance(cached, str):
+        return None, cached
+    cached.users += 1
+    return cached, ""
 
 
-def _connect(comm: Any) -> tuple[Communicator | None, str]:
-    """Create a communicator. Return (communicator, ""), or (None, error text) on failure."""
+def _connect(comm: Any) -> Communicator | str:
+    """Return a tested communicator or, on all ranks, the reason why there is none. Collective."""
     from cupy.cuda import nccl
 
     # A rank whose step failed issues eagerly the calls that other ranks replay from CUDA graphs.
     # NCCL allows this only if graphs do not register buffers, because registration is collective.
     os.environ.setdefault("NCCL_GRAPH_REGISTER", "0")
-    rank, problem = comm.Get_rank(), ""
-    unique: Any = b""
-    if rank == 0:
-        try:
-            unique = nccl.get_unique_id()
-        except Exception as error:
-            problem = _text(error)
+    rank, size = comm.Get_rank(), comm.Get_size()
+    ids: list[Any] = []
+    created: list[Communicator] = []
+    if problem := _attempt(comm, lambda: ids.append(b"" if rank else nccl.get_unique_id())):
+        return problem
     kind: Any = bytes | tuple[int, ...]  # the first since CuPy 14
-    unique = objects.bcast(comm, unique, kind)
-    if not unique:
-        return None, problem
-    try:
-        return Communicator(comm.Get_size(), unique, rank), ""
-    except Exception as error:
-        return None, _text(error)
+    unique = objects.bcast(comm, ids[0], kind)
+    problem = _attempt(comm, lambda: created.append(Communicator(size, unique, rank)))
+    problem = problem or _attempt(comm, lambda: _test_all_reduce(created[0]))
+    if problem and created:
+        created[0].Revoke()
+    return problem or created[0]
+
+
+def _test_all_reduce(communicator: Communicator) -> None:
+    """Run an all-reduce with a known result. NCCL connects the GPUs in its first collective."""
+    import cupy
+
+    with cupy.cuda.Stream(non_blocking=True):
+        values = cupy.full(communicator.size, communicator.rank + 1, np.int64)
+        communicator.all_reduce(values, "sum")
+        total = values.get()
+    if (total != communicator.size * (communicator.size + 1) // 2).any():
+        raise ArithmeticError(communicator.problem() or "the first all-reduce gave a wrong result")
+
+
+def _attempt(comm: Any, work: Callable[[], None]) -> str:
+    """Run `work` on all ranks, and return "" or the reason why one rank failed. Collective.
+
+    An NCCL call blocks forever if another rank has failed or a link is broken. It therefore runs in
+    a separate thread, while this thread asks the other ranks whether to keep waiting.
+    """
+    from cupy.cuda import Device
+
+    gpu, errors = int(Device().id), []
+
+    def run() -> None:
+        try:
+            Device(gpu).use()
+            work()
+        except Exception as error:
+            errors.append(_text(error))
+
+    thread = threading.Thread(target=run, name="mpidl NCCL connection", daemon=True)
+    thread.start()
+    deadline, state = time.monotonic() + CONNECT_SECONDS, _RUNNING
+    while state == _RUNNING:
+        thread.join(0.1)
+        local = _RUNNING if thread.is_alive() else _DONE
+        if local == _RUNNING and time.monotonic() > deadline:
+            errors.append(f"no connection after {CONNECT_SECONDS:.0f} s")
+        state = objects.smallest(comm, _FAILED if errors else local)
+    if state == _DONE:
+        return ""
+    problems = objects.allgather(comm, errors[0] if errors else "", str)
+    rank, text = next((rank, text) for rank, text in enumerate(problems) if text)
+    return f"NCCL on rank {rank}: {text}; set NCCL_DEBUG=WARN for details"
 
 
 def _text(error: Exception) -> str:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
+import threading
+import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,6 +15,7 @@ import pytest
 
 import mpidl.distributed as dist
 from mpidl.collectives import Group, all_reduce
+from mpidl.comm.device import nccl
 from tests.ranks.gpus import fresh_gpus, only_gpu
 from tests.standin import nccl as played
 from tests.standin.settings import configured
@@ -55,11 +60,46 @@ def test_a_missing_library_is_named_with_its_remedy(
     assert "pip install nvidia-nccl-cu12" in words(context)
 
 
-def test_links_that_a_trial_has_found_broken_are_not_used(
-    context: Any, cupy: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("mpidl.backend.cuda.checks.ways.ways_of", lambda device: {"nccl": False})
-    assert "mpidl doctor --gpu" in words(context)
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("fault", ["error", "hang", "wrong"])
+@pytest.mark.parametrize("everywhere", [False, True])
+def test_a_failed_first_all_reduce_falls_back_once(context, fault, everywhere, monkeypatch, capsys):
+    """NCCL connects in its first collective, where the other ranks then wait for this one."""
+    release, calls, real = threading.Event(), [], played.NcclCommunicator.allReduce
+
+    def fail(self, sendbuf, recvbuf, count, *args):
+        calls.append(count)
+        if fault == "error":
+            raise played.NcclError("NCCL_ERROR_UNHANDLED_CUDA_ERROR")
+        if fault == "hang":
+            release.wait()
+            raise played.NcclError("aborted")
+        real(self, sendbuf, recvbuf, count, args[0], nccl.OPERATIONS["max"], args[2])
+
+    if everywhere or fault == "wrong" or context.rank == context.size - 1:
+        monkeypatch.setattr(played.NcclCommunicator, "allReduce", fail)
+    if fault == "hang":
+        test = nccl._test_all_reduce
+
+        def test_with_fast_clock(communicator):
+            clock = itertools.count(time.monotonic(), 1000)
+            monkeypatch.setattr(nccl, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+            test(communicator)
+
+        monkeypatch.setattr(nccl, "_test_all_reduce", test_with_fast_clock)
+    routes = words(context), words(context)
+    release.set()
+    assert routes[0] == routes[1] and "NCCL_DEBUG" in routes[0] and len(calls) <= 1
+    assert capsys.readouterr().err.count("NCCL_DEBUG") == (context.rank == 0)
+
+
+def test_the_guard_prevents_graph_capture(context, cupy):
+    group = Group(context.comm, name="guarded")
+    group.connect_devices()
+    assert group.stream_ordered
+    group.guard = "on"
+    assert not group.stream_ordered
+    group.free()
 
 
 def test_a_library_that_fails_is_not_waited_for(
@@ -71,7 +111,7 @@ def test_a_library_that_fails_is_not_waited_for(
 
     monkeypatch.setattr(played.NcclCommunicator, "__init__", refuse)
     route = words(context)
-    assert "rank 0: cudaErrorUnknown" in route and "NCCL_DEBUG=WARN" in route
+    assert ": cudaErrorUnknown" in route and "NCCL_DEBUG=WARN" in route
 
 
 @pytest.mark.ranks(2, 3)

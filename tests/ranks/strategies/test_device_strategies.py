@@ -115,6 +115,17 @@ def test_gpus_train_what_cpus_do(
     assert strategy.group.stream_ordered == (route == "nccl")
 
 
+@pytest.mark.ranks(4)
+def test_gradients_use_nccl_all_reduce_by_default(context, monkeypatch):
+    from mpidl.backend.cupy_ops import CupyOps
+
+    monkeypatch.setenv("MPIDL_NCCL", "1")
+    monkeypatch.delattr("mpidl.comm.device.nccl.Communicator.exchange")
+    with only_gpu(context.rank + 1):
+        got, _ = train(context, CupyOps(context.rank + 1), "allreduce", {})
+    np.testing.assert_allclose(got, train(context, NumpyOps(), "allreduce", {})[0], atol=1e-5)
+
+
 @pytest.mark.ranks(1, 2, 4)
 @pytest.mark.parametrize("stage", [1, 2])
 def test_a_step_of_zero_is_one_graph(

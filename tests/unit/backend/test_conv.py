@@ -163,3 +163,15 @@ def test_no_launch_leaves_half_of_a_device_idle(
     blocks = {name: count for name, count, _ in ops.launches}
     assert {"conv_forward", "conv_input_gradient", "conv_weight_gradient"} <= set(blocks)
     assert min(count for name, count in blocks.items() if name.startswith("conv")) > 66, blocks
+
+
+@pytest.mark.full
+def test_float32_error_does_not_grow_with_the_depth(gpu_ops, monkeypatch):
+    """Tensor cores truncate their sums. One accumulator for this depth would be off by 3e-5."""
+    monkeypatch.setattr(conv, "DEVICE", 1)  # no split-K, as with a large batch
+    rng, g = np.random.default_rng(1), ConvGeometry((1, 2, 2), 1024, 8, (1, 2, 2))
+    x, w = rng.random((16, 1, 2, 2, 1024), np.float32), rng.random((1, 2, 2, 1024, 8), np.float32)
+    y = gpu_ops.xp.empty((16, 1, 1, 1, 8), np.float32)
+    gpu_ops.conv_forward(gpu_ops.to_device(x), gpu_ops.to_device(w), None, y, g)
+    reference = x.reshape(16, -1).astype(np.float64) @ w.reshape(-1, 8)
+    np.testing.assert_allclose(gpu_ops.to_host(y).reshape(16, 8), reference, rtol=2e-6)

@@ -63,6 +63,8 @@ LAYERS: dict[str, tuple[Any, int]] = {  # and how many gradients take a pass of 
     "no reader": (lambda: [Dense(16), Dense(3, activation="gelu_tanh")], 1),
     "another function": (lambda: [Dense(16, activation="gelu"), Dense(3)], 1),
     "no bias": (lambda: [Dense(16, relu=True, bias=False), Dense(3)], 1),
+    "one output after ReLU": (lambda: [Dense(16, relu=True), Dense(1)], 1),
+    "one output after GELU": (lambda: [Dense(16, activation="gelu_tanh"), Dense(1)], 1),
     "odd rows": (lambda: [Dense(13, activation="gelu_tanh"), Dense(3)], 1),
 }
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import pytest
+
+from tests.standin import memory
+from tests.standin.settings import configured
 
 
 def adding(ops: Any, count: int = 3) -> tuple[Any, Callable[[], None]]:
@@ -82,10 +86,36 @@ def test_an_error_of_the_work_itself_is_raised(gpu_ops: Any) -> None:
 def test_the_memory_of_dropped_graphs_is_freed(gpu_ops: Any) -> None:
     free = gpu_ops.xp.cuda.runtime.memGetInfo
     _, work = adding(gpu_ops, 1 << 20)
-    work()
+    gpu_ops.xp.get_default_memory_pool().free_all_blocks()
     before = free()[0]
     launch = gpu_ops.capture(work)
     launch()
     assert free()[0] <= before - (4 << 20)
     del launch
     assert free()[0] == before
+
+
+def test_graphs_share_their_temporaries(gpu_ops):
+    free = gpu_ops.xp.cuda.runtime.memGetInfo
+    totals, works = zip(*(adding(gpu_ops, 1 << 20) for _ in range(3)), strict=True)
+    launches = [gpu_ops.capture(work) for work in works[:2]]
+    before = free()[0]
+    launches.append(gpu_ops.capture(works[2]))
+    assert free()[0] == before
+    del launches[0]
+    for launch in launches:
+        launch()
+    assert [set(gpu_ops.to_host(total)) for total in totals] == [{1}, {2}, {2}]
+
+
+@pytest.mark.skipif(os.environ.get("MPIDL_TEST_GPU") == "1", reason="limits the mock GPU's memory")
+def test_a_capture_without_memory_keeps_the_memory_of_other_graphs(gpu_ops):
+    (small, add_small), (large, add_large) = adding(gpu_ops, 1 << 18), adding(gpu_ops, 1 << 20)
+    first = gpu_ops.capture(add_small)
+    add_large()
+    used = memory.taken(0)
+    with configured(f"memory={used + (7 << 19)}"):  # enough only if the first graph's MiB is freed
+        second = gpu_ops.capture(add_large)
+    assert second is add_large and memory.taken(0) == used
+    first()
+    assert set(gpu_ops.to_host(small)) == {2} and set(gpu_ops.to_host(large)) == {2}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import re
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import numpy as np
 import pytest
 
 from mpidl.backend import create_ops
+from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.cuda.checks import prove, verdict, ways
 from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
 from mpidl.backend.cuda.checks.ways import WAYS, GpuWay
@@ -20,8 +22,8 @@ from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from tests.paths import ROOT
-from tests.standin import fake_cupy, nccl
-from tests.standin.settings import configured
+from tests.standin import fake_cupy
+from tests.standin import trials as mock_trials
 
 
 @pytest.fixture
@@ -112,7 +114,7 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu(fault)
     ops = create_ops("auto")
     assert ops.name == "cupy" and ops.ways[name] is False  # type: ignore[attr-defined]
-    assert f"without {name}" in capsys.readouterr().err
+    assert f"{name}: " in capsys.readouterr().err
 
 
 @pytest.mark.full
@@ -168,12 +170,14 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(KernelLauncher, "__call__", note)
     monkeypatch.setattr(trials, "DRAWS", trials.DRAWS[-1:])
     ops = CupyOps()
+    variants = [trials.KernelVariant(dtype) for dtype in (np.dtype("f4"), ops.half_types[-1])]
+    monkeypatch.setattr(trials, "list_variants", lambda ops, way=None: variants)
     for name, trial in trials.trials(ops):
         if not name.startswith(("way", "compiling")):
             assert trial()["gap"] <= 1, name
     for name, way in WAYS.items():
         if name != "graphs":
-            assert trials._compare(ops, way.trial, ops.half_types[-1]) <= 1, name
+            assert trials._compare(ops, way.trial, variants[-1]) <= 1, name
     cuda = {name for name, kernel in KERNELS.items() if CUDA in kernel.backends}
     packages = (ROOT / "mpidl" / "backend").rglob("*.py")
     text = "".join(path.read_text() for path in packages if "table" not in path.name)
@@ -181,34 +185,90 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     assert used - launched - FREE == set()
 
 
-def test_gpus_of_a_machine_sum_by_nccl_before_a_job_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A GPU that another process has alone is left out, and an error is left to the job."""
+@pytest.mark.quick("memory-cupy")
+@pytest.mark.parametrize(
+    ("fault", "finally_used"),
+    [("memory", "cupy"), ("crash", "cupy"), ("wrong", "numpy"), ("compile", "numpy")],
+)
+def test_only_a_repeated_deterministic_failure_is_cached(gpu, fault, finally_used):
+    gpu(f"bias_act={fault}")
+    assert [create_ops("auto").name for _ in range(2)] == ["numpy", "numpy"]
+    gpu()
+    assert create_ops("auto").name == finally_used
+
+
+@pytest.mark.full
+def test_one_faulty_gpu_does_not_decide_for_its_model(gpu):
+    gpu("bias_act=wrong")
+    assert create_ops("auto").name == "numpy"
+    gpu("relu_forward=crash")  # this kernel has passed, so it does not run again
+    assert create_ops("auto").name == "cupy"
+
+
+def test_cache_key_has_library_versions_and_no_host_name(gpu, monkeypatch):
+    before = verdict.identity(0)
+    monkeypatch.setattr(platform, "node", lambda: "another-node")
+    assert verdict.identity(0) == before
+    monkeypatch.setattr(sys.modules["cupy"].cuda.nvrtc, "getVersion", lambda: (13, 0))
+    assert verdict.identity(0) != before
+
+
+def test_exclusive_gpu_of_this_process_is_used_without_fast_paths(gpu, capsys):
+    gpu("exclusive=1")
+    ops = create_ops("cupy")
+    assert ops.name == "cupy" and not any(ops.ways.values())
+    assert capsys.readouterr().err.count("mpidl doctor --gpu") == 1
+    assert not list(verdict.verdict_path("").parent.glob("*.json"))
+
+
+def test_exclusive_gpu_of_another_process_is_reported(gpu, monkeypatch):
+    gpu("exclusive=1")
+    monkeypatch.setattr(sys.modules["cupy"].cuda.Device, "synchronize", mock_trials.unavailable)
+    with pytest.raises(BackendError, match="exclusive") as caught:
+        create_ops("cupy")
+    assert "nvidia-smi" in caught.value.remedy
+
+
+@pytest.mark.parametrize("name", [name for name in WAYS if name.startswith("epilogue")])
+def test_each_epilogue_has_a_test_that_uses_it(name, monkeypatch):
     fake_cupy.install()
-    import cupy
+    from mpidl.backend.cuda.checks import trials
+    from mpidl.backend.cuda.matmul.plan import ProductPlan
+    from mpidl.backend.cupy_ops import CupyOps
 
-    from mpidl.backend.cuda import links
-
-    with configured("devices=3"):
-        ones = cupy.ones(5, np.float32)
-        assert links.multiply(ones, 4).get() == pytest.approx(4)
-        assert (3, 1) in _summed(monkeypatch, lambda: links.multiply(ones, 4))
-        monkeypatch.setattr(links, "_has_room", lambda device: device != 1)
-        assert {size for size, _ in _summed(monkeypatch, lambda: links.multiply(ones, 4))} == {2}
-        nowhere = b"/nowhere".ljust(128, b"\0")
-        monkeypatch.setattr(sys.modules["cupy.cuda.nccl"], "get_unique_id", lambda: nowhere)
-        assert links.multiply(ones, 4).get() == pytest.approx(4)
+    ops, used, start = CupyOps(), set(), ProductPlan.start
+    assert trials._compare(ops, WAYS[name].trial, trials.list_variants(ops)[0]) <= 1
+    work = WAYS[name].trial(operations.ExampleInputs(ops), 1)
+    monkeypatch.setattr(
+        ProductPlan, "start", lambda plan, *args: used.add(plan._epilogue) or start(plan, *args)
+    )
+    work()
+    assert {f"epilogue {epilogue.name}" for epilogue in used} == {name}
 
 
-def _summed(monkeypatch: pytest.MonkeyPatch, work: Any) -> set[tuple[int, int]]:
-    """Ranks and rank of each communicator that is made."""
-    made = set()
-    make = nccl.NcclCommunicator.__init__
+def test_self_test_covers_the_kernel_variants_of_real_models():
+    """ResNet-50's convolutions and common attention heads, in all precisions."""
+    fake_cupy.install()
+    from mpidl.backend.cuda.checks import trials
+    from mpidl.backend.cupy_ops import CupyOps
 
-    def note(self: Any, ndev: int, commId: Any, rank: int) -> None:
-        made.add((ndev, rank))
-        make(self, ndev, commId, rank)
+    ops, launched = CupyOps(), set()
+    compared = {(KERNELS[name].family, *rest) for name, *rest in trials._list_compilations(ops)}
 
-    with monkeypatch.context() as patched:
-        patched.setattr(nccl.NcclCommunicator, "__init__", note)
-        work()
-    return made
+    def record(name, *options):
+        launched.add((KERNELS[name].family, *options))
+        return lambda *args: None
+
+    variants = [trials.KernelVariant(dtype) for dtype in (np.dtype("f4"), *ops.half_types)]
+    for variant in (*variants, variants[0]._replace(tf32=True)):
+        make = operations.ExampleInputs(trials._configure(ops, variant, record), variant.dtype)
+        for side, inputs, outputs, k in ((224, 3, 64, 7), (56, 64, 64, 3), (28, 128, 128, 3)):
+            g = ConvGeometry((1, side, side), inputs, outputs, (1, k, k), pad=(0, k // 2, k // 2))
+            x, y = (make.empty(32 if k == 3 else 1, 1, side, side, c) for c in (inputs, outputs))
+            w = make.empty(1, k, k, inputs, outputs)
+            make.ops.conv_forward(x, w, None, y, g)
+            make.ops.conv_backward_input(y, w, x, g)
+            make.ops.conv_backward_weights(x, y, make.sums(*w.shape), None, g)
+        for dim in (32, 64, 80, 128):
+            operations.attention(make, 1, dim=dim)()
+    assert len(launched) > 30 and launched - compared == set()

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
-from mpidl.backend.cuda.checks.trials import AGAIN, MARK
+from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, MARK
 from mpidl.backend.cuda.checks.verdict import (
     GpuVerdict,
     TrialResult,
@@ -29,6 +29,10 @@ PATIENCE = 60.0  # timeout of one test in seconds, including kernel compilation
 RESTARTS = 8
 
 
+class ExclusiveGpuError(BackendError):
+    """The GPU is in exclusive mode, and this process or another one is using it."""
+
+
 class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """A record that the `trials` process prints before and after each test."""
 
@@ -38,43 +42,53 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     seconds: float = 0.0
     without: float = 0.0
     problem: str = ""
+    compiles: bool = True
 
     @property
     def finding(self) -> TrialResult:
         """The `TrialResult` in this record, which was printed after the test finished."""
         numbers = {"gap": self.gap, "seconds": self.seconds, "without": self.without}
-        return TrialResult(name=self.end, problem=self.problem, **numbers)
+        return TrialResult(name=self.end, problem=self.problem, compiles=self.compiles, **numbers)
 
 
 def prove(device: int, *, again: bool = False) -> GpuVerdict:
-    """Return the self-test results of a GPU, running the self-test if they are not cached.
-
-    This process must not have used the GPU yet.
+    """Return the self-test results of a GPU, running the tests that have no final cached result.
 
     Args:
-        again: Rerun the self-test even if results are cached.
+        again: Rerun all tests even if results are cached.
 
     Raises:
         BackendError: The GPU does not respond.
+        ExclusiveGpuError: The subprocess cannot open the GPU.
     """
     gpu = identity(device)
-    if not again and (cached := load_verdict(gpu)) is not None:
+    cached = None if again else load_verdict(gpu)
+    if cached is None:
+        with alone(gpu):
+            if again or (cached := load_verdict(gpu)) is None:
+                logger.notice(
+                    f"testing the kernels on GPU {device} (once per GPU model and software "
+                    "version); this can take a few minutes"
+                )
+                return _complete(device, GpuVerdict(gpu))
+    if all(finding.is_final for finding in cached.findings):
         return cached
-    with alone(gpu):
-        if not again and (cached := load_verdict(gpu)) is not None:
-            return cached
-        logger.notice(
-            f"testing the kernels on GPU {device} (once per machine and software version); "
-            "this can take a few minutes"
-        )
-        verdict = GpuVerdict(gpu, tuple(_try_all(device)))
-        save_verdict(verdict)
+    return _complete(device, cached)  # without the lock: all ranks of a job would queue for it
+
+
+def _complete(device: int, earlier: GpuVerdict) -> GpuVerdict:
+    """Run the tests that have no final result in `earlier`, and cache all results."""
+    findings = [finding for finding in earlier.findings if finding.is_final]
+    failed = {finding.name for finding in earlier.findings if finding.is_reproducible}
+    for finding in _try_all(device, [finding.name for finding in findings]):
+        findings.append(msgspec.structs.replace(finding, confirmed=finding.name in failed))
+    verdict = GpuVerdict(earlier.gpu, tuple(findings))
+    save_verdict(verdict)
     return verdict
 
 
-def _try_all(device: int) -> Iterator[TrialResult]:
-    """Run all tests, restarting the subprocess for the remaining tests if one kills it."""
-    done: list[str] = []
+def _try_all(device: int, done: list[str]) -> Iterator[TrialResult]:
+    """Run all tests except `done`, restarting the subprocess if a test kills it."""
     for _ in range(RESTARTS):
         process = _Trials(device, done)
         for finding in process:
@@ -126,6 +140,8 @@ class _Trials:
                 else:
                     now = ""
             status = self._process.wait(PATIENCE)
+            if status == BUSY:
+                raise ExclusiveGpuError("the GPU is in exclusive mode", where="GPU self-test")
             self.complete = status == 0
             problem = "" if status in (0, AGAIN) else self._describe_exit(status)
         except (queue.Empty, subprocess.TimeoutExpired):

@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -29,6 +30,8 @@ from mpidl.backend.table import KERNELS
 
 MARK = "TRIAL "
 AGAIN = 3  # exit status: the CUDA context is broken, so the remaining tests need a new process
+BUSY = 4  # exit status: the GPU is in exclusive mode, and another process has it
+UNAVAILABLE = 46  # cudaErrorDevicesUnavailable
 DRAWS: tuple[Draw, ...] = ((10, 20, 3, 0), (69, 33, 4, 1), (400, 70, 5, 2))
 LARGE = 64  # size multiplier for timed operations
 Trial = Callable[[], dict[str, Any]]
@@ -39,8 +42,70 @@ def say(**record: Any) -> None:
     print(MARK + json.dumps(record), flush=True)
 
 
+class KernelVariant(NamedTuple):
+    """The conditions of one comparison, which select one compiled variant of each kernel.
+
+    Attributes:
+        tf32: Whether float32 operands are rounded to TF32.
+        large_tiles: Whether to use the tiles of large convolutions.
+        long_indices: Whether to use the 64-bit indices of very large arrays.
+    """
+
+    dtype: np.dtype[Any]
+    tf32: bool = False
+    large_tiles: bool = False
+    long_indices: bool = False
+
+
+def list_variants(ops: Any, way: GpuWay | None = None) -> list[KernelVariant]:
+    """Return the variants in which a fast path is compared, or any kernel if `way` is None."""
+    single = np.dtype(np.float32)
+    dtypes = single, *(() if way is not None and way.single else ops.half_types)
+    variants = [KernelVariant(dtype) for dtype in dtypes]
+    if way is not None and way.families and not way.single:  # tensor-core kernels
+        variants.append(KernelVariant(single, tf32=True))
+        if "conv" in way.families:
+            variants += [variant._replace(large_tiles=True) for variant in variants[1:]]
+    if way is None or way.families:
+        variants.append(KernelVariant(dtypes[-1], long_indices=True))
+    return variants
+
+
+def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> Any:
+    """Return a backend for a variant. `compile_kernel` replaces `KernelLauncher.function`."""
+    from mpidl.backend.cuda.launch import KernelLauncher
+
+    launcher = KernelLauncher(long_indices=variant.long_indices)
+    if compile_kernel is not None:
+        launcher.function = compile_kernel  # type: ignore[method-assign]
+    ops = ops.with_launcher(launcher)
+    ops.tf32, ops.large_tiles = variant.tf32, variant.large_tiles
+    return ops
+
+
+def _list_compilations(ops: Any) -> list[tuple[Any, ...]]:
+    """Return the arguments of `KernelLauncher.function` for each module that the tests need."""
+    needed: dict[tuple[Any, ...], str] = {}
+
+    def record(name: str, *options: Any) -> Callable[..., None]:
+        needed.setdefault((KERNELS[name].family, *options), name)
+        return lambda *args: None
+
+    for name, kernel in KERNELS.items():
+        if CUDA in kernel.backends and not kernel.constants:
+            for variant in list_variants(ops):
+                record(name, variant.dtype, "-DIDX=i64" if variant.long_indices else "-DIDX=int")
+    for way in WAYS.values():
+        if way.families and ops.capability >= way.capability:
+            for variant in list_variants(ops, way):
+                make = ExampleInputs(_configure(ops, variant, record), variant.dtype)
+                for operation in (way.trial, *way.others):
+                    operation(make, 1)()
+    return [(name, *options) for (_, *options), name in needed.items()]
+
+
 def compile_all(ops: Any) -> dict[str, Any]:
-    """Compile all kernel families in parallel, which would take half a minute sequentially.
+    """Compile all kernel variants in parallel, which would take minutes sequentially.
 
     CuPy caches the results. Compile errors are ignored here and reappear in the kernel's test.
     """
@@ -48,15 +113,10 @@ def compile_all(ops: Any) -> dict[str, Any]:
 
     from mpidl.backend.cuda.launch import KernelLauncher
 
-    first = {kernel.family: name for name, kernel in KERNELS.items() if CUDA in kernel.backends}
     with suppress(OSError):  # the other ranks of the node wait: their cores are free
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
     with ThreadPoolExecutor(initializer=Device(ops.device).use) as pool:
-        compiled = [
-            pool.submit(KernelLauncher().function, name, dtype, "-DIDX=int")
-            for name in first.values()
-            for dtype in (np.dtype(np.float32), *ops.half_types[-1:])
-        ]
+        compiled = [pool.submit(KernelLauncher().function, *how) for how in _list_compilations(ops)]
         for _ in as_completed(compiled):
             say(begin=COMPILING)  # heartbeat that resets the parent's timeout
     return {}
@@ -64,36 +124,38 @@ def compile_all(ops: Any) -> dict[str, Any]:
 
 def trials(ops: Any) -> Iterator[tuple[str, Trial]]:
     """Yield the name and function of every test, simplest first."""
-    yield COMPILING, lambda: compile_all(ops)
+    yield COMPILING, partial(compile_all, ops)
     for name in sorted(CASES):
         if CUDA in KERNELS[name].backends or KERNELS[name].passes:
-            yield f"kernel {name}", lambda name=name: _try_kernel(ops, name)  # type: ignore[misc]
+            yield f"kernel {name}", partial(_try_kernel, ops, name)
     for name, operation in OPERATIONS.items():
-        yield name, lambda run=operation: _try_operation(ops, run)  # type: ignore[misc]
+        yield name, partial(_try_operation, ops, operation)
     for name, way in WAYS.items():
         if ops.capability >= way.capability:
-            yield f"way {name}", lambda name=name, way=way: _try_way(ops, name, way)  # type: ignore[misc]
+            yield f"way {name}", partial(_try_way, ops, name, way)
 
 
 def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
-    """Test a kernel in float32 and in the device's preferred 16-bit dtype."""
-    halves = ops.half_types[-1:] if stores_halves(name) else ()
-    gaps = [
-        try_kernel(ops, name, dtype, draw)
-        for dtype in (np.dtype(np.float32), *halves)
-        for draw in DRAWS
-    ]
+    """Test a kernel in each dtype that it supports, and with 64-bit indices."""
+    gaps = []
+    for variant in list_variants(ops):
+        if not stores_halves(name) and variant.long_indices:
+            variant = variant._replace(dtype=np.dtype(np.float32))
+        if stores_halves(name) or variant.dtype == np.float32:
+            device = _configure(ops, variant)
+            gaps += [try_kernel(device, name, variant.dtype, draw) for draw in DRAWS]
     return {"gap": max(gaps)}
 
 
-def _compare(ops: Any, operation: Operation, dtype: Any) -> float:
+def _compare(ops: Any, operation: Operation, variant: KernelVariant) -> float:
     """Return the error of an operation against NumPy, relative to the rounding tolerance."""
     from mpidl.backend.numpy_ops import NumpyOps
 
-    plain = operation(ExampleInputs(NumpyOps(use_c=False), rounded=dtype), 1)()
-    results = operation(ExampleInputs(ops, dtype, dtype), 1)()
+    precision = np.dtype(np.float16) if variant.tf32 else variant.dtype  # both have 10 bits
+    plain = operation(ExampleInputs(NumpyOps(use_c=False), rounded=precision), 1)()
+    results = operation(ExampleInputs(_configure(ops, variant), variant.dtype, precision), 1)()
     return max(
-        gap(np.asarray(wanted), ops.to_host(got), min(got.dtype, dtype, key=_size))
+        gap(np.asarray(wanted), ops.to_host(got), min(got.dtype, precision, key=_size))
         for wanted, got in zip(plain, results, strict=True)
     )
 
@@ -107,8 +169,7 @@ def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
     ways = dict(ops.ways)
     ops.ways.update(dict.fromkeys(ways, False))
     try:
-        dtypes = (np.dtype(np.float32), *ops.half_types[-1:])
-        return {"gap": max(_compare(ops, operation, dtype) for dtype in dtypes)}
+        return {"gap": max(_compare(ops, operation, variant) for variant in list_variants(ops))}
     finally:
         ops.ways.update(ways)
 
@@ -116,13 +177,16 @@ def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
 def _try_way(ops: Any, name: str, way: GpuWay) -> dict[str, Any]:
     """Compare a fast path with NumPy, and time it against its fallback."""
     ops.ways[name] = True
-    dtypes = (np.dtype(np.float32), *(() if way.single else ops.half_types[-1:]))
-    result: dict[str, Any] = {"gap": max(_compare(ops, way.trial, dtype) for dtype in dtypes)}
+    gaps = []
+    for variant in list_variants(ops, way):
+        say(begin=f"way {name}")  # heartbeat
+        gaps += [_compare(ops, operation, variant) for operation in (way.trial, *way.others)]
+    result: dict[str, Any] = {"gap": max(gaps)}
     if not way.timed:
         return result
-    seconds = []
+    seconds, dtype = [], np.float32 if way.single else ops.half_types[-1]
     for ops.ways[name] in (True, False):
-        seconds.append(measure(ops, way.trial(ExampleInputs(ops, dtypes[-1], dtypes[-1]), LARGE)))
+        seconds.append(measure(ops, way.trial(ExampleInputs(ops, dtype, dtype), LARGE)))
     ops.ways[name] = True
     return result | {"seconds": seconds[0], "without": seconds[1]}
 
@@ -142,11 +206,18 @@ def measure(ops: Any, work: Callable[[], Any], rounds: int = 7) -> float:
 
 def run(device: int, skipped: frozenset[str]) -> int:
     """Run all tests except `skipped` on a device, and return the exit status."""
+    from cupy.cuda import compiler, runtime
+
     from mpidl.backend.cupy_ops import CupyOps
 
     say(begin="start")
-    ops = CupyOps(device)
-    ops.synchronize()
+    try:
+        ops = CupyOps(device)
+        ops.synchronize()
+    except runtime.CUDARuntimeError as error:
+        if error.status == UNAVAILABLE:
+            return BUSY
+        raise
     say(end="start")
     for name, trial in trials(ops):
         if name in skipped:
@@ -156,7 +227,10 @@ def run(device: int, skipped: frozenset[str]) -> int:
             result = trial()
         except Exception as error:
             lines = str(error).strip().splitlines() or [""]
-            say(end=name, problem=f"{type(error).__name__}: {lines[0]}"[:300])
+            problem = f"{type(error).__name__}: {lines[0]}"[:300]
+            say(
+                end=name, problem=problem, compiles=not isinstance(error, compiler.CompileException)
+            )
             if not _is_usable(ops):
                 return AGAIN
         else:

@@ -1,7 +1,7 @@
 """Results of the GPU self-test, cached in the user's cache directory.
 
-There is one file per combination of machine, GPU, driver, CuPy version, mpidl version and kernel
-sources. An unreadable file counts as a cache miss.
+There is one file per combination of GPU model, driver, library versions, mpidl version and kernel
+sources, so all nodes of a partition share it. An unreadable file counts as a cache miss.
 """
 
 from __future__ import annotations
@@ -9,9 +9,8 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import platform
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -37,6 +36,8 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         seconds: Run time with the fast path, or 0 if it was not timed.
         without: Run time in seconds with the fallback.
         problem: Why the test did not complete, or empty if it did.
+        compiles: False if the problem is a compile error.
+        confirmed: Whether the previous self-test had a reproducible failure here too.
     """
 
     name: str
@@ -44,6 +45,25 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     seconds: float = 0.0
     without: float = 0.0
     problem: str = ""
+    compiles: bool = True
+    confirmed: bool = False
+
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether this is a wrong result, a compile error or a fast path that is too slow.
+
+        Other failures, such as a full memory or a timeout, depend on the state of the node.
+        """
+        return bool(self.reason) and (not self.problem or not self.compiles)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether later runs may reuse this result instead of repeating the test.
+
+        A failure must occur twice, because one faulty or busy GPU must not decide for its model.
+        """
+        is_certain = self.is_reproducible and self.confirmed
+        return not self.reason or is_certain or self.name == COMPILING
 
     @property
     def reason(self) -> str:
@@ -90,17 +110,32 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def identity(device: int) -> str:
-    """Return a string that identifies a GPU, its driver and all relevant software versions."""
+    """Return a string that identifies a GPU model, its driver and the software versions."""
     import cupy
+
+    from mpidl.backend.cuda.matmul import cublaslt
 
     runtime = cupy.cuda.runtime
     properties = runtime.getDeviceProperties(device)
     name: Any = properties["name"]
     name = name.decode() if isinstance(name, bytes) else name
-    versions = f"driver {runtime.driverGetVersion()}, CUDA {runtime.runtimeGetVersion()}"
+    versions = {
+        "driver": runtime.driverGetVersion,
+        "CUDA": runtime.runtimeGetVersion,
+        "NVRTC": lambda: ".".join(map(str, cupy.cuda.nvrtc.getVersion())),
+        "cuBLASLt": lambda: cublaslt.open_library().cublasLtGetVersion(),
+        "cuFFT": lambda: cupy.cuda.cufft.getVersion(),
+    }
+    libraries = ", ".join(f"{key} {_read_version(read)}" for key, read in versions.items())
     packages = f"CuPy {cupy.__version__}, mpidl {mpidl.__version__} ({_digest_of_kernels()})"
-    capability = f"{properties['major']}.{properties['minor']}"
-    return f"{name} ({capability}) of {platform.node()}, {versions}, {packages}"
+    return f"{name} ({properties['major']}.{properties['minor']}), {libraries}, {packages}"
+
+
+def _read_version(read: Callable[[], object]) -> object:
+    try:
+        return read()
+    except (ImportError, OSError, RuntimeError):
+        return "missing"
 
 
 def _digest_of_kernels() -> str:

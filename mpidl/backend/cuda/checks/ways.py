@@ -8,6 +8,7 @@ without it.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from mpidl.backend.examples import operations
 from mpidl.backend.examples.operations import Operation
@@ -27,6 +28,8 @@ class GpuWay:
         timed: Whether to disable the path if it is slower than its fallback. False if other
             features depend on it.
         single: Whether to test it in float32 only, not also in a 16-bit dtype.
+        others: More operations, which need other compiled variants of the kernels. They are
+            compared, but not timed.
     """
 
     meaning: str
@@ -36,6 +39,7 @@ class GpuWay:
     capability: tuple[int, int] = (0, 0)
     timed: bool = True
     single: bool = False
+    others: tuple[Operation, ...] = ()
 
     @property
     def kernels(self) -> set[str]:
@@ -43,25 +47,29 @@ class GpuWay:
         return {name for name, kernel in KERNELS.items() if kernel.family in self.families}
 
 
+# By the name of the cuBLASLt epilogue: what it fuses into a matmul, and its test
+_EPILOGUES: dict[str, tuple[str, Operation]] = {
+    "BIAS": ("bias", operations.biased),
+    "RELU_BIAS": ("bias and ReLU for inference", partial(operations.biased, relu=True)),
+    "RELU_AUX_BIAS": ("bias and ReLU", partial(operations.activated, kind="relu")),
+    "GELU_AUX_BIAS": ("bias and GELU", partial(operations.activated, kind="gelu_tanh")),
+    "DRELU": ("ReLU gradient", partial(operations.activated, kind="relu", backward=True)),
+    "DGELU": ("GELU gradient", partial(operations.activated, kind="gelu_tanh", backward=True)),
+    "BGRADA": ("bias gradient", operations.bias_gradient),
+}
 WAYS: dict[str, GpuWay] = {
     "cublaslt": GpuWay(
         "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
     ),
-    "epilogues": GpuWay(
-        "bias and activation fused into matmuls", "separate kernels", operations.dense
-    ),
+    **{
+        f"epilogue {name}": GpuWay(f"{fused} fused into matmuls", "separate kernels", operation)
+        for name, (fused, operation) in _EPILOGUES.items()
+    },
     "tf32": GpuWay(
         "float32 matmuls on tensor cores, if backend.tf32 is on",
         "full-precision matmuls",
         operations.rounded_product,
         capability=(8, 0),
-        timed=False,
-        single=True,
-    ),
-    "nccl": GpuWay(
-        "NCCL between the GPUs of this machine",
-        "MPI messages",
-        operations.exchange,
         timed=False,
         single=True,
     ),
@@ -79,6 +87,7 @@ WAYS: dict[str, GpuWay] = {
         operations.convolution,
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
+        others=(operations.unaligned_convolution,),
     ),
     "exact_convolution": GpuWay(
         "float32 convolutions on tensor cores (3xTF32)",
@@ -87,6 +96,7 @@ WAYS: dict[str, GpuWay] = {
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
         single=True,
+        others=(operations.unaligned_convolution,),
     ),
     "flash_attention": GpuWay(
         "16-bit attention on tensor cores",
@@ -94,6 +104,7 @@ WAYS: dict[str, GpuWay] = {
         operations.attention,
         ("flash", "flash_back"),
         (8, 0),
+        others=tuple(partial(operations.attention, dim=dim) for dim in range(16, 129, 16)),
     ),
 }
 # Operations without a fallback: if one fails its test, the GPU is not used

@@ -53,7 +53,7 @@ class DeviceDenseOps(DenseOps):
     ) -> bool:
         """Run a matmul with cuBLASLt or cuBLAS. Return False if the epilogue is unsupported."""
         ways, products = self.ways, self._products
-        if epilogue and not ways["epilogues"]:
+        if epilogue and not ways[f"epilogue {epilogue[0].name}"]:
             return False
         if products is not None and ways["cublaslt"]:
             return products(a, b, out, *epilogue, accumulate=accumulate)

@@ -80,6 +80,8 @@ TYPES = {
     np.dtype(np.float16): DataType.R_16F,
     np.dtype(ml_dtypes.bfloat16): DataType.R_16BF,
 }
+# With an inner dimension of 1, these can fault (see nvmath-python's release notes)
+BACKWARD = Epilogue.DRELU, Epilogue.DGELU, Epilogue.BGRADA
 LAYOUT = attrgetter("shape", "strides", "dtype")
 Start = Callable[[Any, Any, Any, Any, Any], bool]
 
@@ -156,6 +158,8 @@ class Products:
             return lambda *_: True
         if not a.shape[1]:
             return _fill_zeros(accumulate) if epilogue == Epilogue.DEFAULT else lambda *_: False
+        if a.shape[1] == 1 and epilogue in BACKWARD:
+            return lambda *_: False
         count = a.size * b.shape[1]
         copied = [side_of(x) is None or self.is_worth_copying(x, count) for x in (a, b, out)]
         if any(copied):
