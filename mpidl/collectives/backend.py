@@ -62,8 +62,11 @@ def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
     """
     taken = {(node, gpu) for node, gpu, _ in wanted}
     given: list[int] = []
-    for rank, (node, gpu, seen) in enumerate(wanted):
-        if any((node, gpu) == other[:2] for other in wanted[:rank]):
+    claimed: set[tuple[int, int]] = set()
+    for node, gpu, seen in wanted:
+        if (node, gpu) not in claimed:
+            claimed.add((node, gpu))
+        else:
             free = (each for each in range(seen) if (node, each) not in taken)
             gpu = next(free, gpu)
             taken.add((node, gpu))

@@ -1,12 +1,15 @@
 """Watchdog that reports the ranks missing from a stalled collective and aborts the job.
 
-One thread per process monitors the collectives in progress. When one exceeds the timeout, the
-thread queries the watchdogs of all other ranks. A busy rank replies with its stack; a stopped or
-dead rank does not reply.
+One thread per process monitors the collectives in progress. When a collective exceeds the timeout,
+the waiting ranks request a lease from a coordinator: the watchdog of rank 0, or of another rank if
+rank 0 does not reply. Only the holder of the lease queries the ranks of the group, so the number of
+messages is linear in the number of ranks. A busy rank replies with its stack; a stopped or dead
+rank does not reply.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
 import os
 import signal
@@ -16,11 +19,13 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpidl.comm import losses, mpi, objects
+from mpidl.comm import losses, mpi, objects, phases
 from mpidl.comm.activity import Activity, CollectiveCall, activities, numbers_in_world
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.environment import WATCHDOG
@@ -30,11 +35,14 @@ from mpidl.log import logger
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-HEAD_START = 5.0  # seconds that other waiting ranks allow the lowest one to report
+HEAD_START = 5.0  # the coordinator keeps a lease if its own timeout expires within these seconds
 ENDED = "its program has ended"
 LEFT = 5.0  # seconds between a finished rank's checks for ranks that still wait for it
-ASK, ANSWER, END = 11, 12, 13
-Key = tuple[str, tuple[int, ...], int]  # of an activity
+PAUSE = 0.01  # seconds between two polls for a reply
+LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
+NAMED = 20  # maximum number of ranks listed in a report
+ASK, ANSWER, END, REQUEST, GRANT, PROGRESS = range(11, 17)  # message tags
+Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether the requester has finished
 _watchdog: Watchdog | None = None  # one thread watches all groups of a process
 # Timeout callbacks. The reporting rank passes the report and the missing ranks in MPI.COMM_WORLD;
 # other ranks pass "" and ().
@@ -47,12 +55,19 @@ class RankActivity(NamedTuple):
     Attributes:
         begun: Number of collectives that the rank has started.
         call: Description of the collective in progress, or "".
-        stack: Top of its stack, or `ENDED`.
+        stack: Top of its stack, or `ENDED`; "" if the rank has arrived at the collective.
     """
 
     begun: int
     call: str
     stack: str
+
+
+# The tag and the type of the reply to a query and to a request
+_REPLIES: dict[int, tuple[int, Any]] = {
+    ASK: (ANSWER, tuple[int, RankActivity]),
+    REQUEST: (GRANT, tuple[int, bool]),
+}
 
 
 def start(
@@ -129,12 +144,38 @@ def _has_completed(group: Activity, count: int) -> bool:
     return call is None or now != count
 
 
+@lru_cache(maxsize=256)
+def _group_id(key: tuple[Any, ...]) -> bytes:
+    """Return a short digest of an `Activity.key`, which lists all ranks of the group."""
+    return hashlib.blake2b(objects.pack(key), digest_size=12).digest()
+
+
+def _find_group(group_id: bytes) -> Activity | None:
+    return next((group for group in activities() if _group_id(group.key) == group_id), None)
+
+
+def list_coordinators(size: int) -> list[int]:
+    """Return the ranks to request a lease from, in order: 0, then size / 2, size / 4, 3 size / 4.
+
+    The ranks are far apart, so that one failed node rarely has two of them.
+    """
+    fractions = (int(f"{index:08b}"[::-1], 2) for index in range(size.bit_length()))
+    return list(dict.fromkeys(size * fraction >> 8 for fraction in fractions))
+
+
+def _format_missing(missing: dict[int, str]) -> list[str]:
+    """Return the report lines for the first `NAMED` missing ranks."""
+    rest = len(missing) - NAMED
+    return [*islice(missing.values(), NAMED), *[f"and {rest} more ranks"] * (rest > 0)]
+
+
 class Watchdog(threading.Thread):
     """Thread that checks for stalled collectives ten times per timeout, and at least once a second.
 
     Only this thread uses its communicator and its state. It reads the `Activity` records while
     other threads update them. To avoid false alarms, it reports a collective only if that
-    collective is still in progress after the other ranks have replied.
+    collective is still in progress after the other ranks have replied. Time in which this thread
+    was suspended or busy with messages does not count against other ranks.
     """
 
     def __init__(
@@ -148,14 +189,30 @@ class Watchdog(threading.Thread):
         self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
         self.main = threading.main_thread().ident
         self._stopped = threading.Event()
-        self._since: dict[Any, tuple[int, float]] = {}
-        self._ended: set[Any] = set()  # groups whose missing ranks were ended
+        self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
+        self._ended: set[bytes] = set()  # groups whose missing ranks were ended
         self._sends: list[Any] = []
-        self._query = 0  # number of the latest query; answers repeat it
+        self._query = 0  # number of the latest query or request; replies repeat it
         MPI = mpi.load()
         self.may_talk = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
         self._asked = math.inf  # when others were last asked who waits for this rank, at its end
         self._waiting: dict[Any, int] = {}  # (group, rank) -> the collective in which it waited
+        self._elapsed, self._last_reading = 0.0, time.monotonic()
+        self._leases: dict[Topic, tuple[int, float]] = {}  # as coordinator: holder and expiry
+        self._retry: dict[Topic, float] = {}  # earliest time of the next request after a denial
+        self._progress = phases.progress()  # the count that was last sent to the coordinator
+        self._progress_sent = self._progress_heard = -math.inf
+
+    def _clock(self) -> float:
+        """Return the seconds for which this thread has run, excluding long suspensions."""
+        before, self._last_reading = self._last_reading, time.monotonic()
+        self._elapsed += min(self._last_reading - before, LONGEST_GAP)
+        return self._elapsed
+
+    @property
+    def _reply_seconds(self) -> float:
+        """Idle time after which a rank that has not replied counts as unresponsive."""
+        return max(2.0, 3 * self.tick)
 
     def run(self) -> None:
         """Monitor collectives until `stop` is called. An internal error aborts the job."""
@@ -193,12 +250,14 @@ class Watchdog(threading.Thread):
     def _poll(self) -> None:
         while not self._stopped.wait(self.tick):
             if self.may_talk:
+                self._sends = [send for send in self._sends if not send[0].Test()]
+                self._send_progress()
                 self._answer()
             if mpi.is_ending() and self.may_talk:
                 self._check_abandoned()
             for group in activities():
                 count, call = group.awaited()
-                if self._stalled(group, count, call):
+                if self._stalled(group, count, call) and self._acquire(group, is_ending=False):
                     self._report(group, count, str(call))
 
     def stop(self) -> None:
@@ -218,108 +277,183 @@ class Watchdog(threading.Thread):
         self.stop()
 
     def _check_abandoned(self) -> None:
-        """Abort the job if other ranks wait for this rank after it has finished."""
-        now = time.monotonic()
+        """Abort the job if ranks wait for a rank that has finished, in two consecutive checks."""
+        now = self._clock()
         self._asked = min(self._asked, now)
         if now - self._asked < LEFT:
             return
         self._asked, before, self._waiting = now, self._waiting, {}
         for group in activities():
-            count, call = group.awaited()
-            for rank, state in self._ask(group).items():
-                ahead = state.begun > count or (state.begun == count and state.call != str(call))
+            if not self._acquire(group, is_ending=True):
+                continue
+            states = self._ask(group, -1) | {group.rank: self._state(group, -1)}
+            count, call, finished = min(
+                (state.begun, state.call, rank)
+                for rank, state in states.items()
+                if state.stack == ENDED and state.begun >= 0
+            )
+            for rank, state in states.items():
+                ahead = state.begun > count or (state.begun == count and state.call != call)
                 if state.call and ahead:
                     self._waiting[group.key, rank] = state.begun
                     if before.get((group.key, rank)) == state.begun:
-                        self._report_abandoned(group, rank, state.call)
+                        self._report_abandoned(group, finished, rank, state.call)
 
-    def _report_abandoned(self, group: Activity, rank: int, call: str) -> None:
+    def _report_abandoned(self, group: Activity, finished: int, rank: int, call: str) -> None:
         text = (
-            f"the program of rank {group.rank} has ended, and rank {rank} waits for it in {call}\n"
+            f"the program of rank {finished} has ended, and rank {rank} waits for it in {call}\n"
             "  what to do: run the same steps on all ranks, and base the decision to stop on a "
             "value that all ranks share, such as the mean of a loss (mpidl.distributed.all_reduce)"
         )
         logger.error(text, rank=self.rank)
-        _run_callbacks(text, [group.world[group.rank]])
+        _run_callbacks(text, [group.world[finished]])
         self._abort()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
-        now = time.monotonic()
-        before = self._since.get(group.key)
-        if call is None or before is None or before[0] != count:
-            self._since[group.key] = (count, now)
+        now, group_id = self._clock(), _group_id(group.key)
+        before = self._since.get(group_id)
+        if call is None:
+            self._since.pop(group_id, None)
+            return False
+        if before is None or before[0] != count:
+            self._since[group_id] = (count, now)
             return False
         return now - before[1] > self.limit()
 
-    def _state(self, key: Any) -> RankActivity:
-        frame = sys._current_frames().get(self.main or 0)
-        stack = " < ".join(
-            f"{entry.name} ({entry.filename}:{entry.lineno})"
-            for entry in traceback.extract_stack(frame)[:-4:-1]
-        )
-        group = next((group for group in activities() if group.key == key), None)
+    def _state(self, group: Activity | None, wanted: int) -> RankActivity:
+        """Return this rank's state, with its stack if it is not in collective number `wanted`."""
         count, call = group.awaited() if group is not None else (-1, None)
-        return RankActivity(count, str(call or ""), ENDED if mpi.is_ending() else stack)
+        stack = ENDED if mpi.is_ending() else ""
+        frame = sys._current_frames().get(self.main or 0)
+        if not stack and frame is not None and (call is None or count < wanted):
+            # `extract_stack` would look up each source file, on a file system that may hang
+            stack = " < ".join(
+                f"{entry.f_code.co_name} ({entry.f_code.co_filename}:{line})"
+                for entry, line in islice(traceback.walk_stack(frame), 3)
+            )
+        return RankActivity(count, str(call or ""), stack)
 
+    # --- messages ---
     def _send(self, value: Any, rank: int, tag: int) -> None:
         message = np.frombuffer(objects.pack(value), np.uint8)
         self._sends.append((self.comm.Isend(message, rank, tag), message))
 
-    def _receive(self, tag: int, kind: Any, status: Any) -> Any:
-        """Receive and decode the message whose probe result is `status`."""
-        message = np.empty(status.Get_count(mpi.load().BYTE), np.uint8)
-        self.comm.Recv(message, status.Get_source(), tag)
-        return objects.unpack(message, kind)
-
-    def _answer(self) -> None:
+    def _receive(self, tag: int, kind: Any) -> Iterator[tuple[int, Any]]:
+        """Yield the sender and the decoded value of each message with `tag` that has arrived."""
         MPI = mpi.load()
         status = MPI.Status()
-        while self.comm.Iprobe(MPI.ANY_SOURCE, ASK, status):
-            query, key = self._receive(ASK, tuple[int, Key], status)
-            _run_callbacks()
-            self._send((query, self._state(key)), status.Get_source(), ANSWER)
-        if self.comm.Iprobe(MPI.ANY_SOURCE, END):  # the job continues without this rank
-            os.kill(os.getpid(), signal.SIGKILL)
+        while self.comm.Iprobe(MPI.ANY_SOURCE, tag, status):
+            message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
+            self.comm.Recv(message, status.Get_source(), tag)
+            yield status.Get_source(), objects.unpack(message, kind)
 
-    def _ask(self, group: Activity) -> dict[int, RankActivity]:
-        """Query the group's other ranks; return {group rank: state} for those that reply."""
-        MPI = mpi.load()
-        answers: dict[int, RankActivity] = {}
-        known = {self._ranks.get(world): rank for rank, world in enumerate(group.world)}
-        others = {there: rank for there, rank in known.items() if there not in (None, self.rank)}
+    def _answer(self) -> None:
+        """Handle the messages of other watchdogs."""
+        for _ in self._receive(PROGRESS, None):
+            self._progress_heard = self._clock()
+        for source, (query, topic) in self._receive(REQUEST, tuple[int, Topic]):
+            self._send((query, self._grant(topic, source)), source, GRANT)
+        for source, (query, group_id, count) in self._receive(ASK, tuple[int, bytes, int]):
+            state = self._state(_find_group(group_id), count)
+            # The callbacks write files. A waiting rank replies first, so that a slow file system
+            # cannot make it look dead. A late rank writes first, before the job is aborted.
+            if count >= 0 and state.stack:
+                _run_callbacks()
+            self._send((query, state), source, ANSWER)
+            if count >= 0 and not state.stack:
+                _run_callbacks()
+        for _, (group_id, ranks) in self._receive(END, tuple[bytes, list[int]]):
+            self._end_ranks(group_id, ranks)
+
+    def _collect(self, value: tuple[Any, ...], ranks: Sequence[int], tag: int) -> dict[int, Any]:
+        """Send a query (ASK) or a request (REQUEST) to `ranks`, and return the replies by rank.
+
+        Only polls that find no reply count toward the deadline, and each reply restarts it. No
+        reply is therefore missed because this thread is slow.
+        """
+        reply_tag, kind = _REPLIES[tag]
         self._query += 1
-        for rank in others:
-            self._send((self._query, group.key), rank, ASK)
-        deadline = time.monotonic() + max(2.0, 3 * self.tick)
-        while (
-            time.monotonic() < deadline
-            and len(answers) < len(others)
-            and not self._stopped.is_set()
-        ):
+        for rank in ranks:
+            self._send((self._query, *value), rank, tag)
+        replies: dict[int, Any] = {}
+        idle = 0.0
+        while len(replies) < len(ranks) and idle < self._reply_seconds:
+            if self._stopped.wait(PAUSE):
+                break
+            idle += PAUSE
+            self._clock()
             self._answer()
-            status = MPI.Status()
-            if self.comm.Iprobe(MPI.ANY_SOURCE, ANSWER, status):
-                query, state = self._receive(ANSWER, tuple[int, RankActivity], status)
-                if query == self._query:  # a late answer to an earlier query is out of date
-                    answers[others[status.Get_source()]] = state
-            else:
-                time.sleep(0.01)
-        return answers
+            for source, (query, reply) in self._receive(reply_tag, kind):
+                if query == self._query:  # a late reply to an earlier query is out of date
+                    replies[source], idle = reply, 0.0
+        return replies
 
+    def _peers(self, group: Activity) -> dict[int, int]:
+        """Return {rank in the watchdog's communicator: rank in the group} of the other ranks."""
+        ranks = ((self._ranks.get(world), rank) for rank, world in enumerate(group.world))
+        return {peer: rank for peer, rank in ranks if peer is not None and peer != self.rank}
+
+    def _ask(self, group: Activity, count: int) -> dict[int, RankActivity]:
+        """Query the group's other ranks; return {group rank: state} for those that reply.
+
+        Args:
+            count: Number of the stalled collective, or -1 if no collective has timed out.
+        """
+        peers = self._peers(group)
+        replies = self._collect((_group_id(group.key), count), list(peers), ASK)
+        return {peers[peer]: state for peer, state in replies.items()}
+
+    # --- leases ---
+    def _send_progress(self) -> None:
+        """Notify rank 0 if this rank has advanced in a long task; see `phases.note_progress`."""
+        count, now = phases.progress(), self._clock()
+        if count != self._progress and now - self._progress_sent > min(self.limit() / 4, 30.0):
+            self._progress, self._progress_sent = count, now
+            self._send(None, 0, PROGRESS)
+
+    def _acquire(self, group: Activity, *, is_ending: bool) -> bool:
+        """Return whether this rank may query the group. It may if no coordinator replies."""
+        topic = _group_id(group.key), is_ending
+        if not self.may_talk:
+            return True
+        if self._clock() < self._retry.get(topic, 0.0):
+            return False
+        for coordinator in list_coordinators(self.comm.Get_size()):
+            if coordinator == self.rank:
+                return self._grant(topic, self.rank)
+            if replies := self._collect((topic,), [coordinator], REQUEST):
+                if not replies[coordinator]:
+                    self._retry[topic] = self._clock() + min(self.limit(), LEFT)
+                return bool(replies[coordinator])
+        return not self._stopped.is_set()
+
+    def _grant(self, topic: Topic, rank: int) -> bool:
+        """Grant or renew the lease of `rank`, as coordinator. Return False to deny it."""
+        now, (group_id, is_ending) = self._clock(), topic
+        if not is_ending:
+            if now - self._progress_heard < self.limit():
+                return False
+            since = self._since.get(group_id)
+            if rank != self.rank and since and now - since[1] > self.limit() - HEAD_START:
+                return False  # this rank waits too, and will report
+        holder, expiry = self._leases.get(topic, (rank, now))
+        if holder != rank and now < expiry:
+            return False
+        self._leases[topic] = rank, now + 2 * self._reply_seconds + LEFT
+        return True
+
+    # --- reports ---
     def _report(self, group: Activity, count: int, call: str) -> None:
-        answers = self._ask(group) if self.may_talk else {}
         if _has_completed(group, count):
+            return
+        answers = self._ask(group, count) if self.may_talk else {}
+        if _has_completed(group, count) or self._stopped.is_set():
             return
         answers[group.rank] = RankActivity(count, call, "")
         missing = self._missing(group, answers)
-        lines = list(missing.values())
-        waiting = min(
-            rank for rank, state in answers.items() if state.call and state.begun >= count
-        )
-        if self._kill_missing(missing, group, first=waiting == group.rank):
+        if self._kill_missing(missing, group):
             return
-        if waiting != group.rank and self._completes_within(HEAD_START, group, count):
-            return  # else rank `waiting` has not ended the job: it may not have waited as long
+        lines = _format_missing(missing)
         lines = lines or ["all ranks are in this collective: messages are lost or very slow"]
         head = f"{call} has waited for over {self.limit():g} s in group {group.name!r}"
         remedy = (
@@ -330,14 +464,6 @@ class Watchdog(threading.Thread):
         logger.error(text, rank=self.rank)
         _run_callbacks(text, [group.world[rank] for rank in missing])
         self._abort()
-
-    def _completes_within(self, seconds: float, group: Activity, count: int) -> bool:
-        """Wait up to `seconds` for the collective to complete, replying to queries."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and not _has_completed(group, count):
-            self._answer()
-            time.sleep(0.01)
-        return _has_completed(group, count)
 
     def _missing(self, group: Activity, answers: dict[int, RankActivity]) -> dict[int, str]:
         """Return {rank: description of its state} for ranks that are not in the collective."""
@@ -357,24 +483,34 @@ class Watchdog(threading.Thread):
                 missing[rank] = f"rank {rank} is in another collective: {state.call}"
         return missing
 
-    def _kill_missing(self, missing: dict[int, str], group: Activity, *, first: bool) -> bool:
+    def _kill_missing(self, missing: dict[int, str], group: Activity) -> bool:
         """Kill the missing ranks if the job is fault-tolerant, and return whether it did so.
 
-        Args:
-            first: Whether this rank reports on behalf of all waiting ranks.
+        Every rank of the group is notified, because only a process on the same node can kill a
+        stopped rank.
         """
-        if losses.end_ranks is None or not missing or group.key in self._ended:
+        group_id = _group_id(group.key)
+        if losses.end_ranks is None or not missing or group_id in self._ended:
             return False
-        self._ended.add(group.key)
-        self._since[group.key] = (group.awaited()[0], time.monotonic())  # time to notice the loss
-        if first:
-            lines = [f"waited for over {self.limit():g} s; ending", *missing.values()]
-            logger.warning("\n  ".join(lines))
-        losses.end_ranks([group.world[rank] for rank in missing])
-        if first:  # a hung rank that is alone on its node must kill itself; a stopped one cannot
-            ranks = [self._ranks[group.world[rank]] for rank in missing]
-            self._sends += [self.comm.Isend(b"", rank, END) for rank in ranks]
+        lines = [f"waited for over {self.limit():g} s; ending", *_format_missing(missing)]
+        logger.warning("\n  ".join(lines))
+        ranks = [group.world[rank] for rank in missing]
+        try:
+            for peer in self._peers(group) if self.may_talk else ():
+                self._send((group_id, ranks), peer, END)
+        finally:
+            self._end_ranks(group_id, ranks)
         return True
+
+    def _end_ranks(self, group_id: bytes, ranks: list[int]) -> None:
+        """Kill those of `ranks` (in MPI.COMM_WORLD) that are on this node, this process last."""
+        self._ended.add(group_id)
+        self._since.pop(group_id, None)  # allow a whole timeout to notice the loss
+        others = [rank for rank in ranks if self._ranks.get(rank) != self.rank]
+        if losses.end_ranks is not None:
+            losses.end_ranks(others)
+        if len(others) < len(ranks):
+            os.kill(os.getpid(), signal.SIGKILL)
 
     def _abort(self) -> None:
         with ends_process(ABORT_LIMIT):

@@ -19,6 +19,7 @@ Listener = Callable[[str, int], None]
 # Process-wide, as MPI itself.
 _phase, _step = PHASES[0], 0
 _listeners: dict[str, tuple[Listener, ...]] = {}  # by phase
+_progress = 0
 
 
 def enter(phase: str, step: int | None = None) -> None:
@@ -55,3 +56,17 @@ def forget(listener: Listener) -> None:
     """Remove a listener registered with `listen`."""
     for phase, listeners in _listeners.items():
         _listeners[phase] = tuple(other for other in listeners if other != listener)
+
+
+def note_progress() -> None:
+    """Record that a long task has advanced, such as the checksum of a shard. Any thread may call.
+
+    The watchdog does not report a timeout while a rank of the job makes such progress.
+    """
+    global _progress
+    _progress += 1
+
+
+def progress() -> int:
+    """Return a count that changes when `note_progress` is called."""
+    return _progress

@@ -1,23 +1,31 @@
-"""File format of the flight recorder: a 12 KiB record of one rank's latest activity.
+"""File format of the flight recorder: a 12 KiB record of each rank's latest activity.
 
-The layout is fixed: a header, the current state, a ring buffer of recent phases and a ring buffer
-of recent collectives (`mpidl.comm.journal`). Any further bytes are the numbers of the
-signals received. The reader validates everything, since the writer may have died mid-write.
+The layout of a record is fixed: a header, the current state, a ring buffer of recent phases and a
+ring buffer of recent collectives (`mpidl.comm.journal`). The reader validates everything, since the
+writer may have died mid-write.
 
-Stack traces are written by faulthandler to a second file next to the record.
+The ranks of a node share one file: a header, then all records, then a text area for each rank. A
+text area has the numbers of the signals received, followed by the stack traces that faulthandler
+writes. Text areas take no disk space until they are written.
+
+Releases up to 0.3.0 wrote one file for each rank, with the signals after the record and the stack
+traces in a second file. These files can still be read.
 """
 
 from __future__ import annotations
 
 import faulthandler
 import math
+import os
 import re
 import struct
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from mpidl.comm import journal
 from mpidl.comm.phases import PHASES
@@ -25,7 +33,7 @@ from mpidl.errors import DataError
 from mpidl.files import reading
 
 STACKS_SUFFIX = ".stacks"
-MOST = 1 << 20  # bytes that are read
+TEXT_BYTES, SIGNAL_BYTES = 1 << 18, 1 << 12  # of a rank's text area, and of the signals in it
 STDERR = 2
 # faulthandler lists the main thread last; "Current thread" is the thread that crashed
 _THREAD = re.compile(r"^(Current thread|Thread) .*\n((?:  .*\n?)+)", re.MULTILINE)
@@ -51,14 +59,16 @@ class Stacks:
     The recorder and watchdog threads call `write` and the main thread calls `close`, under a lock.
 
     Args:
-        path: File to create.
+        path: File to write to; it must exist.
+        offset: Position in the file at which the first dump starts.
 
     Raises:
-        OSError: The file cannot be created.
+        OSError: The file cannot be opened.
     """
 
-    def __init__(self, path: Path) -> None:
-        self._file = path.open("w")
+    def __init__(self, path: Path, offset: int = 0) -> None:
+        self._file = path.open("rb+", buffering=0)
+        self._file.seek(offset)
         self._written = False
         self._lock = threading.Lock()
         self._before = faulthandler.is_enabled()
@@ -81,14 +91,9 @@ class Stacks:
             self._file.close()
 
 
-def read_stack(path: Path) -> Stack:
-    """Parse a rank's stack dump. A missing file gives an empty `Stack`."""
-    try:
-        with path.open("rb") as file:
-            text = file.read(MOST).decode("utf-8", "replace")
-    except OSError:
-        return Stack()
-    text = _printable(text)
+def _parse_stack(raw: bytes) -> Stack:
+    """Parse a rank's stack dump. Empty text gives an empty `Stack`."""
+    text = _text(raw)
     fatal = _FATAL.search(text)
     threads = _THREAD.findall(text, fatal.end() if fatal else 0)
     if fatal:
@@ -111,7 +116,9 @@ AT_RING, AT_JOURNAL = 2048, 4096
 KEPT = (AT_JOURNAL - AT_RING) // PHASE.size  # phases
 SIZE = AT_JOURNAL + journal.SIZE
 ENDS = ("finished", "stopped", "error", "watchdog")
-FOLDER, SUFFIX = "flight", ".flight"  # a folder for each job of a run, a file for each rank
+FOLDER, SUFFIX = "flight", ".flight"  # a folder for each job of a run, a file for each node
+NODE_MAGIC = b"mpidlFN1"
+NODE_HEADER = struct.Struct("<8sI4084x")  # magic, number of records
 SIGNALS = 64  # maximum number of recorded signals to read
 PATIENCE = 1.0  # seconds within which a live rank updates its heartbeat, even under load
 
@@ -238,23 +245,73 @@ class Flight:
         return max(self.alive, self.last.time)
 
 
-def path_of(folder: Path, rank: int) -> Path:
-    return folder / f"rank-{rank:05}{SUFFIX}"
+class Slot(NamedTuple):
+    """The position of a rank's data in the file of its node.
+
+    Attributes:
+        node: Index of the node.
+        number: Index of the rank on the node.
+        total: Number of ranks on the node.
+    """
+
+    node: int
+    number: int = 0
+    total: int = 1
+
+    @property
+    def record_offset(self) -> int:
+        """Offset of the rank's record in bytes."""
+        return NODE_HEADER.size + self.number * SIZE
+
+    @property
+    def text_offset(self) -> int:
+        """Offset of the rank's text area in bytes."""
+        return NODE_HEADER.size + self.total * SIZE + self.number * TEXT_BYTES
+
+    def path(self, folder: Path) -> Path:
+        """Return the node's file in the folder of a job."""
+        return folder / f"node-{self.node:05}{SUFFIX}"
 
 
-def read(path: Path) -> Flight:
-    """Read a rank's flight record, which may still be being written.
+def read(path: Path) -> list[Flight]:
+    """Read the flight records in a file, which may still be being written.
+
+    Records that are missing or corrupt are skipped: a rank may have died before it wrote one.
 
     Raises:
-        DataError: The file is not a flight record, or is corrupt.
+        DataError: The file is not a flight recorder file.
     """
-    with reading(path), path.open("rb") as file:
-        data = file.read(SIZE + SIGNALS)
+    with reading(path), path.open("rb", buffering=0) as file:
+        head = file.read(SIZE + SIGNALS)
+        if head.startswith(MAGIC):
+            stacks = b""
+            with suppress(OSError), path.with_suffix(STACKS_SUFFIX).open("rb") as text:
+                stacks = text.read(TEXT_BYTES)
+            records = [_decode(head[:SIZE], head[SIZE:], stacks)]
+        elif head.startswith(NODE_MAGIC) and len(head) >= NODE_HEADER.size:
+            total = NODE_HEADER.unpack_from(head)[1]
+            stored = min(total, os.fstat(file.fileno()).st_size // SIZE)
+            records = [_read_slot(file.fileno(), Slot(0, n, total)) for n in range(stored)]
+        else:
+            raise DataError("is not a flight recorder file", file=path)
+    return [record for record in records if record is not None]
+
+
+def _read_slot(descriptor: int, slot: Slot) -> Flight | None:
+    text = os.pread(descriptor, 2 * SIGNAL_BYTES, slot.text_offset)
+    if text[SIGNAL_BYTES:] and text[-1]:  # the stack dump continues
+        text = os.pread(descriptor, TEXT_BYTES, slot.text_offset)
+    signals = text[:SIGNALS].partition(b"\0")[0]
+    return _decode(os.pread(descriptor, SIZE, slot.record_offset), signals, text[SIGNAL_BYTES:])
+
+
+def _decode(data: bytes, signals: bytes, stacks: bytes) -> Flight | None:
+    """Decode a rank's record; return None if it is incomplete or its header is invalid."""
     if len(data) < SIZE or not data.startswith(MAGIC):
-        raise DataError("is not a flight recorder file", file=path)
+        return None
     _, rank, ranks, process, wall, monotonic, node = HEADER.unpack_from(data)
     if rank >= ranks or not (math.isfinite(wall) and math.isfinite(monotonic)):
-        raise DataError("is damaged: its header is invalid", file=path)
+        return None
 
     def clock(seconds: float) -> float:
         """Convert the rank's monotonic time to wall-clock time."""
@@ -278,8 +335,8 @@ def read(path: Path) -> Flight:
         ended=clock(ended),
         reason=_text(reason),
         causes=tuple(cause for cause in causes if 0 <= cause < ranks) if end in ENDS else (),
-        signals=tuple(data[SIZE:]),
-        stack=read_stack(path.with_suffix(STACKS_SUFFIX)),
+        signals=tuple(signals),
+        stack=_parse_stack(stacks),
         memory=COUNT.unpack_from(data, AT_MEMORY)[0],
         totals=_totals(data),
     )
@@ -288,12 +345,10 @@ def read(path: Path) -> Flight:
 def read_all(folder: Path) -> list[Flight]:
     """Return the readable flight records of a job, in rank order."""
     flights = []
-    for path in sorted(folder.glob(f"*{SUFFIX}")):
-        try:
-            flights.append(read(path))
-        except DataError:  # a node died before its first block was written
-            continue
-    return flights
+    for path in folder.glob(f"*{SUFFIX}"):
+        with suppress(DataError):  # a node died before its first block was written
+            flights += read(path)
+    return sorted(flights, key=lambda flight: flight.rank)
 
 
 def delay(ranks: int, nodes: int) -> float:

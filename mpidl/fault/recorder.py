@@ -1,8 +1,8 @@
-"""Flight recorder: logs this rank's activity to a small file that survives a crash.
+"""Flight recorder: logs this rank's activity to its node's file, which survives a crash.
 
 The file is memory-mapped, so recording a phase or collective takes under a microsecond, and the
 operating system keeps the data if the process is killed. A background thread writes a heartbeat and
-dumps the stacks on SIGTERM. `mpidl why` reads the files of all ranks.
+dumps the stacks on SIGTERM. `mpidl why` reads the files of all nodes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,9 @@ from mpidl.fault.flight import (
     AT_FROZEN,
     AT_JOURNAL,
     AT_RING,
-    STACKS_SUFFIX,
+    Slot,
     Stacks,
 )
-from mpidl.files import reserve
 
 _enter: Any = None
 try:
@@ -63,18 +62,27 @@ class Recorder:
         folder: Folder for the records of the job; it must exist.
         wall: Current time on rank 0 in seconds since 1970, used because node clocks may differ.
         nodes: Number of nodes of the job.
+        slot: This rank's position in the file of its node. By default the rank has its own file.
 
     Raises:
         OSError: The file cannot be written, or the disk is full.
     """
 
     def __init__(
-        self, folder: Path, rank: int, ranks: int, *, wall: float | None = None, nodes: int = 1
+        self,
+        folder: Path,
+        rank: int,
+        ranks: int,
+        *,
+        wall: float | None = None,
+        nodes: int = 1,
+        slot: Slot | None = None,
     ) -> None:
-        now = time.monotonic()
-        self.path = flight.path_of(folder, rank)
-        self._memory = _map(self.path)
-        self._stacks = Stacks(self.path.with_suffix(STACKS_SUFFIX))
+        now, slot = time.monotonic(), slot or Slot(rank)
+        self.path = slot.path(folder)
+        self._memory = _map(self.path, slot)
+        self._text_offset = slot.text_offset
+        self._stacks = Stacks(self.path, slot.text_offset + flight.SIGNAL_BYTES)
         node = socket.gethostname().encode()[:63]
         header = (flight.MAGIC, rank, ranks, os.getpid(), wall or time.time(), now, node)
         flight.HEADER.pack_into(self._memory, 0, *header)
@@ -90,7 +98,8 @@ class Recorder:
         self._ended = False
         self.rank = rank
         self._delay = flight.delay(ranks, nodes)
-        self._signals = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_NONBLOCK)
+        self._signals = os.open(self.path, os.O_RDWR | os.O_NONBLOCK)
+        os.lseek(self._signals, slot.text_offset, os.SEEK_SET)
         self._wakeup = signal.set_wakeup_fd(self._signals, warn_on_full_buffer=False)
         self._handler = signal.getsignal(signal.SIGTERM)
         if self._handler is signal.SIG_DFL:  # only signals with a handler are noted
@@ -130,11 +139,18 @@ class Recorder:
             flight.ALIVE.pack_into(self._memory, AT_ALIVE, now)
             self._note_memory()
             last = now
-            if signal.SIGTERM in os.pread(self._signals, flight.SIGNALS, flight.SIZE):
+            if signal.SIGTERM in self._read_signals():
                 self._stacks.write()
             if self._delay and now - flushed > self._delay:
                 flushed = now
                 os.fdatasync(self._signals)  # also what was written through memory
+
+    def _read_signals(self) -> bytes:
+        """Return the first signals received, and keep later ones from reaching the stack dump."""
+        count = os.lseek(self._signals, 0, os.SEEK_CUR) - self._text_offset
+        if count > flight.SIGNALS:
+            os.lseek(self._signals, self._text_offset + flight.SIGNALS, os.SEEK_SET)
+        return os.pread(self._signals, flight.SIGNALS, self._text_offset) if count else b""
 
     def _note_memory(self) -> None:
         used = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
@@ -198,13 +214,16 @@ def _terminate(number: int, frame: FrameType | None) -> None:
     signal.raise_signal(number)
 
 
-def _map(path: Path) -> Any:
-    """Create a zero-filled file and memory-map it.
+def _map(path: Path, slot: Slot) -> Any:
+    """Create the node's file if necessary, and memory-map this rank's zero-filled record.
 
-    The disk space is preallocated, because writing to the mapping on a full disk would cause
+    The record is written first, because writing to a mapped hole on a full disk would cause
     SIGBUS.
     """
-    path.write_bytes(bytes(flight.SIZE))
-    reserve(path, flight.SIZE)
-    with path.open("rb+") as file:
-        return mmap.mmap(file.fileno(), flight.SIZE)
+    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "rb+") as file:
+        file.write(flight.NODE_HEADER.pack(flight.NODE_MAGIC, slot.total))
+        file.seek(slot.record_offset)
+        file.write(bytes(flight.SIZE))
+        file.flush()
+        mapped = mmap.mmap(file.fileno(), slot.record_offset + flight.SIZE)
+    return memoryview(mapped)[slot.record_offset :]

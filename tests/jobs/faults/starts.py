@@ -42,7 +42,7 @@ KNOWN = re.compile(
     r"checkpoints/(step-\d{8}|best)\.h5(\.partial|\.superseded(-\d+)?|\.bad)?|checkpoints/"
     r"(restarts|attempts)\.json(\.partial)?|config\.json|metrics\.jsonl|training\.png|"
     r"simulated-faults\.txt|tensorboard/events\..*|flight/limits\.json|"
-    r"flight/[\d-]+/rank-\d{5}\.(flight|stacks)|\.mpidl\.lock"  # the next job takes it over
+    r"flight/[\d-]+/node-\d{5}\.flight|\.mpidl\.lock"  # the next job takes it over
 )
 
 

@@ -80,6 +80,18 @@ def test_a_rank_whose_program_ends_before_the_others_is_named() -> None:
     assert has_line(ended.err, "rank 0", "rank 1 waits", "all_reduce"), ended.err
 
 
+def test_a_stopped_coordinator_is_named_once() -> None:
+    code = f"""{SHORT_WATCHDOG}
+import signal
+shorten_watchdog(1)
+if rank == 0: os.kill(os.getpid(), signal.SIGSTOP)
+dist.all_reduce(x)
+"""
+    ended = job(4, code)
+    assert ended.status != 0 and ended.err.count("mpidl: error") == 1, ended.err
+    assert has_line(ended.err, "rank 0 ", "not answer"), ended.err
+
+
 @pytest.mark.parametrize("limit", ["soon", "-1", "nan"])
 @pytest.mark.quick
 def test_a_time_limit_that_is_none_is_refused(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,7 @@ def test_each_collective_has_its_algorithm_and_rounds(context: Any, tmp_path: Pa
     broadcast(x, comm=group)
     recorder.close()
     all_reduce(x, comm=group)  # is not recorded any more
-    short, ring, large, tree = flight.read(recorder.path).collectives[-4:]
+    short, ring, large, tree = flight.read(recorder.path)[0].collectives[-4:]
     assert (short.what, short.nbytes) == ("all_reduce (sum), gradients", 4000)
     assert short.algorithm == "shared memory" if group.fast else short.algorithm
     assert (ring.what, ring.algorithm) == ("all_reduce (max)", "ring")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+from types import SimpleNamespace
+
 import pytest
 
 from mpidl.collectives import watchdog
-from mpidl.comm import mpi
+from mpidl.comm import mpi, phases
 from mpidl.comm.activity import Activity, CollectiveCall
 
 CALL = CollectiveCall("all_reduce")
@@ -42,8 +45,46 @@ def test_a_late_answer_to_an_earlier_query_is_ignored(watched):
     thread, activity = watched
     thread.rank = 1  # it now queries rank 0, which is this process
     thread._stopped.set()
-    assert thread._ask(activity) == {}
+    assert thread._ask(activity, 1) == {}
     thread._stopped.clear()
     thread._answer()
     activity.count, activity.in_progress = 5, CALL
-    assert thread._ask(activity)[0].begun == 5
+    assert thread._ask(activity, 1)[0].begun == 5
+
+
+def test_a_slow_watchdog_misses_no_reply(watched, monkeypatch):
+    """An hour passes between any two readings of the clock, and the reply takes several polls."""
+    thread, activity = watched
+    hours, polls, answer = itertools.count(10**9, 3600), itertools.count(), thread._answer
+    monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    monkeypatch.setattr(thread, "_answer", lambda: next(polls) > 3 and answer())
+    thread.limit = lambda: 60.0
+    assert not any(thread._stalled(activity, 1, CALL) for _ in range(5))
+    thread.rank = 1
+    assert list(thread._ask(activity, 1)) == [0]
+
+
+def test_one_rank_at_a_time_holds_the_lease(watched):
+    thread, _ = watched
+    topic = b"group", False
+    assert [rank for rank in range(1, 4096) if thread._grant(topic, rank)] == [1]
+    assert thread._grant(topic, 1) and thread._grant((b"other", False), 2)
+    thread._elapsed += 60
+    assert thread._grant(topic, 2)
+
+
+def test_no_lease_is_granted_while_a_rank_makes_progress(watched):
+    thread, activity = watched
+    thread.limit = lambda: 100.0
+    phases.note_progress()
+    thread._send_progress()
+    thread._answer()
+    assert not thread._acquire(activity, is_ending=False)
+    thread._elapsed += 101
+    assert thread._acquire(activity, is_ending=False)
+
+
+def test_coordinators_are_few_and_far_apart():
+    assert watchdog.list_coordinators(1) == [0] and watchdog.list_coordinators(2) == [0, 1]
+    coordinators = watchdog.list_coordinators(4096)
+    assert coordinators[0] == 0 and len({rank // 256 for rank in coordinators}) == 13

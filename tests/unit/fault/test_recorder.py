@@ -42,7 +42,7 @@ def test_phases_are_read_in_order(recorder: Recorder) -> None:
     for step in range(1, 100):
         for phase in ("read", "forward", "reduce"):
             phases.enter(phase, step)
-    found = flight.read(recorder.path)
+    (found,) = flight.read(recorder.path)
     assert (found.rank, found.ranks, found.process) == (2, 4, os.getpid())
     assert len(found.events) == flight.KEPT
     assert (found.last.phase, found.last.step) == ("reduce", 99)
@@ -60,7 +60,7 @@ def test_collectives_and_signals_are_recorded(recorder: Recorder, context: Any) 
         raise ValueError
     with one.during("broadcast", np.ones(4)):
         journal.latest.entry[journal.PEER] = 3
-        found = flight.read(recorder.path)
+        (found,) = flight.read(recorder.path)
     assert found.call and (found.call.what, found.call.peer) == ("broadcast", 3)
     assert len(found.collectives) == journal.CALLS
     first, failed = found.collectives[0], found.collectives[-2]
@@ -70,7 +70,7 @@ def test_collectives_and_signals_are_recorded(recorder: Recorder, context: Any) 
     before = signal.signal(signal.SIGUSR2, lambda number, frame: None)
     os.kill(os.getpid(), signal.SIGUSR2)
     signal.signal(signal.SIGUSR2, before)
-    assert flight.read(recorder.path).signals == (signal.SIGUSR2,)
+    assert flight.read(recorder.path)[0].signals == (signal.SIGUSR2,)
 
 
 def test_an_error_names_its_rank(tmp_path: Path) -> None:
@@ -81,7 +81,7 @@ def test_an_error_names_its_rank(tmp_path: Path) -> None:
     ):
         made = Recorder(tmp_path, rank, 4)
         made.close(error)
-        found = flight.read(made.path)
+        (found,) = flight.read(made.path)
         assert (found.end, found.causes) == ("error", causes) and str(error) in found.reason
 
 
@@ -110,12 +110,12 @@ def test_a_damaged_file_is_read_or_refused(data: st.DataObject) -> None:
     path = Path(f"/tmp/mpidl-test-{os.getpid()}.flight")
     path.write_bytes(raw[: data.draw(st.sampled_from([len(raw), 0, 100, flight.SIZE - 1]))])
     try:
-        found = flight.read(path)
+        records = flight.read(path)
     except DataError as error:
         assert error.file == str(path)
     else:
-        assert found.last.phase in phases.PHASES
-        assert found.reason.isprintable() or "\n" in found.reason
+        assert all(record.last.phase in phases.PHASES for record in records)
+        assert all(record.reason.replace("\n", "").isprintable() for record in records)
     finally:
         path.unlink()
 
@@ -127,7 +127,38 @@ def test_times_and_memory_are_summed(recorder: Recorder) -> None:
         phases.enter("forward")
     phases.enter("finish")
     recorder.close()
-    found = flight.read(recorder.path)
+    (found,) = flight.read(recorder.path)
     assert found.totals["read"] >= 0.04 and found.totals["forward"] > 0
     assert sum(found.totals.values()) <= found.seen - found.started + 1
     assert found.memory > 1 << 20
+
+
+def test_the_ranks_of_a_node_share_one_file(tmp_path: Path) -> None:
+    """Rank 5 has died before it wrote its record. Rank 4 receives more signals than are kept."""
+    handler = signal.signal(signal.SIGUSR2, lambda number, frame: None)
+    for number in (2, 0):
+        made = Recorder(tmp_path, 4 + number, 8, slot=flight.Slot(1, number, 3))
+        for _ in range(2 * flight.SIGNAL_BYTES if number == 0 else 0):
+            signal.raise_signal(signal.SIGUSR2)
+            made._read_signals()
+        made._watchdog_reports(f"reason {number}", [1])
+        made.close()
+    signal.signal(signal.SIGUSR2, handler)
+    assert len(list(tmp_path.iterdir())) == 1
+    records = flight.read_all(tmp_path)
+    assert [(record.rank, record.reason) for record in records] == [
+        (4, "reason 0"),
+        (6, "reason 2"),
+    ]
+    assert [len(record.signals) for record in records] == [flight.SIGNALS, 0]
+    assert all("_watchdog_reports" in record.stack.calls[1] for record in records)
+
+
+def test_per_rank_files_of_earlier_releases_are_read(tmp_path: Path) -> None:
+    raw = bytearray(flight.SIZE)
+    flight.HEADER.pack_into(raw, 0, b"mpidlFR2", 1, 2, 9, 1e9, 5.0, b"node")
+    (tmp_path / "rank-00001.flight").write_bytes(raw + bytes([signal.SIGTERM]))
+    (tmp_path / "rank-00001.stacks").write_text('Thread 0x1 (x):\n  File "a.py", line 3 in f\n')
+    (record,) = flight.read_all(tmp_path)
+    assert (record.rank, record.signals) == (1, (signal.SIGTERM,))
+    assert record.stack.calls == ('File "a.py", line 3 in f',)

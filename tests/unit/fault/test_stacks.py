@@ -32,6 +32,7 @@ def test_a_segmentation_fault_is_told_from_a_kill(tmp_path: Path) -> None:
 
 def test_write_after_close_does_nothing(tmp_path: Path) -> None:
     """The watchdog thread can report while the main thread closes the flight recorder."""
+    (tmp_path / "rank.stacks").touch()
     writer = flight.Stacks(tmp_path / "rank.stacks")
     writer.close()
     writer.write()

@@ -71,4 +71,5 @@ def _write_flight(
         causes = [0] if end[1] else []
         record = flight.end_record(7.0, end[0], end[1], causes)
         raw[flight.AT_END : flight.AT_END + len(record)] = record
-    flight.path_of(job, rank).write_bytes(raw)
+    header = flight.NODE_HEADER.pack(flight.NODE_MAGIC, 1)
+    flight.Slot(rank).path(job).write_bytes(header + raw)
