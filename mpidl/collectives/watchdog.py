@@ -309,6 +309,9 @@ class Watchdog(threading.Thread):
         _run_callbacks(text, [group.world[finished]])
         self._abort()
 
+    def _timeout(self, group: Activity | None) -> float:
+        return (group.timeout if group is not None else None) or self.limit()
+
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
         now, group_id = self._clock(), _group_id(group.key)
         before = self._since.get(group_id)
@@ -318,7 +321,7 @@ class Watchdog(threading.Thread):
         if before is None or before[0] != count:
             self._since[group_id] = (count, now)
             return False
-        return now - before[1] > self.limit()
+        return now - before[1] > self._timeout(group)
 
     def _state(self, group: Activity | None, wanted: int) -> RankActivity:
         """Return this rank's state, with its stack if it is not in collective number `wanted`."""
@@ -431,10 +434,10 @@ class Watchdog(threading.Thread):
         """Grant or renew the lease of `rank`, as coordinator. Return False to deny it."""
         now, (group_id, is_ending) = self._clock(), topic
         if not is_ending:
-            if now - self._progress_heard < self.limit():
+            since, timeout = self._since.get(group_id), self._timeout(_find_group(group_id))
+            if now - self._progress_heard < timeout:
                 return False
-            since = self._since.get(group_id)
-            if rank != self.rank and since and now - since[1] > self.limit() - HEAD_START:
+            if rank != self.rank and since and now - since[1] > timeout - HEAD_START:
                 return False  # this rank waits too, and will report
         holder, expiry = self._leases.get(topic, (rank, now))
         if holder != rank and now < expiry:
@@ -455,10 +458,9 @@ class Watchdog(threading.Thread):
             return
         lines = _format_missing(missing)
         lines = lines or ["all ranks are in this collective: messages are lost or very slow"]
-        head = f"{call} has waited for over {self.limit():g} s in group {group.name!r}"
-        remedy = (
-            "what to do: check those ranks; if they are only slow, set a longer limit "
-            "(MPIDL_WATCHDOG, in seconds)"
+        head = f"{call} has waited for over {self._timeout(group):g} s in group {group.name!r}"
+        remedy = "what to do: check those ranks; if they are only slow, set a longer limit " + (
+            "(MPIDL_WATCHDOG, in seconds)" if group.timeout is None else "(timeout= of the group)"
         )
         text = "\n  ".join([head, *lines, remedy])
         logger.error(text, rank=self.rank)
@@ -492,7 +494,7 @@ class Watchdog(threading.Thread):
         group_id = _group_id(group.key)
         if losses.end_ranks is None or not missing or group_id in self._ended:
             return False
-        lines = [f"waited for over {self.limit():g} s; ending", *_format_missing(missing)]
+        lines = [f"waited for over {self._timeout(group):g} s; ending", *_format_missing(missing)]
         logger.warning("\n  ".join(lines))
         ranks = [group.world[rank] for rank in missing]
         try:

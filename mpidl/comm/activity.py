@@ -151,9 +151,11 @@ class Activity:
         in_progress: The fields of the `CollectiveCall` in progress, as a plain tuple: making a
             `CollectiveCall` takes a tenth of the time of the shortest all-reduce.
         queue: Collectives enqueued on the GPU, or None if all run on the host.
+        timeout: Timeout of its collectives in seconds, or None for the watchdog's timeout.
     """
 
     queue: DeviceQueue | None = None
+    timeout: float | None = None
 
     def __init__(self, comm: MPITypes.Comm, name: str) -> None:
         self.name = name
