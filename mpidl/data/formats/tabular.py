@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
-from msgspec import structs
+from msgspec import Meta, structs
 
 from mpidl.comm.context import Context
+from mpidl.data.schema.plan import LinePlan, ReadingPlan
 from mpidl.data.sources.hdf5_discovery import list_variables
-from mpidl.data.sources.source import Roles
+from mpidl.data.sources.source import Roles, together
 from mpidl.data.storage.hdf5 import SIGNATURE
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
 from mpidl.data.tables.text.dialect import SEPARATORS
-from mpidl.errors import MpidlError
+from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
 from mpidl.registry import NoOptions
+
+if TYPE_CHECKING:
+    from mpidl.data.tables.text.opening import TextHints
 
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # which may hold tables
@@ -43,11 +49,25 @@ class CsvImporter(TableImporter):
             separator: Column separator: comma, semicolon, tab, space, or a single character
                 (default: detected).
             encoding: Text encoding, such as cp1251 (default: UTF-8, or Excel's Windows-1252).
+            skip_rows: Number of lines at the top that hold no data, including --header-row if that
+                is given (default: detected).
+            header_row: Number of the line with the column names; the first line is 1 (default:
+                detected).
+            skip_footer: Number of lines at the end that hold no data; 0 keeps all rows (default:
+                detected).
+            comment: Prefix of comment lines, or "none" (default: detected).
+            sheet: Name or number of a workbook's sheet (default: the first visible sheet with the
+                named columns).
         """
 
         header: bool | None = None
         separator: str | None = None
         encoding: str | None = None
+        skip_rows: Annotated[int, Meta(ge=0)] | None = None
+        header_row: Annotated[int, Meta(ge=1)] | None = None
+        skip_footer: Annotated[int, Meta(ge=0)] | None = None
+        comment: Annotated[str, Meta(min_length=1, max_length=20)] | None = None
+        sheet: Annotated[str, Meta(min_length=1, max_length=1000)] | None = None
 
         def check(self, place: Place) -> None:
             if self.separator is not None and not _MARK.fullmatch(_separator(self.separator)):
@@ -85,16 +105,34 @@ class CsvImporter(TableImporter):
 
         expected = (*roles.labels, *roles.features, *roles.known, *roles.plan.columns)
         separator = _separator(options.separator or "")
-        hints = TextHints(options.header, options.encoding, separator, expected)
+        given = LinePlan(*(getattr(options, key) for key in LinePlan.__struct_fields__))
+        lines = roles.plan.with_words(ReadingPlan(lines=given)).lines or given
+        hints = TextHints(options.header, options.encoding, separator, expected, lines)
+        if roles.known and lines != given:  # the file may be laid out unlike the training data
+            inherited = [key for key, value in structs.asdict(given).items() if value is None]
+            fits = _has_columns(paths[0], hints, roles, context)
+            hints = structs.replace(hints, lines=lines if fits else given, inherited=inherited)
         table = open_text(paths, context, hints)
         if table.named and hints.header is None and is_row(table.names, roles):
             table = open_text(paths, context, structs.replace(hints, header=False))
+        table = replace(table, lines=None if lines == LinePlan() else lines)
         if paths[0].suffix.lower() != ".txt":
             return table
         note = (
             f"{paths[0].name} holds a table, and is read as one (--format text reads it as prose)"
         )
         return replace(table, notes=(note, *table.notes))
+
+
+def _has_columns(path: Path, hints: TextHints, roles: Roles, context: Context | None) -> bool:
+    """Return whether `hints` give a file the header of the training data. Collective."""
+    from mpidl.data.tables.text.opening import open_rows
+
+    with together(context, "opening a table"), suppress(DataError):
+        header = open_rows(path, hints).header
+        names = header.names if header.named else ("column1",)
+        return not set(names).isdisjoint([*roles.plan.columns, *roles.plan.names])
+    return False
 
 
 def _separator(value: str) -> str:

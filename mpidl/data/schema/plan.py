@@ -87,6 +87,16 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     why: Text = ""
 
 
+class LinePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Which lines of a text table or workbook hold data; see `CsvImporter.Options`."""
+
+    skip_rows: Annotated[int, Meta(ge=0)] | None = None
+    header_row: Annotated[int, Meta(ge=1)] | None = None
+    skip_footer: Annotated[int, Meta(ge=0)] | None = None
+    comment: Text | None = None
+    sheet: Text | None = None
+
+
 class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How source files are read.
 
@@ -98,6 +108,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         missing: Additional missing values for all columns and arrays.
         labels: Default interpretation of integer labels; None if undecided.
         names: Column renames, from the name in a file to the name in `columns`.
+        lines: The user's choice of lines in text tables and workbooks; None if all is detected.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -107,6 +118,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     missing: Cells = ()
     labels: Literal["number", "class"] | None = None
     names: Mapping[Text, Text] = {}
+    lines: LinePlan | None = None
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -126,23 +138,25 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 
     def with_words(self, said: ReadingPlan) -> ReadingPlan:
         """Return a copy of this plan, overridden by everything that the plan `said` sets."""
-        series = self.series
-        if said.series is not None:
-            series = said.series if series is None else _override(series, said.series)
         return ReadingPlan(
             {**self.columns, **{k: _override(self.column(k), v) for k, v in said.columns.items()}},
             {**self.arrays, **{k: _override(self.array(k), v) for k, v in said.arrays.items()}},
-            series,
+            _either(self.series, said.series),
             said.axes or self.axes,
             tuple(dict.fromkeys((*self.missing, *said.missing))),
             said.labels or self.labels,
             {**self.names, **said.names},
+            _either(self.lines, said.lines),
         )
 
 
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
 OPEN = ReadingPlan()  # the empty plan: everything is undecided
+
+
+def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:
+    return _override(base, overrides) if base and overrides else base or overrides
 
 
 def _override(base: _Part, overrides: _Part) -> _Part:

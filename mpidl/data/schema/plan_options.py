@@ -63,8 +63,7 @@ def write_plan(plan: ReadingPlan) -> str:
         for kind, entries in parts.items()
         for name, entry in entries.items()
     ]
-    if plan.series is not None:
-        blocks.append(("series", plan.series))
+    blocks += [(name, part) for name in ("series", "lines") if (part := getattr(plan, name))]
     if plan.names:
         pairs = (f"{write_value(old)} = {write_value(new)}" for old, new in plan.names.items())
         lines += ["", "[names]", *pairs]
@@ -127,6 +126,7 @@ SYNONYMS = {"category": "word", "categorical": "word"}
 SERIES = ("series", "time")  # keywords for the series identifier and the time column
 # Keywords for cell formats: the decimal mark, and whether 1/2/2024 starts with day or month
 FORMS = {"point": "1,234.5", "comma": "1.234,5", "day": "%d/%m/%Y", "month": "%m/%d/%Y"}
+SCALED = "1"  # the unit of a column in which k, K, M and B are multipliers instead of units
 # Axis names that --axes accepts
 AXES: dict[str, Axis] = {axis: axis for axis in get_args(Axis)}
 _AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
@@ -244,11 +244,13 @@ def _parse_keywords(name: str, words: str, marks: dict[str, list[str]]) -> Readi
             override = _column_or_array(name, {"role": word})
         elif word in FORMS:
             override = ReadingPlan({name: ColumnPlan(form=FORMS[word])})
+        elif word == "scaled":
+            override = ReadingPlan({name: ColumnPlan("number", unit=SCALED)})
         elif word in SERIES:
             marks[word].append(name)
             continue
         else:
-            known_words = (*KINDS, *ROLES, *SERIES, *FORMS)
+            known_words = (*KINDS, *ROLES, *SERIES, *FORMS, "scaled")
             remedy = nearest(word, known_words) or f"choose one of {', '.join(known_words)}"
             raise _option_error("--read", f"{name}={word}", remedy)
         plan = plan.with_words(override)

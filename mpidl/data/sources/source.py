@@ -116,6 +116,7 @@ SHOWN_FILES = 4
 LABEL_NAMES = {"label", "labels", "y", "target", "targets", "class", "classes"}
 # Lowercase spellings of a missing value
 MISSING = {"", "-", "?", "na", "n/a", "nan", "-nan", "null", "none", "<na>", "#n/a", "#na"}
+MISSING |= {"#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # errors of spreadsheets
 MALFORMED = (
     ValueError,
     OSError,

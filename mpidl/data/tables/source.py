@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mpidl.data.schema.plan import LinePlan
+
 
 class Piece(NamedTuple):
     """Consecutive rows of a table.
@@ -32,6 +34,7 @@ class TableFile(ABC):
         units: The unit of each column for which the file states one.
         total: Number of rows over all ranks, if known before reading.
         separator: Column separator of a text file.
+        lines: The user's choice of lines in a text file, which the reading plan stores.
     """
 
     names: tuple[str, ...]
@@ -40,6 +43,7 @@ class TableFile(ABC):
     units: Mapping[str, str]
     total: int | None = None
     separator: str = ","
+    lines: LinePlan | None = None
 
     @abstractmethod
     def pieces(

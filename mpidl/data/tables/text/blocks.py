@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -13,12 +14,13 @@ import pyarrow as arrow
 
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.text.content import TextBytes, read_up_to
-from mpidl.data.tables.text.dialect import SEPARATORS, Dialect, QuoteError, Row
-from mpidl.data.tables.text.header import TableHeader, totals
+from mpidl.data.tables.text.dialect import LONGEST, SEPARATORS, Dialect, QuoteError, Row
+from mpidl.data.tables.text.header import TableHeader
 from mpidl.data.tables.text.rows import Types, count_plain, cut_rows, from_cells, parse_rows
 
 BLOCK = 4 << 20  # bytes of rows in memory at a time, or one row
-LONGEST = 64 << 20  # bytes of a row
+_QUOTES = 'correct that line; text that holds the separator belongs in "quotes"'
+_NO_ROW = "; skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
 _CUT_OFF = "unexpected end of data"  # the csv module's message for an unterminated quote
 
 
@@ -32,9 +34,8 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
         rows: Number of data rows, without the skipped ones.
         usual: Whether pyarrow can parse the block.
         dropped: Indices of the skipped rows.
-        totals: Number of summary rows at the end, which are skipped too.
         filled: The unnamed columns that have values.
-        last: Whether this is the file's last block.
+        comments: Number of comment lines.
     """
 
     start: int
@@ -43,9 +44,8 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
     rows: int
     usual: bool = True
     dropped: tuple[int, ...] = ()
-    totals: int = 0
     filled: tuple[int, ...] = ()
-    last: bool = False
+    comments: int = 0
 
 
 class WholeRows(NamedTuple):
@@ -54,13 +54,11 @@ class WholeRows(NamedTuple):
     Attributes:
         start: Byte offset.
         usual: Whether the quoting is regular enough for pyarrow.
-        last: Whether these are the file's last rows.
     """
 
     start: int
     data: bytes
     usual: bool
-    last: bool
 
 
 class MalformedRow(Exception):
@@ -71,9 +69,9 @@ class MalformedRow(Exception):
         start: Byte offset from which `line` is counted.
     """
 
-    def __init__(self, what: str, start: int, line: int = 0) -> None:
+    def __init__(self, what: str, start: int, line: int, remedy: str) -> None:
         super().__init__(what)
-        self.what, self.start, self.line = what, start, line
+        self.what, self.start, self.line, self.remedy = what, start, line, remedy
 
 
 @dataclass(frozen=True)
@@ -84,6 +82,8 @@ class TextRows:
         encoding: Python codec name.
         start: Byte offset of the first row.
         lines: Number of lines before the first row.
+        stop: Byte offset of the end of the last row.
+        size: `TextBytes.size` when the file was opened.
     """
 
     text: TextBytes
@@ -92,8 +92,10 @@ class TextRows:
     encoding: str = "utf-8"
     start: int = 0
     lines: int = 0
+    stop: int = 0
+    size: int | None = None
 
-    def read(self, start: int, stop: int | None) -> Iterator[WholeRows]:
+    def read(self, start: int, stop: int) -> Iterator[WholeRows]:
         """Yield the rows between two byte offsets in blocks.
 
         A block ends with the last row before a multiple of `BLOCK`, counted from the first row of
@@ -107,24 +109,23 @@ class TextRows:
             while True:
                 position = start + len(left)
                 full = BLOCK - (position - self.start) % BLOCK
-                room = full if stop is None else min(full, stop - position)
+                room = min(full, stop - position)
                 piece = read_up_to(file, room) if room > 0 else b""
                 data, final = left + piece, len(piece) < full
                 if not data:
                     return
                 size, usual = self._cut(data, start, final=final)
                 if size:
-                    yield WholeRows(start, data[:size], usual, final and size == len(data))
+                    yield WholeRows(start, data[:size], usual)
                 elif final or len(data) > LONGEST:
                     raise _quote_error(start, 1, "unexpected end of data")
                 start, left = start + size, data[size:]
 
     def partition(self, rank: int, ranks: int) -> tuple[int, int]:
         """Return a rank's byte range [start, stop) of an uncompressed file, in units of `BLOCK`."""
-        end = self.text.size or 0
-        blocks = -(-(end - self.start) // BLOCK)
+        blocks = -(-(self.stop - self.start) // BLOCK)
         low, high = (self.start + blocks * part // ranks * BLOCK for part in (rank, rank + 1))
-        return low, min(high, end)
+        return low, min(high, self.stop)
 
     def block_start(self, offset: int, *, inside: bool) -> int | None:
         """Return the end of the last row before `offset`, where `read` starts a block.
@@ -151,7 +152,7 @@ class TextRows:
 
     def _cut(self, data: bytes, start: int, *, final: bool) -> tuple[int, bool]:
         """Return the size of the whole rows in `data`, and whether pyarrow can parse them."""
-        if self.dialect.edges:
+        if self.dialect.spans:
             return (len(data) if final else data.rfind(b"\n") + 1), False
         whole = data if not final or data.endswith((b"\n", b"\r")) else data + b"\n"
         size, usual = cut_rows(whole, self.dialect.separator)
@@ -183,28 +184,29 @@ class TextRows:
             data = self.decode(data).encode()
         return parse_rows(data, self.dialect, types)
 
-    def careful(self, data: bytes, start: int, *, last: bool = False) -> Iterator[Row]:
+    def careful(self, data: bytes, start: int) -> Iterator[Row]:
         """Parse rows one by one in Python, skipping comments, empty rows and repeated headers.
 
         Raises:
             MalformedRow: A row has the wrong number of cells.
         """
-        width, above = self.dialect.width, self.header.above
-        rows = self._rows(data, start)
-        for line, cells in rows:
+        dialect, width = self.dialect, self.dialect.width
+        for line, cells in self._rows(data, start):
             cells = [cell.strip() for cell in cells]
-            if not any(cells) or tuple(cells) in above or self._is_comment(cells):
+            if not any(cells) or tuple(cells) in self.header.above:
                 continue
             if len(cells) > width and not any(cells[width:]):
                 cells = cells[:width]
             if len(cells) != width:
-                if last and _is_remark(cells, width) and not any(len(c) > 1 for _, c in rows):
-                    return
-                what = f"line {{line}} has {len(cells)} column(s), most lines have {width}; the "
-                what += (
-                    f"separator found is the {SEPARATORS.get(self.dialect.separator, 'one given')}"
-                )
-                raise MalformedRow(what, start, line)
+                what = f"has {len(cells)} column(s), most lines have {width}; the separator found "
+                what += f"is the {SEPARATORS.get(dialect.separator, 'one given')}"
+                what = f"is not aligned with the {width} columns" if dialect.spans else what
+                what = f"line {{line}} ({' '.join(cells)[:40]!r}) {what}"
+                raise MalformedRow(what, start, line, _QUOTES + _NO_ROW)
+            if dialect.is_doubtful(cells):
+                what = f"line {{line}} starts with {cells[0][:40]!r}: it may be data or a comment"
+                remedy = f"add --comment '{dialect.comment}' to skip such lines, or --comment none"
+                raise MalformedRow(what, start, line, remedy)
             yield line, cells
 
     def _rows(self, data: bytes, start: int) -> Iterator[Row]:
@@ -217,7 +219,7 @@ class TextRows:
         """Parse the data rows of a block from `examine` into an Arrow table."""
         table = self.parse(data, types) if block.usual else None
         if table is None:
-            rows = self.careful(data, block.start, last=block.last)
+            rows = self.careful(data, block.start)
             table = from_cells([cells for _, cells in rows], types)
         elif block.dropped:
             table = table.filter(_mask_without(table.num_rows, block.dropped))
@@ -232,22 +234,24 @@ class TextRows:
 
     def examine(self, piece: WholeRows) -> RowBlock:
         """Count the rows in `piece` and find those to skip; raise `MalformedRow` for a bad row."""
-        start, data, usual, last = piece
+        start, data, usual = piece
         size, lines = len(data), count_lines(data)
-        if usual and not last and (counted := self._count_plain(data)) is not None:
+        if usual and (counted := self._count_plain(data)) is not None:
             return RowBlock(start, size, lines, counted)
+        mark, comments = self.dialect.comment.encode(), 0
+        if mark and mark in data:
+            marked = re.findall(rb"(?m)^[ \t]*" + re.escape(mark) + rb".*", data)
+            comments = sum(self.dialect.is_skipped(self.decode(line)) for line in marked)
         types = dict.fromkeys((0, *self.nameless), arrow.string())
         table = self.parse(data, types) if usual else None
-        if table is None:
-            rows = [cells for _, cells in self.careful(data, start, last=last)]
-            summed = totals(rows) if last else 0
+        dropped = None if table is None else self._dropped(data, table.column(0).combine_chunks())
+        if dropped is None:
+            rows = [cells for _, cells in self.careful(data, start)]
             filled = tuple(n for n in self.nameless if any(row[n] for row in rows))
-            return RowBlock(start, size, lines, len(rows) - summed, False, (), summed, filled, last)
-        dropped = self._dropped(data, table.column(0).combine_chunks())
-        count = table.num_rows - len(dropped)
-        summed = totals(self._last(data, dropped)) if last and count else 0
+            return RowBlock(start, size, lines, len(rows), False, (), filled, comments)
         filled = tuple(n for n in self.nameless if any(table[str(n)].unique().to_pylist()))
-        return RowBlock(start, size, lines, count - summed, True, dropped, summed, filled, last)
+        count = table.num_rows - len(dropped)
+        return RowBlock(start, size, lines, count, True, dropped, filled, comments)
 
     def _count_plain(self, data: bytes) -> int | None:
         """Count the rows without parsing them, or return None if some may have to be skipped."""
@@ -256,26 +260,16 @@ class TextRows:
         above = {cells[0] for cells in self.header.above if cells}
         return count_plain(data, {*above, self.dialect.comment, self.dialect.separator} - {""})
 
-    def has_grown(self, last: RowBlock) -> bool:
-        """Return whether the file size no longer matches the end of its last block."""
-        return self.text.size not in (None, last.start + last.size)
+    def _dropped(self, data: bytes, first: Any) -> tuple[int, ...] | None:
+        """Return the indices of empty rows and repeated headers; `first` is column 0.
 
-    def _last(self, data: bytes, dropped: Sequence[int]) -> list[list[str]]:
-        """Return up to 100 of the last rows as strings."""
-        table = self.parse(data, dict.fromkeys(range(self.dialect.width), arrow.string()))
-        table = table.filter(_mask_without(table.num_rows, dropped)) if dropped else table
-        table = table.slice(max(0, table.num_rows - 100))
-        return [list(row) for row in zip(*table.to_pydict().values(), strict=True)]
-
-    def _dropped(self, data: bytes, first: Any) -> tuple[int, ...]:
-        """Return the indices of comments, empty rows and repeated headers; `first` is column 0."""
+        Returns None if a row has the comment prefix, since only `careful` can tell what it is.
+        """
         starts = {cells[0] for cells in self.header.above if cells} | {""}
-        mark = self.dialect.comment if self.dialect.counted else ""
-        places = [
-            place
-            for place, cell in enumerate(first.to_pylist())
-            if cell in starts or (mark and cell.startswith(mark))
-        ]
+        cells = first.to_pylist()
+        if self.dialect.comment.encode() in data and any(map(self.dialect.is_marked, cells)):
+            return None
+        places = [place for place, cell in enumerate(cells) if cell in starts]
         if not places:
             return ()
         width = range(self.dialect.width)
@@ -285,12 +279,8 @@ class TextRows:
         return tuple(
             place
             for place, row in zip(places, cells, strict=True)
-            if not any(row) or row in self.header.above or self._is_comment(row)
+            if not any(row) or row in self.header.above
         )
-
-    def _is_comment(self, row: Sequence[str]) -> bool:
-        mark = self.dialect.comment
-        return bool(mark) and self.dialect.counted and row[0].startswith(mark)
 
 
 def _mask_without(rows: int, dropped: Sequence[int]) -> Any:
@@ -301,12 +291,7 @@ def _mask_without(rows: int, dropped: Sequence[int]) -> Any:
 
 def _quote_error(start: int, line: int, error: object) -> MalformedRow:
     what = "cannot be read as a table: the row from line {line} on has an unmatched quote"
-    return MalformedRow(f"{what}, or a huge cell ({error})", start, line)
-
-
-def _is_remark(cells: Sequence[str], width: int) -> bool:
-    """Return whether a short last line is a remark like "Source: ...", not a truncated row."""
-    return len(cells) == 1 < width - 1 and (" " in cells[0] or cells[0] == "```")
+    return MalformedRow(f"{what}, or a huge cell ({error})", start, line, _QUOTES)
 
 
 def count_lines(data: bytes) -> int:

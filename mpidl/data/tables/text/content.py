@@ -8,14 +8,16 @@ import csv
 import gzip
 import io
 import lzma
+import re
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from pathlib import Path
 from typing import IO, Any, cast
+from xml.etree import ElementTree
 
 import pyarrow as arrow
 
@@ -25,6 +27,8 @@ from mpidl.files import reading
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _PARTS = {"[Content_Types].xml", "content.xml"}  # of Excel, of LibreOffice
+_FILLED = re.compile(rb'<(?:\w+:)?c\b[^>]*? r="([A-Z]{1,3})(\d{1,7})"[^>/]*>')  # in a sheet's XML
+_AREA, _SPARSE = 2_000_000, 20  # a sheet with a larger area must have 1 in 20 cells filled
 
 
 def is_workbook(path: Path) -> bool:
@@ -34,35 +38,93 @@ def is_workbook(path: Path) -> bool:
     return False
 
 
-def read_sheet(path: Path) -> tuple[bytes, str]:
-    """Return the first non-empty sheet as UTF-8 CSV, and a note on the other sheets.
+def read_sheet(path: Path, sheet: str | None, expected: Collection[str]) -> TextBytes:
+    """Return a sheet as UTF-8 CSV, whose line numbers are the sheet's row numbers.
+
+    Args:
+        sheet: Its name or number. By default, the first visible sheet that has one of the
+            `expected` column names, or else the first one with rows.
 
     Raises:
         BadZipFile: The workbook is damaged or password-protected.
+        DataError: There is no such sheet.
         PlatformError: The package that reads workbooks is not installed.
     """
     calamine = load_extra("python_calamine", "reading workbooks")
     try:
         with calamine.CalamineWorkbook.from_path(path) as book:
-            sheets = {name: book.get_sheet_by_name(name).to_python() for name in book.sheet_names}
-    except (calamine.CalamineError, OSError, ValueError) as error:
+            names, visible = book.sheet_names, calamine.SheetVisibleEnum.Visible
+            choices = [entry.name for entry in book.sheets_metadata if entry.visible == visible]
+            if sheet is not None:
+                numbered = {str(number): name for number, name in enumerate(names, 1)}
+                choices = [sheet if sheet in names else numbered.get(sheet)]
+            if None in choices:
+                remedy = f"choose one of {', '.join(map(repr, names))} with --sheet"
+                raise DataError(f"has no sheet {sheet!r}", file=path, option="--sheet", remedy=remedy)
+            chosen = None
+            for name in choices:
+                _check_area(path, name)
+                candidate = book.get_sheet_by_name(name)
+                top = {str(cell).strip() for row in candidate.to_python(nrows=100) for cell in row}
+                if candidate.height > 1 and (not expected or not top.isdisjoint(expected)):
+                    chosen = candidate
+                    break
+                chosen = chosen or (candidate if candidate.height > 1 else None)
+            content, notes = _write(chosen) if chosen else ("", [])
+    except (calamine.CalamineError, OSError, ValueError, ElementTree.ParseError) as error:
         raise zipfile.BadZipFile(f"the workbook cannot be read: {error}") from error
-    filled = [name for name, rows in sheets.items() if len(rows) > 1]
-    others = ", ".join(map(repr, filled[1:]))
-    note = f"the sheet {filled[0]!r} is read, and not {others}" if others else ""
-    return _write(sheets[filled[0]] if filled else []).encode(), note
+    if chosen and sheet is None and len(names) > 1:
+        others = ", ".join(repr(name) for name in names if name != chosen.name)
+        notes.append(f"the sheet {chosen.name!r} is read, and not {others} (--sheet NAME)")
+    return TextBytes(path, content.encode(), tuple(notes), is_workbook=True)
 
 
-def _write(rows: Iterable[Iterable[Any]]) -> str:
+def _check_area(path: Path, sheet: str) -> None:
+    """Reject an .xlsx sheet with a far-away cell, since calamine allocates all cells up to it."""
+    with suppress(zipfile.BadZipFile, KeyError), zipfile.ZipFile(path) as archive:  # other formats
+        book, links = (
+            [element.attrib for element in ElementTree.fromstring(archive.read(part)).iter()]
+            for part in ("xl/workbook.xml", "xl/_rels/workbook.xml.rels")
+        )
+        keys = {key for entry in book if entry.get("name") == sheet for key in entry.values()}
+        target = "".join(link["Target"] for link in links if link.get("Id") in keys)
+        count, rows, columns, data = 0, 0, {b"A"}, b""
+        with archive.open(target[1:] if target.startswith("/") else f"xl/{target}") as file:
+            while piece := file.read(HEAD):
+                data = data[-100:] + piece  # a tag may span two pieces
+                cells = _FILLED.findall(data)
+                count, rows = count + len(cells), max(rows, 0, *(int(row) for _, row in cells))
+                columns.update(column for column, _ in cells)
+        last = max(columns, key=lambda column: (len(column), column))
+        width = sum((letter - 64) * 26**power for power, letter in enumerate(reversed(last)))
+        if rows * width > max(_AREA, _SPARSE * count):
+            raise DataError(
+                f"the sheet {sheet!r} has only {count:,} cells, but they reach to column "
+                f"{last.decode()} and row {rows}",
+                file=path,
+                remedy="delete the cells outside the table, or choose another sheet with --sheet",
+            )
+
+
+def _write(sheet: Any) -> tuple[str, list[str]]:
+    """Return a sheet as CSV, and notes on merged cells and durations."""
+    rows, (top, left), notes = sheet.to_python(), sheet.start, []
+    for (low, column), (high, _) in getattr(sheet, "merged_cell_ranges", None) or ():
+        if high > low and 0 <= low - top < len(rows) and 0 <= column - left < sheet.width:
+            notes = ["the value of a merged cell is repeated in each of its rows"]
+            for row in rows[low - top : high - top + 1]:
+                row[column - left] = rows[low - top][column - left]
+    if any(timedelta in map(type, row) for row in rows):
+        notes.append("durations are read as seconds")
     buffer = io.StringIO()
-    csv.writer(buffer, lineterminator="\n").writerows(
-        [_cell(value) for value in row] for row in rows
-    )
-    return buffer.getvalue()
+    csv.writer(buffer, lineterminator="\n").writerows(map(_cell, row) for row in rows)
+    return "\n" * top + buffer.getvalue(), notes
 
 
 def _cell(value: Any) -> Any:
     """Format a cell for CSV: integers without a decimal point, dates in ISO 8601."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
     if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         return int(value)
     if isinstance(value, datetime):
@@ -98,7 +160,7 @@ class TextBytes:
 
     Attributes:
         content: The bytes, if the file is a pipe or a converted workbook.
-        note: A note for the user on which part of a workbook is read.
+        notes: Notes for the user on how a workbook is read.
         packed: The compression, such as "gzip" or "zip"; "" for none.
         wide: The encoding if it is UTF-16 or UTF-32, which is recoded to UTF-8.
         start: Length of the byte order mark.
@@ -106,10 +168,11 @@ class TextBytes:
 
     path: Path
     content: bytes | None = None
-    note: str = ""
+    notes: tuple[str, ...] = ()
     packed: str = ""
     wide: str = ""
     start: int = 0
+    is_workbook: bool = False
 
     @property
     def size(self) -> int | None:
@@ -166,8 +229,8 @@ class TextBytes:
             ) from error
 
 
-def open_bytes(path: Path) -> TextBytes:
-    """Detect a file's compression and encoding from its first bytes.
+def open_bytes(path: Path, sheet: str | None = None, expected: Collection[str] = ()) -> TextBytes:
+    """Detect a file's compression and encoding; see `read_sheet` for the other arguments.
 
     Raises:
         DataError: The file is unreadable or damaged.
@@ -178,7 +241,7 @@ def open_bytes(path: Path) -> TextBytes:
     packed = next((name for magic, name in MAGIC.items() if head.startswith(magic)), "")
     if head.startswith(_OLD_EXCEL) or (head.startswith(_ZIP) and is_workbook(path)):
         with text._errors():
-            return TextBytes(path, *read_sheet(path))
+            return read_sheet(path, sheet, expected)
     if head.startswith(_ZIP):
         packed = "zip"
     if packed:

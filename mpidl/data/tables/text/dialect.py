@@ -7,15 +7,22 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise, zip_longest
+
+from mpidl.data.sources.source import is_missing
 
 SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "|", " ": "space"}
 COMMENTS = ("#", "%", "//")
 SAMPLE = 1000  # lines that are examined to detect the separator and the header
+LONGEST = 64 << 20  # bytes of a row
+_WIDE = 100  # cells per line that are examined to detect the separator
 _NUMBER = re.compile(
-    r"[+-]?(\d+\.?\d*|\.\d+)([eEdD][+-]?\d+)?|[+-]?(nan|inf|infinity)", re.IGNORECASE
+    r"[+-]?(\d+(\.\d*)?|\.\d+)([eEdD][+-]?\d+)?|[+-]?(nan|inf|infinity)", re.IGNORECASE
 )
+_TWO_NUMBERS = re.compile(r" *-?[\d.]+ +-?(?!\d{3}\b(?!\.))[\d.]+ *")  # but not "1 234"
 Row = tuple[int, list[str]]  # the number of the line where it ends, its cells
+csv.field_size_limit(max(csv.field_size_limit(), LONGEST))
 
 
 class QuoteError(csv.Error):
@@ -34,16 +41,20 @@ class Dialect:
         separator: Cell separator; a space matches any run of spaces and tabs.
         width: Number of cells per row.
         comment: Prefix of comment lines; "" for none.
-        counted: Whether the first column is numeric. A line with the comment prefix is then a
-            comment even if it has `width` cells.
-        edges: Start position of each column in a fixed-width table, whose `separator` is a space.
+        counted: Whether the first column holds numbers or dates.
+        spans: Start and end position of each column in a fixed-width table, whose `separator` is a
+            space.
+        aligned: The `spans` to use if a later row cannot be split at spaces.
+        strict: Whether every line with the prefix is a comment, as the user has specified.
     """
 
     separator: str = ","
     width: int = 1
     comment: str = ""
     counted: bool = False
-    edges: tuple[int, ...] = ()
+    spans: tuple[tuple[int, int], ...] = ()
+    aligned: tuple[tuple[int, int], ...] = ()
+    strict: bool = False
 
     def is_number(self, cell: str) -> bool:
         """Return whether a cell holds a plain number, possibly with a decimal comma."""
@@ -52,11 +63,31 @@ class Dialect:
             text = text.replace(",", ".", 1)
         return _NUMBER.fullmatch(text) is not None
 
-    def is_comment(self, line: str) -> bool:
-        """Return whether a line at the start of a row is a comment."""
-        if not self.comment or not line.lstrip().startswith(self.comment):
+    def cells(self, line: str) -> list[str]:
+        """Return the stripped cells of a single line."""
+        return [cell.strip() for row in _try(self, [line]) for cell in row]
+
+    def is_marked(self, cell: str) -> bool:
+        """Return whether a cell starts with the comment prefix, other than "#N/A" and the like."""
+        marked = bool(self.comment) and cell.lstrip().startswith(self.comment)
+        return marked and not is_missing(cell)
+
+    def is_comment(self, cells: Sequence[str]) -> bool:
+        """Return whether a line has the comment prefix and cannot be a row."""
+        if not cells or not self.is_marked(cells[0]):
             return False
-        return self.counted or len(next(self.split([line]), (0, []))[1]) != self.width
+        if self.strict or len(cells) != self.width or (self.width > 1 and not any(cells[1:])):
+            return True
+        is_spaced = not cells[0].lstrip(self.comment)[:1].strip()
+        return self.counted and (is_spaced or not any(map(self.is_number, cells)))
+
+    def is_skipped(self, line: str) -> bool:
+        """Return whether a line at the start of a row is empty or a comment."""
+        return not line.strip() or (self.is_marked(line) and self.is_comment(self.cells(line)))
+
+    def is_doubtful(self, cells: Sequence[str]) -> bool:
+        """Return whether a row such as "#7,8" may be either data or commented out."""
+        return self.counted and self.is_marked(cells[0]) and not self.is_comment(cells)
 
     def rows(self, text: str, *, strict: bool = True) -> Iterator[Row]:
         """Yield the rows in whole lines of text, skipping comments and empty lines.
@@ -74,17 +105,25 @@ class Dialect:
 
     def split(self, lines: Iterable[str], *, strict: bool = False) -> Iterator[Row]:
         """Yield each row of `lines` with the number of lines consumed so far."""
-        if self.edges:
-            stops = (*self.edges[1:], None)
-            places = [slice(low, high) for low, high in zip(self.edges, stops, strict=True)]
-            for number, line in enumerate(lines, 1):
-                yield number, [line.rstrip("\r\n")[place] for place in places]
+        if self.spans:
+            yield from enumerate(map(self._cut, lines), 1)
             return
         if self.separator == " ":
             lines = (line.replace("\t", " ").strip() for line in lines)
         reader = csv.reader(lines, delimiter=self.separator, strict=strict, skipinitialspace=True)
         for cells in reader:
             yield reader.line_num, cells
+
+    def _cut(self, line: str) -> list[str]:
+        """Split a fixed-width line at spaces only; return one cell if a word spans two columns."""
+        line, cuts = line.rstrip().expandtabs(), [0]
+        for (_, stop), (start, _) in pairwise(self.spans):
+            is_wider = " " not in line[start - 1 : start + 1].ljust(2)  # than in the sample
+            cuts.append(line.rfind(" ", 0, start) + 1 if is_wider else start)
+            if cuts[-1] <= stop:
+                return [line]
+        cells = [line[low:high] for low, high in pairwise([*cuts, len(line)])]
+        return [line] if any(map(_TWO_NUMBERS.fullmatch, cells)) else cells
 
 
 class _Lines:
@@ -101,7 +140,7 @@ class _Lines:
     def __next__(self) -> str:
         for line in self._lines:
             self.number += 1
-            if self.begins and (not line.strip() or self._dialect.is_comment(line)):
+            if self.begins and self._dialect.is_skipped(line):
                 continue
             self.first = self.number if self.begins else self.first
             self.begins = False
@@ -109,35 +148,35 @@ class _Lines:
         raise StopIteration
 
 
-def find_dialect(lines: Sequence[str], told: str = "") -> Dialect:
+def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = None) -> Dialect:
     """Return the dialect that gives most lines the same cell count; ties go to more numeric cells.
 
     Args:
         lines: Sample lines with their line ends.
         told: The separator, if the user or the file specifies it.
+        comment: The comment prefix, if the user specifies it; "" for none.
     """
-    comment = _comment(lines)
-    rows = [line for line in lines if line.strip() and not (comment and _begins(line, comment))]
-    best, dialect = (0.0, 0.0, 0), Dialect(told or ",", comment=comment)
+    lines = [line for line in lines if line.strip()]
+    usual = max(COMMENTS, key=lambda mark: sum(line.lstrip().startswith(mark) for line in lines))
+    base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
+    rows = [line for line in lines if not base.is_marked(line)]
+    rows = rows if base.strict or len(rows) > 1 else lines  # all ids may start with "#"
+    best, dialect = (0.0, 0.0, 0), base
     for separator in told or SEPARATORS:
-        candidate = Dialect(separator, comment=comment)
+        candidate = replace(base, separator=separator)
         split = _try(candidate, rows)
         width, count = Counter(map(len, split)).most_common(1)[0] if split else (1, 0)
-        cells = [cell for row in split for cell in row]
+        cells = [cell for row in split for cell in row[:_WIDE]]
         if width < 2 or (separator == " " and any(cell.endswith((",", ";")) for cell in cells)):
             continue
         score = count / len(split), sum(map(candidate.is_number, cells)) / len(cells), width
         if score > best and (separator != " " or best[0] < _MOSTLY or score[1] > best[1]):
-            best, dialect = score, Dialect(separator, width, comment)
-    if (
-        dialect.separator == " "
-        and (edges := find_edges(rows))
-        and _has_spaces(dialect, rows, edges)
-    ):
-        dialect = Dialect(" ", len(edges), comment, edges=edges)
-    first = [cells[0] for cells in _try(dialect, rows[len(rows) // 2 :])]
-    counted = bool(first) and all(map(dialect.is_number, first))
-    return Dialect(dialect.separator, dialect.width, comment, counted, dialect.edges)
+            best, dialect = score, replace(candidate, width=width)
+    if dialect.separator == " " and dialect.width > 1:
+        dialect = _with_spans(dialect, rows)
+    first = [cells[0].strip() for cells in _try(dialect, rows[1:])]
+    numbers = sum(re.match(r"[-+.]?\d", cell) is not None or is_missing(cell) for cell in first)
+    return replace(dialect, counted=2 * numbers > len(first))
 
 
 _MOSTLY = 0.8  # fraction of consistent lines above which another separator beats the space
@@ -151,29 +190,23 @@ def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
         return []
 
 
-def _has_spaces(dialect: Dialect, lines: Sequence[str], edges: Sequence[int]) -> bool:
-    """Return whether aligned columns have cells with spaces, and so need fixed widths."""
-    names = len(next(iter(_try(dialect, lines[:1])), []))
-    widths = {len(cells) for cells in _try(dialect, lines[1:])}
-    padded = bool(lines) and "  " in lines[0].strip()  # R gives the column of row names no header
-    return len(widths) > 1 or (padded and len(edges) == names < dialect.width)
+def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
+    """Return the fixed-width dialect if aligned columns have empty cells or cells with spaces."""
+    widths = [len(dialect.cells(line)) for line in lines]
+    spans = _find_spans(lines)
+    if not ("  " in lines[0].strip() and len(spans) == widths[0] < dialect.width):
+        first = widths.index(dialect.width) if dialect.width in widths else 0
+        if len(spans) < len(below := _find_spans(lines[first:])) == dialect.width:
+            spans, widths = below, widths[first:]  # a title covers the spaces between columns
+        if len(set(widths[1:])) < 2:  # R gives the column of row names no header
+            return replace(dialect, aligned=spans if len(spans) == dialect.width else ())
+    return replace(dialect, width=len(spans), spans=spans) if spans else dialect
 
 
-def find_edges(lines: Sequence[str]) -> tuple[int, ...]:
-    """Return the start positions of fixed-width columns, or () if there are none."""
-    shown = [line.rstrip().expandtabs() for line in lines if line.strip()]
-    size = max(map(len, shown), default=0)
-    blank = [all(line[place : place + 1] in ("", " ") for line in shown) for place in range(size)]
-    edges = [place for place in range(size) if not blank[place] and (not place or blank[place - 1])]
-    return tuple(edges) if len(edges) > 1 and len(shown) > 1 else ()
-
-
-def _begins(line: str, comment: str) -> bool:
-    return line.lstrip().startswith(comment)
-
-
-def _comment(lines: Sequence[str]) -> str:
-    """Return the most common comment prefix, or "" if more than half of the lines start with it."""
-    counts = {mark: sum(_begins(line, mark) for line in lines) for mark in COMMENTS}
-    mark = max(COMMENTS, key=lambda mark: counts[mark])
-    return mark if counts[mark] <= len(lines) / 2 else ""
+def _find_spans(lines: Sequence[str]) -> tuple[tuple[int, int], ...]:
+    """Return the start and end positions of fixed-width columns, or () if there are none."""
+    shown = [line.rstrip().expandtabs() for line in lines]
+    columns = zip_longest(*shown, fillvalue=" ")
+    filled = "".join("x" if set(column) != {" "} else " " for column in columns)
+    spans = tuple(match.span() for match in re.finditer("x+", filled))
+    return spans if len(spans) > 1 and len(shown) > 1 else ()

@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from unicodedata import normalize
 
 from mpidl.data.sources.source import LABEL_NAMES, is_missing
@@ -15,13 +16,10 @@ from mpidl.data.tables.text.dialect import Dialect, Row
 
 _RULE = re.compile(r"\s*[:+|]?[-=]{2,}[:+|]?\s*")  # between names and rows, as of psql
 _BRACKETS = re.compile(r"[\[(].*[\])]")
-_SHORT = re.compile(r"[^\d\s]\S{0,11}(\s\S{1,6}){0,2}|")  # m, W/m2, kg m-2 s-1
-# First cell of a summary row
-_TOTAL = re.compile(
-    r"((grand|sub)[ -]?)?(totals?|sums?|mean|average|avg|summe|gesamt|insgesamt|mittelwert|somme|"
-    r"moyenne|promedio|totale)\b.{0,20}",
-    re.IGNORECASE,
-)
+# Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s), but not "<0.5"
+_SHORT = re.compile(r"[^\d\s<>≤≥]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
+_DATE = re.compile(r"\d[-/.:]\d")
+_BELOW = 3  # maximum number of lines between the names and the data
 FEW = 100  # rows that are examined to detect a header
 
 
@@ -46,20 +44,28 @@ class TableHeader:
 
 
 def find_header(
-    text: str, dialect: Dialect, said: bool | None = None, expected: Collection[str] = ()
+    text: str,
+    dialect: Dialect,
+    said: bool | None = None,
+    expected: Collection[str] = (),
+    first: int | None = None,
 ) -> TableHeader:
     """Detect the header in the first lines of a file.
 
     Args:
         said: Whether the first row names the columns; None to detect it.
         expected: Column names that the user has given.
+        first: Index of the first row below the titles; None to detect it.
     """
     rows: list[Row] = []
     with suppress(csv.Error):  # a cell is huge
-        rows.extend(dialect.rows(text, strict=False))
-    first = 0 if said is False else _first(rows, dialect)
+        rows.extend(row for row in dialect.rows(text, strict=False) if row[1])
+    rows = [row for row in rows if not dialect.is_doubtful(row[1])]
+    if first is None:
+        first = 0 if said is False else _first(rows, dialect)
     names, below = _names(rows, first, dialect, expected) if said is None else (None, first)
-    notes = _note_titles(rows[: first - (below == first and names is not None)])
+    titles = rows[: first - (below == first and names is not None)]
+    notes = note_skipped([" ".join(cells) for _, cells in titles], "above the table")
     commented = _commented(text, rows, first, dialect) if said is None and names is None else []
     if commented:
         names = commented[0]
@@ -74,7 +80,9 @@ def find_header(
         shown = () if said is False else (note,)
         return TableHeader(("",) * dialect.width, lines, False, notes=(*notes, *shown))
     names = tuple(normalize("NFC", name.strip()) for name in names)
-    below, units = _units(names, rows, below, dialect)
+    extra, units = _units(names, rows[below : below + FEW], dialect)
+    notes += note_skipped([" ".join(cells) for _, cells in rows[below:][:extra]], "below the names")
+    below += extra
     units = {name: unit for name in names if (unit := unit_in(name))} | units
     units |= dict(zip(names, *commented[1:], strict=True)) if len(commented) > 1 else {}
     lines = rows[below - 1][0] if below else (rows[0][0] - 1 if rows else 0)
@@ -87,7 +95,7 @@ def _first(rows: Sequence[Row], dialect: Dialect) -> int:
     width = dialect.width
     for place, (_, cells) in enumerate(rows):
         filled = [bool(cell.strip()) for cell in cells]
-        title = filled[0] and not any(filled[1:])
+        title = filled[0] and not any(filled[1:]) and not dialect.is_number(cells[0])
         title = title and (width > 2 or _are_names_below(rows[place + 1 :], dialect))
         title = title or _is_above(rows[place : place + FEW], dialect)
         if len(cells) == width and any(filled) and not title:
@@ -116,11 +124,11 @@ def _is_above(rows: Sequence[Row], dialect: Dialect) -> bool:
     )
 
 
-def _note_titles(rows: Sequence[Row]) -> tuple[str, ...]:
-    if not rows:
-        return ()
-    shown = " ".join(" ".join(rows[0][1]).split())[:60]
-    return (f"{len(rows)} line(s) above the table are skipped, starting with {shown!r}",)
+def note_skipped(lines: Sequence[str], where: str) -> tuple[str, ...]:
+    """Return a note that counts the nonempty `lines` and shows the first."""
+    filled = [" ".join(line[:200].split()) for line in lines if line.strip()]
+    note = f"{len(filled)} line(s) {where} are skipped, starting with "
+    return (f"{note}{filled[0][:60]!r}",) if filled else ()
 
 
 def _names(
@@ -130,7 +138,7 @@ def _names(
     table = [cells for _, cells in rows[first : first + FEW] if len(cells) == dialect.width]
     if table and is_header(table, dialect, expected):
         words = "".join(table[0]).split()  # columns may begin elsewhere than their names
-        exact = dialect.edges and len(words) == dialect.width
+        exact = dialect.spans and len(words) == dialect.width
         return tuple(words if exact else table[0]), first + 1
     if first and not any(map(dialect.is_number, rows[first - 1][1])):
         cells = [cell.strip() for cell in rows[first - 1][1]]
@@ -161,8 +169,11 @@ def is_header(
     """
     first, *rest = table
     numeric = [dialect.is_number(cell) for cell in first]
-    if not any(numeric) or _names_label(first, rest, expected):
+    if _names_label(first, rest, expected):
         return True
+    if not any(numeric):  # a name does not recur in its column, except in a repeated header
+        columns = zip(first, *(row for row in rest if row != first), strict=True)
+        return 2 * sum(bool(name) and name in cells for name, *cells in columns) <= len(first)
     for column, cell in enumerate(first):
         if (
             not numeric[column]
@@ -203,8 +214,9 @@ def _commented(
 
 def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
     """Return the words of a comment if it has one per column, otherwise ()."""
-    bare = comment.removeprefix(dialect.comment)
-    for candidate in (Dialect(" "), Dialect(",")) if dialect.edges else (dialect, Dialect(" ")):
+    is_percent = dialect.separator != " " and re.match(r"%\S|%.*%", comment)  # as in "%Fe,%Cu"
+    bare = comment if is_percent else comment.removeprefix(dialect.comment)
+    for candidate in (Dialect(" "), Dialect(",")) if dialect.spans else (dialect, Dialect(" ")):
         cells = next(candidate.split([bare]), (0, []))[1]
         if len(cells) == dialect.width and not any(map(dialect.is_number, cells)):
             return tuple(cells)
@@ -212,43 +224,33 @@ def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
 
 
 def _units(
-    names: Sequence[str], rows: Sequence[Row], below: int, dialect: Dialect
+    names: Sequence[str], rows: Sequence[Row], dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
-    """Skip a row of units or a horizontal rule; return the first data row's index and the units."""
-    table = [cells for _, cells in rows[below : below + FEW] if len(cells) == dialect.width]
-    table = table[: len(table) - totals(table)]
+    """Return the number of first `rows` that hold units or a rule instead of data, and the units."""
+    table = [[cell.strip() for cell in cells] for _, cells in rows]
     if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):
-        return below + 1, {}
-    if len(table) < 3 or any(map(dialect.is_number, table[0])):
-        return below, {}
-    numeric = [
+        return 1, {}
+    upper = list(takewhile(lambda row: not any(map(dialect.is_number, row)), table[:_BELOW]))
+    data = [row for row in table[len(upper) :] if len(row) == dialect.width]
+    columns = list(zip(*data, strict=True)) if upper and len(data) > 1 else []
+    numeric = {
         column
-        for column in range(dialect.width)
-        if all(dialect.is_number(row[column]) or is_missing(row[column]) for row in table[1:])
-        and any(dialect.is_number(row[column]) for row in table[1:])
-    ]
-    cells = [table[0][column].strip() for column in numeric]
-    words = [cell for cell in cells if not is_missing(cell)]
-    others = [table[0][column].strip() for column in range(dialect.width) if column not in numeric]
-    if not numeric or not (
-        (words and all(map(_BRACKETS.fullmatch, words)))
-        or (len(words) > 1 and all(map(_SHORT.fullmatch, cells)))
-        or (others and not any(others) and any(cells))
-    ):
-        return below, {}
-    units = {
-        names[column]: cell.strip("[]() ") for column, cell in zip(numeric, cells, strict=True)
+        for column, cells in enumerate(columns)
+        if 2 * sum(map(dialect.is_number, cells)) > sum(not is_missing(cell) for cell in cells)
     }
-    return below + 1, {name: unit for name, unit in units.items() if not is_missing(unit)}
+    count = len(list(takewhile(lambda row: _are_units(row, columns, numeric), upper)))
+    units = {names[column]: table[0][column].strip("[]() ") for column in numeric if count}
+    return count, {name: unit for name, unit in units.items() if not is_missing(unit)}
 
 
-def totals(rows: Sequence[Sequence[str]]) -> int:
-    """Return how many of the last `rows` are summary rows, such as "Total" or "Mean"."""
-    count = 0
-    for cells in reversed(rows):
-        place = next((n for n, cell in enumerate(cells) if cell), 0)
-        usual = {row[place].lower() for row in rows[: len(rows) - count - 1]}
-        if not _TOTAL.fullmatch(cells[place]) or cells[place].lower() in usual or not usual:
-            break
-        count += 1
-    return count
+def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: set[int]) -> bool:
+    """Return whether a row has units above the `numeric` columns, and no data above the others."""
+    if len(row) != len(columns) or any(map(_DATE.search, row)):
+        return False
+    if any(not is_missing(cell) and cell in cells for cell, cells in zip(row, columns, strict=True)):
+        return False
+    words = [row[column] for column in numeric if not is_missing(row[column])]
+    others = [cell for column, cell in enumerate(row) if column not in numeric]
+    are_short = all(map(_SHORT.fullmatch, words)) and len(words) > 1
+    stand_alone = others and not any(others) and not any(word[0] in "<>≤≥" for word in words)
+    return bool(words and (all(map(_BRACKETS.fullmatch, words)) or are_short or stand_alone))

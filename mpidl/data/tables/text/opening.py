@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 
 import msgspec
 from msgspec import structs
 
-from mpidl.data.tables.text.blocks import LONGEST, TextRows
+from mpidl.data.schema.plan import LinePlan
+from mpidl.data.tables.text.blocks import TextRows
 from mpidl.data.tables.text.content import HEAD, TextBytes, open_bytes, read_up_to
-from mpidl.data.tables.text.dialect import SAMPLE, find_dialect
-from mpidl.data.tables.text.header import find_header
+from mpidl.data.tables.text.dialect import LONGEST, SAMPLE, Dialect, find_dialect
+from mpidl.data.tables.text.footer import count_remarks, count_summaries, read_tail
+from mpidl.data.tables.text.header import TableHeader, find_header, note_skipped
 from mpidl.errors import DataError
 
 _MARK = r"[\t !#-/:-@\[-`{-~]"  # what may separate cells
@@ -25,8 +28,6 @@ _WINDOWS = re.compile(
 )
 _OTHER = re.compile(b"[\xc0-\xfe]{4}")  # a run of accented letters suggests another alphabet
 WINDOWS = "cp1252"
-_PIECE = 1 << 16  # bytes of a sample
-_SOME = 100  # lines of it
 _FEW = 20  # lines that are enough to see how rows are written
 
 
@@ -38,12 +39,16 @@ class TextHints(msgspec.Struct, frozen=True):
         encoding: Python codec name; None for UTF-8 with a fallback to Windows-1252.
         separator: Cell separator; "" to detect it.
         expected: Column names that the table should have.
+        lines: The user's choice of the sheet and the lines that hold the table.
+        inherited: The attributes of `lines` that were given for the training data instead.
     """
 
     header: bool | None = None
     encoding: str | None = None
     separator: str = ""
     expected: Collection[str] = ()
+    lines: LinePlan = LinePlan()
+    inherited: Collection[str] = ()
 
 
 OPEN = TextHints()
@@ -58,27 +63,79 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
     Raises:
         DataError: The file is unreadable or empty.
     """
-    text = open_bytes(path)
-    encoding = said.encoding or "utf-8"
-    head = _head(text)
-    raw = head.splitlines(keepends=True)
-    if len(head) >= HEAD and len(raw) > _FEW:
-        raw.pop()  # it may be cut off
-    lines = [line.decode(encoding, "replace") for line in raw[: SAMPLE + 1]]
+    plan, encoding = said.lines, said.encoding or "utf-8"
+    text = open_bytes(path, plan.sheet, said.expected)
+    named, size = plan.header_row or 0, text.size
+    above = max(plan.skip_rows or 0, named)
+    tail, end = read_tail(text, encoding)
+    footer = plan.skip_footer or 0
+    raw = _head(text, above + SAMPLE)
     if not any(line.strip() for line in raw):
         raise DataError("is empty", file=path, remedy="check the path")
-    told = _TOLD.fullmatch(lines[0])
-    top = lines[1:] if told else lines
-    sample = [line for line in top[:SAMPLE] + _elsewhere(text, encoding) if line.strip()]
-    dialect = find_dialect(sample, said.separator or (told[1] if told else ""))
-    header = find_header("".join(top[:SAMPLE]), dialect, said.header, said.expected)
-    if text.note:
-        header = replace(header, notes=(text.note, *header.notes))
-    skipped = header.lines + bool(told)
-    if said.encoding is None and is_windows(b"".join(raw[:skipped]), strict=True):
+    offsets = list(accumulate(map(len, raw), initial=0))
+    if above >= len(raw) or footer > len(tail):
+        remedy = "check --skip-rows, --header-row and --skip-footer"
+        raise DataError("has fewer lines than are to be skipped", file=path, remedy=remedy)
+    told = _TOLD.fullmatch(raw[0].decode(encoding, "replace"))
+    above = max(above, bool(told))
+
+    def sample(footer: int) -> list[str]:
+        stop = tail[-footer][0] if footer else end
+        kept = (n for n in (*range(named)[-1:], *range(above, len(raw))) if offsets[n] < stop)
+        return [raw[n].decode(encoding, "replace") for n in kept]
+
+    separator = "," if text.is_workbook else said.separator or (told[1] if told else "")
+    dialect = find_dialect(sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment))
+    footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
+    header = _find_header(sample(footer), dialect, said, path)
+    lines = above + header.lines - bool(named)
+    if said.encoding is None and is_windows(b"".join(raw[:lines]), strict=True):
         return note_windows(open_rows(path, structs.replace(said, encoding=WINDOWS)))
-    start = sum(map(len, raw[:skipped]))
-    return TextRows(text, dialect, header, encoding, start, skipped)
+    rows = TextRows(text, dialect, header, encoding, offsets[lines], lines, end, size)
+    if plan.skip_footer is None:
+        footer += count_summaries(rows, tail[: len(tail) - footer])
+    upper = [line.decode(encoding, "replace") for line in raw[bool(told) : above]]
+    lower = [line for _, line in tail[len(tail) - footer :]]
+    _check_inherited(rows, said, "skip_rows", upper[named:])
+    _check_inherited(rows, said, "skip_footer", lower)
+    del upper[named - 1 - bool(told) : named - bool(told) if named else 0]
+    notes = (*text.notes, *note_skipped(upper, "at the top"), *header.notes)
+    header = replace(header, notes=(*notes, *note_skipped(lower, "below the table")))
+    return replace(rows, header=header, stop=max(rows.start, tail[-footer][0] if footer else end))
+
+
+def _find_header(lines: Sequence[str], dialect: Dialect, said: TextHints, path: Path) -> TableHeader:
+    """Return the header, which is the first of `lines` if the user has given its line number."""
+    if not said.lines.header_row:
+        return find_header("".join(lines), dialect, said.header, said.expected)
+    first = "".join(lines[:1])
+    if dialect.is_skipped(first):
+        first = first.replace(dialect.comment, " " * len(dialect.comment), 1)
+    names = dialect.cells(first)
+    if not any(names) or any(names[dialect.width :]) or len(names) < dialect.width - 1:
+        raise DataError(
+            f"line {said.lines.header_row} ({first.strip()[:40]!r}) must name {dialect.width} "
+            f"columns, but has {len(names)} cell(s)",
+            file=path,
+            option="--header-row",
+            remedy="give the number of the line with the column names; the first line is 1",
+        )
+    return find_header("".join([first, *lines[1:]]), dialect, True, first=0)
+
+
+def _check_inherited(rows: TextRows, said: TextHints, key: str, skipped: Sequence[str]) -> None:
+    """Reject an option of the training data that would skip what may be a sample in this file."""
+    option = f"--{key.replace('_', '-')}"
+    for cells in map(rows.dialect.cells, skipped if key in said.inherited and getattr(said.lines, key) else ()):
+        if len(cells) == rows.dialect.width and any(map(rows.dialect.is_number, cells)):
+            given = f"{option} {getattr(said.lines, key)}"
+            raise DataError(
+                f"the training data were read with {given}, which would skip the row "
+                f"{' '.join(cells)[:60]!r}",
+                file=rows.text.path,
+                option=option,
+                remedy=f"add {given} to skip it, or {option} 0 to keep it",
+            )
 
 
 def is_windows(data: bytes, *, strict: bool = False) -> bool:
@@ -106,7 +163,7 @@ def note_windows(rows: TextRows) -> TextRows:
 def is_table(path: Path) -> bool:
     """Return whether a text file holds a table instead of prose."""
     try:
-        raw = _head(open_bytes(path)).splitlines(keepends=True)[:SAMPLE]
+        raw = _head(open_bytes(path), SAMPLE)
     except DataError:
         return False
     lines = [line.decode("utf-8", "replace") for line in raw]
@@ -115,29 +172,20 @@ def is_table(path: Path) -> bool:
     regular = [row for row in rows if len(row) == dialect.width]
     if dialect.width < 2 or len(rows) < _LEAST or len(regular) < _MOSTLY * len(rows):
         return False
-    cells = [cell for row in regular for cell in row]
+    cells = [cell for row in regular for cell in row[:100]]
     numbers = sum(map(dialect.is_number, cells)) / len(cells)
     return numbers >= _NUMBERS.get(dialect.separator, 0)
 
 
-def _head(text: TextBytes) -> bytes:
-    """Return the start of the file, extended to cover several lines of a very wide table."""
+def _head(text: TextBytes, count: int) -> list[bytes]:
+    """Return the first `count` lines; of the last `SAMPLE` lines, fewer if they are very long."""
     size = HEAD
     while True:
         with text.open() as file:
             head = read_up_to(file, size)
-        if len(head) < size or head.count(b"\n") > _FEW or size > LONGEST:
-            return head
+        lines = head.splitlines(keepends=True)
+        if len(head) < size or size > LONGEST:
+            return lines[:count]
+        if len(lines) > count - SAMPLE + _FEW:
+            return lines[:-1][:count]  # the last line may be cut off
         size *= 4
-
-
-def _elsewhere(text: TextBytes, encoding: str) -> list[str]:
-    """Return sample lines from the middle and the end of a large file."""
-    if text.size is None or text.size < 4 * HEAD:
-        return []
-    sample = []
-    for start in (text.size // 2, text.size - _PIECE):
-        with text.open(start) as file:
-            lines = read_up_to(file, _PIECE).splitlines(keepends=True)[1:-1]
-        sample += [line.decode(encoding, "replace") for line in lines[:_SOME]]
-    return sample

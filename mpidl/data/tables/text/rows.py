@@ -12,13 +12,14 @@ from numpy.typing import NDArray
 from pyarrow import compute, csv
 
 from mpidl.data.sources.source import MISSING
-from mpidl.data.tables.arrays import one, to_texts
+from mpidl.data.tables.arrays import matches, one, to_texts
 from mpidl.data.tables.text.dialect import Dialect
 
 # All spellings of a missing number
 GAPS = sorted({spelled for gap in MISSING for spelled in (gap, gap.upper(), gap.title())})
 GAPS += ["NaN", "<NA>", "-NaN"]
 _FAILED = re.compile(r"In CSV column #(\d+)")
+_HEX = re.compile(rb"0[xX][0-9a-fA-F]")
 _TAIL = 1 << 16  # bytes at the end of a block that are searched first for a row end
 _QUOTE, _NEWLINE, _RETURN = 34, 10, 13
 Types = Mapping[int, Any]  # column -> type of Arrow
@@ -92,11 +93,15 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
     odd = []
 
     def skip(row: Any) -> str:
-        if row.text.strip() and not dialect.is_comment(row.text):
+        if not dialect.is_skipped(row.text):
             odd.append(row)
         return "skip"
 
-    types = dict(types)
+    is_hex = (b"x" in data or b"X" in data) and _HEX.search(data)  # pyarrow reads 0x1F as 31
+    types = {
+        column: arrow.string() if is_hex and arrow.types.is_integer(kind) else kind
+        for column, kind in types.items()
+    }
     while True:
         try:
             table = csv.read_csv(
@@ -142,14 +147,14 @@ def stripped(table: Any, data: bytes) -> Any:
     """Strip whitespace from the string cells of `table`, if its source `data` has any."""
     if b" " not in data and b"\t" not in data:
         return table
-    for place, field in enumerate(table.schema):
-        if field.type == arrow.string():
-            column = compute.utf8_trim_whitespace(table.column(place))
-            table = table.set_column(place, field, column)
-        elif arrow.types.is_dictionary(field.type):
-            words = compute.utf8_trim_whitespace(table.column(place).cast(arrow.string()))
-            table = table.set_column(place, field, words.dictionary_encode().cast(field.type))
-    return table
+    columns = table.columns
+    for place, column in enumerate(columns):
+        if column.type == arrow.string():
+            columns[place] = compute.utf8_trim_whitespace(column)
+        elif arrow.types.is_dictionary(column.type):
+            words = compute.utf8_trim_whitespace(column.cast(arrow.string()))
+            columns[place] = words.dictionary_encode().cast(column.type)
+    return arrow.Table.from_arrays(columns, schema=table.schema)
 
 
 def from_cells(rows: Sequence[Sequence[str]], types: Types) -> Any:
@@ -165,7 +170,7 @@ def converted(cells: Any, kind: Any) -> Any:
     """Cast strings to `kind` with nulls for missing values; return them unchanged on failure."""
     if arrow.types.is_dictionary(kind):
         return cells.dictionary_encode().cast(kind)
-    if kind != arrow.string():
+    if kind != arrow.string() and not matches(cells, _HEX.pattern).any():
         gaps = compute.is_in(cells, value_set=to_texts(GAPS))
         try:
             return compute.if_else(gaps, one(None), cells).cast(kind)

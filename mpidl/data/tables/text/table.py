@@ -1,6 +1,6 @@
 """Reads text tables such as CSV in parallel.
 
-In a first pass the ranks locate all rows, the lines to skip (comments, totals, repeated headers)
+In a first pass the ranks locate all rows, the lines to skip (comments, repeated headers)
 and any errors, and exchange the results. Later passes only parse cells into columns.
 """
 
@@ -20,6 +20,8 @@ import msgspec
 import pyarrow as arrow
 
 from mpidl.comm.context import Context
+from mpidl.data.schema.plan import LinePlan
+from mpidl.data.sources.source import together
 from mpidl.data.tables.source import Piece, TableFile
 from mpidl.data.tables.text.blocks import BLOCK, MalformedRow, RowBlock, TextRows, WholeRows
 from mpidl.data.tables.text.content import read_up_to, skip
@@ -39,7 +41,6 @@ _TEXT = (
     "save it as text in UTF-8, or name its encoding with --encoding, as in --encoding cp1251; "
     "columns are separated by comma, semicolon, tab, | or spaces"
 )
-_QUOTES = 'correct that line; text that holds the separator belongs in "quotes"'
 
 
 class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -48,6 +49,7 @@ class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
     start: int
     line: int
     what: str
+    remedy: str
 
 
 class ScannedRows(msgspec.Struct):
@@ -79,30 +81,28 @@ def scan_text(
     Raises:
         DataError: A row is malformed, or the file is not text.
     """
-    if context is None or context.size == 1:
-        return _scan_alone(path, said)
-    with context.fail_together("opening a table"):
+    with together(context, "opening a table"):
         rows = open_rows(path, said)
-        size = rows.text.size
-    if size is not None and size < _SMALL:
-        with context.fail_together("reading a table"):
-            return _scan_alone(path, said)
-    scans = _in_parts(rows, context) if size is not None else None
-    if scans is None or not all(scan.usual for scan in scans):
-        scans = _in_turns(rows, context)
+    scans = _scan(rows, context)
     if _is_windows(scans, said):
         rows, blocks = scan_text(path, msgspec.structs.replace(said, encoding=WINDOWS), context)
         return note_windows(rows), blocks
-    return _checked(rows, scans, agreed=True)
+    if rows.dialect.aligned and any(scan.problem for scan in scans):  # perhaps an empty cell
+        rows = replace(rows, dialect=replace(rows.dialect, spans=rows.dialect.aligned))
+        scans = _scan(rows, context)
+    with together(context, "reading a table"):
+        return _checked(rows, scans)
 
 
-def _scan_alone(path: Path, said: TextHints) -> tuple[TextRows, list[RowBlock]]:
-    rows = open_rows(path, said)
-    scans = [examine(rows, rows.start, rows.text.size)]
-    if _is_windows(scans, said):
-        rows, blocks = _scan_alone(path, msgspec.structs.replace(said, encoding=WINDOWS))
-        return note_windows(rows), blocks
-    return _checked(rows, scans)
+def _scan(rows: TextRows, context: Context | None) -> list[ScannedRows]:
+    """Scan all rows, in parallel if the file is large. Collective if `context` is given."""
+    if context is None or context.size == 1 or rows.stop < _SMALL:
+        with together(context, "reading a table"):
+            return [examine(rows, rows.start, rows.stop)]
+    scans = _in_parts(rows, context) if rows.size is not None else None
+    if scans is None or not all(scan.usual for scan in scans):
+        scans = _in_turns(rows, context)
+    return scans
 
 
 def _in_parts(rows: TextRows, context: Context) -> list[ScannedRows] | None:
@@ -127,10 +127,9 @@ def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[Scan
     Args:
         inside: Whether an odd number of quotes precedes this rank's byte range.
     """
-    end = rows.text.size or 0
     with context.fail_together("finding rows"):
         start = rows.block_start(rows.partition(context.rank, context.size)[0], inside=inside)
-    starts = [*context.allgather_object(-1 if start is None else start, int), end]
+    starts = [*context.allgather_object(-1 if start is None else start, int), rows.stop]
     if starts != sorted(starts):
         return None
     with context.fail_together("reading rows"):
@@ -150,21 +149,20 @@ def _count_quotes(rows: TextRows, low: int, high: int) -> int:
 def _in_turns(rows: TextRows, context: Context) -> list[ScannedRows]:
     """Read the whole stream on every rank, and scan the blocks round-robin. Collective."""
     with context.fail_together("reading rows"):
-        scan = examine(rows, rows.start, rows.text.size, (context.rank, context.size))
+        scan = examine(rows, rows.start, rows.stop, (context.rank, context.size))
     return context.allgather_object(scan, ScannedRows)
 
 
 def examine(
-    rows: TextRows, start: int, stop: int | None, turns: tuple[int, int] = (0, 1)
+    rows: TextRows, start: int, stop: int, turns: tuple[int, int] = (0, 1)
 ) -> ScannedRows:
-    """Scan the rows between two row boundaries; a `stop` of None is the end of the file.
+    """Scan the rows between two row boundaries.
 
     Args:
         turns: (r, n) to examine only every n-th block, starting with block r.
     """
     scan = ScannedRows(blocks=[])
     place = start
-    whole = stop is None or stop == rows.text.size
     try:
         for number, piece in enumerate(rows.read(start, stop)):
             place = piece.start
@@ -173,24 +171,24 @@ def examine(
             if number % turns[1] == turns[0]:
                 _check_text(rows, piece, scan)
                 if not scan.wrong:
-                    scan.blocks.append(rows.examine(piece._replace(last=piece.last and whole)))
+                    scan.blocks.append(rows.examine(piece))
     except MalformedRow as error:
-        scan.problem = RowProblem(error.start, error.line, error.what)
+        scan.problem = RowProblem(error.start, error.line, error.what, error.remedy)
         for piece in _pieces(rows, place, stop):
             _check_text(rows, piece, scan)
     return scan
 
 
-def _pieces(rows: TextRows, start: int, stop: int | None) -> Iterator[WholeRows]:
+def _pieces(rows: TextRows, start: int, stop: int) -> Iterator[WholeRows]:
     """Yield the bytes from `start` in chunks that end at line ends."""
     with rows.text.open(start) as file:
         left = b""
-        while piece := read_up_to(file, BLOCK if stop is None else min(BLOCK, stop - file.tell())):
+        while piece := read_up_to(file, min(BLOCK, stop - start - len(left))):
             left += piece
             size = left.rfind(b"\n") + 1 or len(left)
-            yield WholeRows(start, left[:size], usual=True, last=False)
+            yield WholeRows(start, left[:size], usual=True)
             start, left = start + size, left[size:]
-        yield WholeRows(start, left, usual=True, last=True)
+        yield WholeRows(start, left, usual=True)
 
 
 def _check_text(rows: TextRows, piece: WholeRows, scan: ScannedRows) -> None:
@@ -224,31 +222,24 @@ def _is_windows(scans: Sequence[ScannedRows], said: TextHints) -> bool:
     )
 
 
-def _checked(
-    rows: TextRows, scans: Sequence[ScannedRows], *, agreed: bool = False
-) -> tuple[TextRows, list[RowBlock]]:
-    """Merge the ranks' scans into sorted blocks, or raise the file's first error.
-
-    Args:
-        agreed: Whether all ranks raise the same error.
-    """
+def _checked(rows: TextRows, scans: Sequence[ScannedRows]) -> tuple[TextRows, list[RowBlock]]:
+    """Merge the ranks' scans into sorted blocks, or raise the file's first error."""
     path = rows.text.path
     blocks = sorted(block for scan in scans for block in scan.blocks)
     if wrong := min((scan.wrong for scan in scans if scan.wrong), default=None):
         raise DataError(
-            f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT, agreed=agreed
+            f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT
         )
     if problem := min((scan.problem for scan in scans if scan.problem), default=None):
         lines = rows.lines + sum(block.lines for block in blocks if block.start < problem.start)
-        error = malformed(rows, MalformedRow(problem.what, problem.start, problem.line), lines)
-        raise error.replace(agreed=agreed)
+        raise malformed(rows, problem, lines)
     return rows, blocks
 
 
-def malformed(rows: TextRows, error: MalformedRow, lines: int) -> DataError:
+def malformed(rows: TextRows, error: MalformedRow | RowProblem, lines: int) -> DataError:
     """Convert a `MalformedRow` to a `DataError`, given the number of `lines` before its start."""
     what = error.what.replace("{line}", str(lines + error.line))
-    return DataError(what, file=rows.text.path, remedy=_QUOTES)
+    return DataError(what, file=rows.text.path, remedy=error.remedy)
 
 
 PLACES = 64  # maximum number of blocks that `sampled` draws from
@@ -281,7 +272,7 @@ class PlacedBlock(NamedTuple):
         """Truncate the rows to `size` bytes, unless they are shorter or irregularly quoted."""
         if self.block.size <= size or not self.block.usual:
             return self
-        return self._replace(block=msgspec.structs.replace(self.block, size=size, last=False))
+        return self._replace(block=msgspec.structs.replace(self.block, size=size))
 
 
 @dataclass(frozen=True)
@@ -300,6 +291,7 @@ class TextTable(TableFile):
     notes: tuple[str, ...] = ()
     units: Mapping[str, str] = field(default_factory=dict)
     separator: str = ","
+    lines: LinePlan | None = None
 
     @cached_property
     def total(self) -> int:  # type: ignore[override]
@@ -311,7 +303,7 @@ class TextTable(TableFile):
         start = 0
         for (part, block, lines), data in self._data():
             wanted = {part.columns[name]: (types or {}).get(name, arrow.string()) for name in names}
-            if len(data) < block.size or (block.last and part.rows.has_grown(block)):
+            if len(data) < block.size or part.rows.text.size != part.rows.size:
                 raise _changed(part.rows)
             try:
                 table = part.rows.columns(block, data, wanted)
@@ -346,12 +338,12 @@ class TextTable(TableFile):
         number = bisect_right(self._stops, row)
         part, block, lines = self.own[number]
         place = row - (self._stops[number] - block.rows)
-        if block.lines == block.rows + block.totals and block.usual:  # one line per row
+        if block.lines == block.rows and block.usual:  # one line per row
             line = place + 1
         else:
             with part.rows.text.open(block.start) as file:
                 data = read_up_to(file, block.size)
-            rows = part.rows.careful(data, block.start, last=block.last)
+            rows = part.rows.careful(data, block.start)
             line = next(islice(rows, place, None), (block.lines,))[0]
         return f"line {lines + line}{part.label}"
 
@@ -369,7 +361,7 @@ class TextTable(TableFile):
         slots = []
         for whole, (slot, data) in zip(chosen, replace(self, own=begins)._data(), strict=True):
             if slot is not whole and (size := cut_rows(data, self.separator)[0]):
-                piece = WholeRows(slot.block.start, data[:size], usual=True, last=False)
+                piece = WholeRows(slot.block.start, data[:size], usual=True)
                 whole = slot._replace(block=slot.part.rows.examine(piece))
             most = min(whole.block.rows, each)
             slots.append(whole._replace(block=msgspec.structs.replace(whole.block, rows=most)))
@@ -426,7 +418,7 @@ def _empty(rows: TextRows) -> DataError:
     return DataError(
         "has no samples below its header",
         file=rows.text.path,
-        remedy="check the file; or add --no-header",
+        remedy="check the file and the options that skip lines; or add --no-header",
     )
 
 
@@ -478,7 +470,7 @@ def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None)
 
 def _notes(slots: Sequence[PlacedBlock]) -> Iterator[str]:
     """Yield notes on the skipped rows."""
-    if sums := sum(slot.block.totals for slot in slots):
-        yield f"the last {sums} row(s) are skipped: their first cell marks them as totals"
+    if comments := sum(slot.block.comments for slot in slots):
+        yield f"{comments} comment line(s) among the rows are skipped"
     if others := sum(len(slot.block.dropped) for slot in slots):
-        yield f"{others} row(s) are skipped: empty rows, comments or repeated headers"
+        yield f"{others} row(s) are skipped: empty rows or repeated headers"
