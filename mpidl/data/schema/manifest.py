@@ -160,7 +160,7 @@ class WindowCutter:
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
 VERSION = 5  # earlier ones: see mpidl.migrations
-PLAIN_VERSION = 4  # written if no field is ragged or encoded and no file has `groups`
+PLAIN_VERSION = 4  # written without ragged or encoded fields, `groups` and `ReadingPlan.lines`
 Layout = Literal["shards", "shared", "in-place"]
 
 
@@ -314,6 +314,7 @@ def new_manifest(
     """Return a manifest of the oldest format version that can describe these fields and shards."""
     samples = sum(shard.samples for shard in shards)
     extended = any(field.ragged or field.encoded for field in fields.values())
+    extended = extended or (plan is not None and plan.lines is not None)
     return Manifest(
         FORMAT,
         VERSION if extended or any(shard.groups for shard in shards) else PLAIN_VERSION,

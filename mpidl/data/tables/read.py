@@ -24,18 +24,14 @@ from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename
 from mpidl.data.tables.columns.dates import is_text, prefer_swapped
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
-from mpidl.data.tables.columns.layout import Planner, TableLayout, find_comma
+from mpidl.data.tables.columns.layout import Planner, TableLayout
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.scan import (
-    Scan,
     WantedColumn,
-    choose_types,
     encode_again,
     encode_kept,
-    is_whole,
     joined,
-    merge_scans,
-    scan_columns,
+    scan_table,
     shifted,
 )
 from mpidl.data.tables.source import RenamedTable, TableFile
@@ -86,6 +82,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
     Raises:
         DataError: A column does not fit its type or role. The message names the cell.
     """
+    roles = replace(roles, plan=structs.replace(roles.plan, lines=file.lines or roles.plan.lines))
     table = Table(file, roles, where, context)
     stored = isinstance(file, StoredTable)
     with together(table.context, "reading the table"):
@@ -97,15 +94,11 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         choice = choose_columns(file.names, roles, where)
         arrays = _arrays(file, choice, where) if isinstance(file, StoredTable) else []
         wanted = _wanted(file.names, choice, roles, arrays)
-        types = {} if stored else choose_types(file, wanted)
-        local, kept = scan_columns(file, wanted, types, keep=not stored)
-    scans = gather_ranks(table.context, local, Scan)
+    whole, marks, kept = scan_table(file, wanted, context, parsed=not stored)
     with together(table.context, "planning the columns"):
-        whole = merge_scans(scans)
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
-        comma = find_comma(whole.profiles, file.separator)
-        planner = Planner(file.names, whole.profiles, choice, roles, where, comma, file.units)
+        planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
     keys = _keys(table, layout, kept)
     ragged = _ragged_columns(table, layout.fields.arrays)
@@ -319,11 +312,7 @@ def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]])
     if table.roles.plan.series is not None:  # also load the time and series columns
         names += tuple(layout.asides)
     with together(table.context, "reading columns once more"):
-        again = {
-            name: table.encoder(name, layout)
-            for name in names
-            if name not in kept or not is_whole(kept[name], layout.columns[name])
-        }
+        again = {name: table.encoder(name, layout) for name in names if name not in kept}
         for name in [name for name in kept if name in again or name not in names]:
             del kept[name]
         encoded |= encode_again(table.file, again, table.refuse)

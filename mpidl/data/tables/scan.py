@@ -11,18 +11,24 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
+from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan
+from mpidl.data.sources.source import gather_ranks, together
+from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.dates import is_text
 from mpidl.data.tables.columns.encoding import Encoder
-from mpidl.data.tables.columns.kinds import is_clock, is_id
-from mpidl.data.tables.columns.profile import COMMA, Profile, merge
+from mpidl.data.tables.columns.kinds import DecimalMarks, find_marks, is_clock, is_id
+from mpidl.data.tables.columns.profile import COMMA, GROUPED, PLAIN, Profile, is_gap, merge
 from mpidl.data.tables.source import TableFile
 
 SAMPLE = 1000  # rows from which the parse type of each column is chosen
+CELLS = 100_000  # maximum number of cells in these rows
+NARROW = 100  # a table with at most `SAMPLE` rows and this many columns is parsed as strings
 TEXT_BYTES = 64 << 20  # bytes of strings that a rank keeps; further columns are read again
 JOINED = 16  # number of batches of a column that are concatenated at a time
 WORDS = arrow.dictionary(arrow.int32(), arrow.string())
+_PATTERNS = (PLAIN, GROUPED, r"\.", r"^-?\d{1,18}$", r"^-?\d{1,6}$")
 
 
 class WantedColumn(NamedTuple):
@@ -54,42 +60,74 @@ class Scan(msgspec.Struct):
     profiles: dict[str, Profile]
 
 
-def merge_scans(scans: Sequence[Scan]) -> Scan:
-    """Merge the scans of all ranks."""
-    names = scans[0].profiles
-    return Scan(
-        sum(scan.rows for scan in scans),
-        {name: merge([scan.profiles[name] for scan in scans]) for name in names},
-    )
+def scan_table(
+    file: TableFile, wanted: Sequence[WantedColumn], context: Context | None, *, parsed: bool
+) -> tuple[Scan, DecimalMarks, dict[str, list[Any]]]:
+    """Profile the columns over all rows of all ranks. Collective if `context` is given.
+
+    A sample of a text table proposes which columns to parse as numbers, which is fast but loses
+    their spelling. If any row contradicts the proposal, these columns are scanned again as strings.
+    The result therefore does not depend on the sample, the blocks or the ranks.
+
+    Args:
+        parsed: Whether the table is text, whose cells are kept in memory if they fit.
+
+    Returns:
+        The scan, the table's decimal marks, and this rank's batches of the columns that were kept.
+    """
+    with together(context, "reading the table"):
+        types = _propose_types(file, wanted) if parsed else {}
+    whole, kept, pending = Scan(0, {}), dict[str, list[Any]](), wanted
+    while True:
+        with together(context, "reading the table"):
+            local, cells = scan_columns(file, pending, types, keep=parsed)
+        scans = gather_ranks(context, local, Scan)
+        whole.rows = sum(scan.rows for scan in scans)
+        whole.profiles |= {n: merge([scan.profiles[n] for scan in scans]) for n in local.profiles}
+        kept |= cells
+        marks = find_marks(((whole.profiles[c.name], c.said) for c in wanted), file.separator)
+        refuted = {
+            name
+            for name, kind in types.items()
+            if kind != WORDS
+            and (whole.profiles[name].strings or (marks.comma and arrow.types.is_floating(kind)))
+        }
+        if not refuted:
+            return whole, marks, kept
+        pending = [column for column in wanted if column.name in refuted]
+        types = {name: kind for name, kind in types.items() if name not in refuted}
+        kept = {name: batches for name, batches in kept.items() if name not in refuted}
 
 
-def choose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str, Any]:
+def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str, Any]:
     """Return the fastest Arrow type to parse each text column as, judging by sampled rows."""
-    if file.total is not None and file.total <= SAMPLE:
+    if not wanted or (len(wanted) <= NARROW and (file.total or 0) <= SAMPLE):
         return {}
-    names = [column.name for column in wanted]
-    pieces = [piece.batch for piece in file.sampled(SAMPLE).pieces(names, {})]
-    rows = arrow.Table.from_batches(pieces).combine_chunks()
+    sample = file.sampled(min(SAMPLE, CELLS // len(wanted) + 1))
+    batches = [piece.batch for piece in sample.pieces([column.name for column in wanted], {})]
+    columns = arrow.Table.from_batches(batches).columns
+    cells = arrow.concat_arrays([chunk for column in columns for chunk in column.chunks])
+    gap, plain, grouped, point, integer, short = (
+        mask.reshape(len(wanted), -1)
+        for mask in (is_gap(cells), *(matches(cells, pattern) for pattern in _PATTERNS))
+    )
+    are_plain = (plain | gap).all(axis=1) & plain.any(axis=1)
+    are_integers, are_short = (integer | gap).all(axis=1), (short | gap).all(axis=1)
+    # Floats count as proof of decimal points, so the sample must contain such a proof
+    are_floats = point.any(axis=1) & (point & ~grouped)[are_plain].any()
     types: dict[str, Any] = {}
-    grouped: set[str] = set()
-    commas = False
-    for column in wanted:
-        profile = column.profile()
-        profile.add(rows.column(column.name).combine_chunks(), str, column.gaps)
-        if is_id(column.name, column.said):  # float64 cannot hold 19-digit ids
+    for index, (name, said, is_label, _, names_series) in enumerate(wanted):
+        if is_id(name, said) or said.kind in ("id", "date", "text", "drop"):
             continue
-        if column.said.kind in ("id", "date", "text", "drop") or column.said.form == COMMA:
-            continue
-        if profile.words == profile.cells > 0 or column.said.kind in ("word", "class"):
-            if 10 * len(profile.strings) < rows.num_rows:
-                types[column.name] = WORDS
-        elif profile.plain == profile.cells > 0 and not profile.stamps:
-            exact = column.is_label or is_clock(column.name)
-            types[column.name] = arrow.float64() if exact else arrow.float32()
-        grouped |= {column.name} if profile.grouped > 0 == profile.pointed else set()
-        commas |= profile.points.get("comma", 0) > 0
-    # With decimal commas in the file, points may separate thousands: keep such columns as strings
-    return {name: kind for name, kind in types.items() if not (commas and name in grouped)}
+        if not are_plain[index] or said.kind in ("word", "class"):
+            if 10 * len(columns[index].unique()) < len(columns[index]):
+                types[name] = WORDS
+        elif are_integers[index]:
+            types[name] = arrow.int32() if are_short[index] else arrow.int64()
+        elif are_floats[index] and said.form != COMMA:
+            is_exact = is_label or names_series or is_clock(name)
+            types[name] = arrow.float64() if is_exact else arrow.float32()
+    return types
 
 
 def scan_columns(
@@ -128,21 +166,11 @@ def scan_columns(
 
 
 def _join_last(columns: Iterable[list[Any]]) -> None:
-    """Concatenate each column's latest float batches, since Arrow retains small allocations."""
+    """Concatenate each column's latest numeric batches, since Arrow retains small allocations."""
     for pieces in columns:
         last = pieces[-JOINED:]
-        if len({piece.type for piece in last}) == 1 and arrow.types.is_floating(last[0].type):
+        if len({piece.type for piece in last}) == 1 and not is_text(last[0].type):
             pieces[-JOINED:] = [arrow.concat_arrays(last)]
-
-
-def is_whole(pieces: Sequence[Any], plan: ColumnPlan) -> bool:
-    """Return whether a column's cached batches can be encoded without rereading the file.
-
-    Parsing cells as numbers loses information that the column's plan may need: "007" becomes 7, and
-    "1.234" may have meant 1234.
-    """
-    numbers = [not is_text(piece.type) for piece in pieces]
-    return not any(numbers) or (plan.form != COMMA and (not plan.words or all(numbers)))
 
 
 def encode_kept(

@@ -14,13 +14,11 @@ import numpy as np
 import pyarrow as arrow
 import pyarrow.compute as compute
 
-from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Roles
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.columns.encoding import Encoder, spell
-from mpidl.data.tables.columns.kinds import Column, decide, form_of_numbers, is_id
-from mpidl.data.tables.columns.layout import find_comma
+from mpidl.data.tables.columns.kinds import Column, decide, find_marks, is_id, plan_numbers
 from mpidl.data.tables.columns.names import is_same_unit, match_names
 from mpidl.data.tables.scan import WantedColumn, scan_columns
 from mpidl.data.tables.source import TableFile
@@ -60,6 +58,7 @@ class UnitedTable(HeldTable):
         self.share = share
         self._paths = [part.path for part in parts]
         self.units: Mapping[str, str] = {}
+        self.lines = next((part.file.lines for part in parts if part.file.lines), None)
         tables, notes = [], dict[str, None]()
         first = [roles.plan.names.get(name, name) for name in parts[0].file.names]
         for part in parts:
@@ -141,13 +140,13 @@ def _read_columns(part: OwnTable, names: Mapping[str, str], roles: Roles) -> dic
             gaps = (*roles.plan.missing, *said.missing)
             wanted.append(WantedColumn(name, said, gaps=gaps))
     scan = scan_columns(file, wanted, {})[0]
-    comma = find_comma(scan.profiles, file.separator)
+    marks = find_marks(((scan.profiles[c.name], c.said) for c in wanted), file.separator)
     pieces = [piece.batch for piece in file.pieces([column.name for column in wanted], {})]
     rows = arrow.Table.from_batches(pieces).combine_chunks()
     columns = {names.get(name, name): arrow.nulls(scan.rows) for name in file.names}
     for name, said, _, gaps, _ in wanted:
         cells = rows.column(name).combine_chunks()
-        about = Column(name, scan.profiles[name], said, where=str(part.path), comma=comma)
+        about = Column(name, scan.profiles[name], said, where=str(part.path), marks=marks)
         columns[names.get(name, name)] = _typed(cells, about, gaps, file)
     return columns
 
@@ -166,8 +165,7 @@ def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> A
         return cells
     if not profile.cells or said.kind in _AS_TEXT or is_id(about.name, said):
         return _texts(cells)
-    if profile.plain + profile.written == profile.cells:
-        plan = ColumnPlan("number", form=form_of_numbers(about))
+    if profile.plain + profile.written == profile.cells and (plan := plan_numbers(about)):
         numbers = Encoder(plan, gaps, is_label=True).encode(cells, refuse).astype(np.float64)
         return to_arrow(numbers)
     if profile.dates == profile.cells:

@@ -60,7 +60,7 @@ class Encoder(NamedTuple):
             strings = compute.fill_null(plain_texts(column), one(""))
             missing = is_gap(strings, self.gaps)
             filled = compute.if_else(to_arrow(missing), one(None), strings)
-            column = to_numbers(filled, self.plan.form)
+            column = to_numbers(filled, self.plan.form, self.plan.unit)
             bad = to_numpy(column.is_null()) & ~missing
             if bad.any():
                 row = int(bad.argmax())

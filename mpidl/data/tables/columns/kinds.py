@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.missing import find_mark
 from mpidl.data.schema.plan import ColumnPlan, Kind
-from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.plan_options import SCALED, write_option
+from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import SERIAL, form_of
-from mpidl.data.tables.columns.profile import COMMA, PLAIN, POINT, Profile
+from mpidl.data.tables.columns.profile import COMMA, POINT, TIMES, Profile, describe_numbers
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
@@ -28,6 +30,30 @@ _CLOCK = re.compile(
 _SOME, _DAYS = 10, (36_526, 54_788)  # minimum rows, and range of values, for `may_be_days`
 _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
+_NO_CODE = re.compile(r"[<>≤≥%#] ?[-=]?\.?\d.*")  # a detection limit, or a commented-out number
+_WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
+
+
+class DecimalMarks(NamedTuple):
+    """Which decimal marks the columns of a table prove, and the table's column separator."""
+
+    point: bool = False
+    comma: bool = False
+    separator: str = ","
+
+
+def find_marks(columns: Iterable[tuple[Profile, ColumnPlan]], separator: str) -> DecimalMarks:
+    """Return the decimal marks that numeric cells prove, or that the user has specified."""
+    marks = set()
+    for profile, said in columns:
+        marks |= {said.form} if said.form and not said.why else _proven(profile)
+    return DecimalMarks(POINT in marks, COMMA in marks, separator)
+
+
+def _proven(profile: Profile) -> set[str]:
+    """Return the decimal marks without which some cell of a numeric column is not a number."""
+    point, comma = profile.pointed or profile.points.get("point"), profile.points.get("comma")
+    return set() if profile.words else {form for form, n in ((POINT, point), (COMMA, comma)) if n}
 
 
 class Column(NamedTuple):
@@ -37,7 +63,7 @@ class Column(NamedTuple):
         profile: Statistics over all cells.
         said: The plan from the user or a trained model.
         named: Whether the user or a trained model names the column as a feature.
-        comma: Number format of the other columns (`POINT` or `COMMA`); None if unknown.
+        marks: The decimal marks of the whole table.
     """
 
     name: str
@@ -46,7 +72,7 @@ class Column(NamedTuple):
     is_label: bool = False
     named: bool = False
     where: str = ""
-    comma: str | None = POINT
+    marks: DecimalMarks = DecimalMarks()
 
     def error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
@@ -120,9 +146,15 @@ def _are_signs(profile: Profile) -> bool:
 
 
 def _are_codes(profile: Profile) -> bool:
-    """Return whether a mix of numbers and strings is categorical, not numbers with typos."""
-    words = [text for text in profile.strings if not re.fullmatch(PLAIN, text)]
-    return len(words) > 1 and 10 * (profile.words + profile.dates) >= profile.cells
+    """Return whether a mix of numbers and strings is categorical, not measurements with remarks."""
+    strings = list(profile.strings)
+    is_number = describe_numbers(to_texts(strings)).is_number
+    words = [text for text, number in zip(strings, is_number, strict=True) if not number]
+    if len(words) < 2 or 10 * (profile.words + profile.dates) < profile.cells:
+        return False
+    has_decimals = not profile.whole or any(profile.points.values())
+    are_measured = has_decimals or is_number.sum() > 2 * len(words)
+    return not all(map(_NO_CODE.fullmatch, words)) and (len(words) > FEW or not are_measured)
 
 
 def _date_form(column: Column) -> str | None:
@@ -150,19 +182,27 @@ def _numbers(column: Column) -> ColumnPlan:
         return column.plan("date", "all numbers are days, as 20240131", form="%Y%m%d")
     if column.said.kind is None and not column.named and (form := _counted_form(column)):
         return column.plan("date", f"by its name and its numbers it counts {form}", form=form)
-    units = [unit for unit in profile.units if unit]
+    plan = plan_numbers(column)
+    if plan is None:
+        return _words(column)
+    _refuse_marks(column)
+    return plan
+
+
+def plan_numbers(column: Column) -> ColumnPlan | None:
+    """Return the format and unit of a column of numbers, or None if they are codes like 1A, 2B."""
+    profile, units = column.profile, _units(column)
     if len(units) > 1:
         if column.said.kind == "number" or column.named:
             raise column.error(
                 f"the column {column.name!r} has numbers in {units[0]!r} and in {units[1]!r}",
-                "write them in one unit",
+                f"write them in one unit, or add {column.say('word')} if they are categories",
             )
-        return _words(column)
-    _refuse_marks(column)
+        return None
     form = form_of_numbers(column)
     why = "all cells are numbers"
     if form:
-        text = (profile.first.get("written") or profile.first["plain"])[1]
+        text = (profile.first.get("written") or profile.first["grouped"])[1]
         why += f", written as {text!r}" + (", with decimal commas" if form == COMMA else "")
     return column.plan("number", why, form=form, unit=units[0] if units else None)
 
@@ -192,37 +232,78 @@ def is_clock(name: str) -> bool:
     return _CLOCK.fullmatch(name.strip()) is not None
 
 
+def _units(column: Column) -> list[str]:
+    """Return the distinct units of a numeric column. Multipliers, as in 5K, have the unit `SCALED`.
+
+    Raises:
+        DataError: A letter may be a multiplier or a unit, or only some numbers have the unit.
+    """
+    profile, said = column.profile, column.said
+    written = sorted(unit for unit in profile.units if unit)
+    units = sorted({unit.removeprefix(TIMES) for unit in written})
+    has_letters = any(unit.startswith(TIMES) for unit in written)
+    # A stored plan (it has a reason) of formatted numbers has multipliers unless they are its unit
+    if has_letters and (said.unit == SCALED or (said.why and said.form and said.unit not in units)):
+        return sorted({unit[2:] if unit[0] == TIMES else unit for unit in written} - {""}) or [
+            SCALED
+        ]
+    may_scale = has_letters and all(len(unit) == 2 and unit[0] == TIMES for unit in written)
+    is_partial = "" in profile.units or (profile.plain and profile.extent != (0, 0))
+    is_partial = (
+        is_partial and len(units) == 1 and (units == ["%"] or not _MONEY.fullmatch(units[0]))
+    )
+    if (may_scale or is_partial) and (said.kind != "number" or len(units) > 1):
+        place, text = profile.first["written"]
+        cells = [text, *(cell for cell in sorted(profile.strings) if cell.endswith(units[-1]))][:2]
+        cells += [profile.first["plain"][1]] if profile.plain else []
+        what = "the letters may be multipliers or units" if may_scale else "only some have a unit"
+        choices = [f"{column.say('scaled')} if 5K is 5000"] * may_scale
+        choices += [f"{column.say('number')} to drop the unit {units[0]}"] * (len(units) == 1)
+        raise column.error(
+            f"{place} has {text!r} in column {column.name!r}; among its numbers, such as "
+            f"{', '.join(map(repr, dict.fromkeys(cells)))}, {what}",
+            f"add {', '.join(choices)}, or {column.say('word')} if they are categories",
+        )
+    return units
+
+
 def form_of_numbers(column: Column) -> str | None:
     """Return a column's number format, or None for plain numbers.
 
     Raises:
-        DataError: A comma could be either the decimal mark or a thousands separator.
+        DataError: A point or comma could be either the decimal mark or a thousands separator.
     """
-    marks = column.profile.points
-    if _groups_by_points(column):
-        return COMMA
-    if not column.profile.written:
-        return None
-    if column.said.form in (POINT, COMMA):
-        return column.said.form
-    either = marks.get("comma?", 0) > 0
-    if marks.get("comma") and not marks.get("point"):
-        return COMMA
-    if marks.get("comma") or (either and column.comma is None):
-        place, text = column.profile.first["written"]
+    profile = column.profile
+    forms = _possible_forms(column) if profile.written or profile.grouped else {POINT}
+    if len(forms) > 1:
+        place, text = profile.first["written" if profile.written else "grouped"]
         raise column.error(
-            f"{place} has {text!r} in column {column.name!r}: a comma may be a decimal comma or "
-            "group thousands",
-            f"add {column.say('comma')} for a decimal comma, or {column.say('point')} for "
-            "thousands",
+            f"{place} has {text!r} in column {column.name!r}, and it is unclear whether the column "
+            "has decimal commas or decimal points",
+            f"add {column.say('comma')} if 1.234,5 is a number, or {column.say('point')} if "
+            "1,234.5 is one",
         )
-    return column.comma if either and not marks.get("point") else POINT
+    return COMMA if COMMA in forms else POINT if profile.written else None
 
 
-def _groups_by_points(column: Column) -> bool:
-    """Return whether the point in 411.000 separates thousands, given decimal commas elsewhere."""
-    profile, said = column.profile, column.said.form
-    return said is None and column.comma == COMMA and profile.grouped > 0 == profile.pointed
+def _possible_forms(column: Column) -> set[str]:
+    """Return the number formats that agree with the user, the column's cells and the table."""
+    profile, said, (point, comma, separator) = column.profile, column.said, column.marks
+    has_commas = profile.points.get("comma?")
+    if said.form in (POINT, COMMA) and not said.why:
+        return {said.form}
+    if proven := _proven(profile):
+        return proven
+    if not (has_commas or profile.grouped or profile.points.get("point?")):
+        return {POINT}
+    if said.form in (POINT, COMMA) and (profile.written or not point):  # as in the training data
+        return {said.form}
+    if comma:
+        return {POINT, COMMA} if point else {COMMA}
+    if separator == "," or (point and separator != ";"):
+        return {POINT}
+    are_decimals = separator != ";" and profile.grouped in (0, profile.cells)  # unlike 1.234, 345
+    return {POINT} if not has_commas and (point or said.why or are_decimals) else {POINT, COMMA}
 
 
 def _refuse_marks(column: Column) -> None:
@@ -248,7 +329,8 @@ def no_number(column: Column) -> DataError:
     remedy = (
         f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; or "
         f"add {column.say(text, '--missing-value')} if it means a missing value, or "
-        f"{column.say('word')} if these are categories"
+        f"{column.say('word')} if these are categories; if the line holds no data, skip it with "
+        "--skip-rows N, --skip-footer N or --comment PREFIX"
     )
     if not numbers:
         remedy = (
@@ -273,6 +355,7 @@ def _words(column: Column) -> ColumnPlan:
     if said.words:
         return column.plan("word", "its words are known", words=said.words)
     if wanted and len(words) <= MOST:
+        _refuse_word_or_gap(column)
         return column.plan("word", "as requested", words=words)
     if wanted:
         raise column.error(
@@ -287,7 +370,20 @@ def _words(column: Column) -> ColumnPlan:
         return column.plan("text" if long else "drop", f"it has more than {MOST} different words")
     if profile.missing > profile.cells and not _are_signs(profile):
         return column.plan("drop", "most of its cells are empty")
+    _refuse_word_or_gap(column)
     return column.plan("word", f"it has {len(words)} different words", words=words)
+
+
+def _refuse_word_or_gap(column: Column) -> None:
+    """Reject cells such as "None" among categories, which may be a category or missing."""
+    spelled = sorted(_WORD_OR_GAP.intersection(column.profile.gaps))
+    if spelled and column.said.kind != "class" and not _are_signs(column.profile):
+        place, text = column.profile.first[f"gap {spelled[0]}"]
+        raise column.error(
+            f"{place} has {text!r} in column {column.name!r}, which may be a category or missing",
+            f"add {column.say('class')} if it is a category, or "
+            f"{column.say(spelled[0], '--missing-value')} and --missing mean if it is missing",
+        )
 
 
 # --- labels ---
@@ -311,12 +407,15 @@ def _label(column: Column) -> ColumnPlan:
             f"({word}: {other!r})",
             f"repair these lines; if all values are class names, add {column.say('word')}",
         )
-    units = [unit for unit in profile.units if unit]
+    units = [unit for unit in profile.units if not unit.startswith(TIMES)]
     if said is None and any(not _MONEY.fullmatch(unit) for unit in units) and _is_few(profile):
+        return _classes(column)
+    if said == "class" and profile.written:
         return _classes(column)
     if said == "class":
         return _numbered_classes(column)
-    if said == "number" or profile.written or not profile.whole or _groups_by_points(column):
+    is_grouped = profile.grouped and form_of_numbers(column) == COMMA
+    if said == "number" or profile.written or not profile.whole or is_grouped:
         return _numbers(column._replace(named=True))
     _refuse_marks(column)
     low, high = profile.extent
@@ -356,7 +455,8 @@ def _numbered_classes(column: Column) -> ColumnPlan:
     if are_indices:
         return column.plan("class", "as requested")
     words = tuple(f"{value:.0f}" if value == round(value) else f"{value:g}" for value in values)
-    return column.plan("class", "as requested", words=words)
+    typed = tuple(sorted(column.profile.strings, key=float))
+    return column.plan("class", "as requested", words=typed or words)
 
 
 def _why_continuous(profile: Profile) -> str:

@@ -19,12 +19,13 @@ from mpidl.data.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.data.tables.columns.kinds import (
     MOST,
     Column,
+    DecimalMarks,
     decide,
     gaps_of,
     is_doubtful_date,
     may_be_days,
 )
-from mpidl.data.tables.columns.profile import COMMA, POINT, Profile
+from mpidl.data.tables.columns.profile import COMMA, Profile
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 
@@ -62,7 +63,7 @@ class Planner(NamedTuple):
 
     Attributes:
         profiles: Cell statistics of each column that was read.
-        comma: The table's number format (`POINT` or `COMMA`); None if unknown.
+        marks: The table's decimal marks.
         units: The unit of each column for which the file states one.
     """
 
@@ -71,7 +72,7 @@ class Planner(NamedTuple):
     choice: ColumnRoles
     roles: Roles
     where: str
-    comma: str | None
+    marks: DecimalMarks
     units: Mapping[str, str] = {}
 
     def plan(self, arrays: Sequence[str]) -> TableLayout:
@@ -120,10 +121,10 @@ class Planner(NamedTuple):
             return ColumnPlan(said.kind or "drop", why=why)
         named = name in self.choice.features
         is_label = name in self.choice.labels
-        profile, comma = self.profiles[name], self.comma
+        profile = self.profiles[name]
         if name in self.choice.learned and not profile.cells and self.roles.missing:
             return structs.replace(said, kind=said.kind or "number", why="it has no values")
-        plan = decide(Column(name, profile, said, is_label, named, self.where, comma))
+        plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit)
 
@@ -294,6 +295,8 @@ class Planner(NamedTuple):
         if plan.kind == "word" and plan.role == "feature":
             doubts = doubtful_words(plan.words, "categories")
             more = f"; {doubts[0]}" if doubts else ""
+            if gaps := sorted(text for text in profile.gaps if text and text not in plan.words):
+                more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
             count = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
             return f"{count}, one-hot encoded{more}"
         amounts = plan.role == "label" and plan.kind == "number" and known.kind is None
@@ -342,15 +345,3 @@ def _format_note(names: Sequence[str], text: str) -> str:
 def _has_integer_ids(profile: Profile) -> bool:
     whole = profile.whole and not profile.missing and profile.plain == profile.cells
     return whole and profile.low > -(2.0**63) and profile.high < 2.0**63
-
-
-def find_comma(profiles: Mapping[str, Profile], separator: str) -> str | None:
-    """Return the table's format for ambiguous numbers like 1,234, or None if it is unknown."""
-    commas = any(profile.points.get("comma") for profile in profiles.values())
-    points = any(
-        profile.points.get("point") or profile.pointed or not (profile.whole or profile.grouped)
-        for profile in profiles.values()
-    )
-    if commas != points:
-        return COMMA if commas else (None if separator == ";" else POINT)
-    return POINT if separator == "," else None

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from unicodedata import normalize
 
+from mpidl.data.schema.plan_options import SCALED
+
 UNIT = re.compile(r"(.*\S)\s*(?:\[([^\[\]]*)\]|\(([^()]*)\))")  # height [m], height (m)
 
 
@@ -39,7 +41,9 @@ def match_names(
 
 def is_same_unit(unit: str, other: str) -> bool:
     """Return whether two units are spelled the same, or either is unknown."""
-    if not unit or not other or "\ufffd" in unit + other:  # mpidl 0.2 garbled Windows-1252 units
+    if (
+        not unit or other in ("", SCALED) or "\ufffd" in unit + other
+    ):  # mpidl 0.2 garbled Windows-1252 units
         return True
     return _plain(unit) == _plain(other)
 
@@ -54,5 +58,5 @@ def _by_plain(names: Iterable[str]) -> dict[str, list[str]]:
 
 
 def _plain(text: str) -> str:
-    """Normalize case, spaces and underscores."""
-    return re.sub(r"[\s_]+", " ", normalize("NFC", text)).strip().casefold()
+    """Normalize case, spaces, underscores and a leading "%", which may be a comment prefix."""
+    return re.sub(r"[\s_]+", " ", normalize("NFC", text)).strip().casefold().removeprefix("%")

@@ -22,7 +22,7 @@ from mpidl.data.tables.columns.dates import find_dates, is_text
 
 # Values of `ColumnPlan.form` for a decimal point and a decimal comma
 POINT, COMMA = "1,234.5", "1.234,5"
-Mark = Literal["point", "comma", "point?", "comma?", "none"]
+Mark = Literal["point", "comma", "point?", "comma?"]
 # Includes the non-breaking spaces that separate thousands, since \s matches only ASCII
 SPACE = "\\s\u00a0\u2007\u2009\u202f"
 _CODES = "USD EUR GBP JPY CHF CNY INR AUD CAD SEK NOK DKK PLN CZK BRL KRW TRY ZAR MXN SGD NZD HKD"
@@ -30,9 +30,11 @@ _CURRENCY = rf"(?:[A-Z]{{0,2}}[$€£¥₹₩₽₪₫₺฿₴]|{_CODES.replace
 _NUMBER = (
     rf"^(?P<open>\()?(?P<minus>[-−–+])?[{SPACE}]?(?P<before>{_CURRENCY})?[{SPACE}]?"
     rf"(?P<inner>[-−–])?(?P<digits>\d(?:[\d.,'’{SPACE}]*\d)?[.,]?|[.,]\d+)"
-    rf"(?P<exponent>[eE][+-]?\d+)?(?P<after>[-−])?(?P<times>[kKMB]\b)?[{SPACE}]?"
+    rf"(?P<exponent>[eE][+-]?\d+|[dD](?:[+-]\d+|0+))?"
+    rf"(?P<after>[-−])?(?P<times>[kKMB]\b)?[{SPACE}]?"
     r"(?P<unit>[^\d\s.,:;/()+-][^\d,:;()]*)?\)?$"
 )
+TIMES = "*"  # marks the unit of 5K, whose letter may be a multiplier; in $5K it must be one
 _TIMES = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9}
 _VALID = {
     POINT: (rf"^(?:[1-9]\d{{0,2}}(?:[,'’{SPACE}]\d{{2,3}})*[,'’{SPACE}]\d{{3}}|\d*)(?:\.\d*)?$"),
@@ -47,7 +49,7 @@ class NumberFormats(NamedTuple):
     Attributes:
         is_number: Mask of the cells that hold a number.
         marks: Number of cells by decimal mark. "comma?" (1,234) and "point?" (1.234) are ambiguous.
-        units: Number of cells by unit; "" for no unit.
+        units: Number of cells by unit; "" for no unit. See also `TIMES`.
     """
 
     is_number: Any
@@ -60,26 +62,29 @@ def describe_numbers(cells: Any) -> NumberFormats:
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
     point, comma = (matches(digits, _VALID[form]) for form in (POINT, COMMA))
-    with_comma, with_point = (matches(digits, mark) for mark in (",", r"\."))
     is_number = point | comma
-    both = point & comma
+    separator = matches(digits, r"[.,]")
+    with_comma = matches(digits, ",")
+    # A number with an exponent has no thousands separator
+    both = point & comma & separator & ~matches(compute.struct_field(parts, "exponent"), ".")
+    is_comma = comma & (~point | with_comma)
     marks: dict[Mark, Any] = {
-        "point": point & ~comma,
-        "comma": comma & ~point,
+        "point": point & ~is_comma & separator & ~both,
+        "comma": is_comma & separator & ~both,
         "comma?": both & with_comma,
-        "point?": both & with_point,
-        "none": both & ~with_comma & ~with_point,
+        "point?": both & ~with_comma,
     }
     counted = compute.value_counts(_units(parts).filter(to_arrow(is_number)))
     units = {str(entry["values"]): int(entry["counts"]) for entry in counted.to_pylist()}
     return NumberFormats(is_number, {mark: int(mask.sum()) for mark, mask in marks.items()}, units)
 
 
-def to_numbers(cells: Any, form: str | None = None) -> Any:
+def to_numbers(cells: Any, form: str | None = None, unit: str | None = None) -> Any:
     """Parse an Arrow array of strings as float64, with null for cells that do not parse.
 
     Args:
         form: `POINT`, `COMMA`, or None for plain numbers.
+        unit: The column's unit. If it is K, then 77K is 77 instead of 77,000.
     """
     if form != COMMA:
         with suppress(arrow.ArrowInvalid):
@@ -89,11 +94,11 @@ def to_numbers(cells: Any, form: str | None = None) -> Any:
     digits = compute.struct_field(parts, "digits")
     valid = to_arrow(matches(digits, _VALID[form]))
     plain = compute.replace_substring_regex(digits, _GROUPS[form], "")
-    text = compute.binary_join_element_wise(
-        compute.replace_substring(plain, ",", "."), compute.struct_field(parts, "exponent"), one("")
-    )
+    exponent = compute.replace_substring_regex(compute.struct_field(parts, "exponent"), "[dD]", "e")
+    plain = compute.replace_substring(plain, ",", ".")
+    text = compute.binary_join_element_wise(plain, exponent, one(""))
     numbers = compute.if_else(valid, text, one(None)).cast(arrow.float64())
-    times = np.array([*_TIMES.values(), 1.0])
+    times = np.array([*(1.0 if letter == unit else n for letter, n in _TIMES.items()), 1.0])
     place = places_in(compute.struct_field(parts, "times"), list(_TIMES))
     signs = [compute.struct_field(parts, name) for name in ("open", "minus", "inner", "after")]
     below = np.logical_or.reduce([matches(sign, r"^[-−–(]$") for sign in signs])
@@ -101,8 +106,12 @@ def to_numbers(cells: Any, form: str | None = None) -> Any:
 
 
 def _units(parts: Any) -> Any:
-    before, after = (compute.struct_field(parts, name) for name in ("before", "unit"))
-    return compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, after, one("")))
+    names = ("before", "times", "unit")
+    before, times, after = (compute.struct_field(parts, name) for name in names)
+    units = compute.utf8_trim_whitespace(compute.binary_join_element_wise(before, after, one("")))
+    letters = compute.binary_join_element_wise(one(TIMES), times, units, one(""))
+    is_open = matches(times, ".") & ~matches(units, f"^{_CURRENCY}$")
+    return compute.if_else(to_arrow(is_open), letters, units)
 
 
 PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
@@ -116,14 +125,14 @@ class Profile(msgspec.Struct):
     Attributes:
         limit: Number of distinct strings or numbers to keep.
         counted: Whether distinct numbers are collected in `values`.
-        gaps: Number of missing cells by spelling; "" includes nulls.
+        gaps: Number of missing cells by spelling; "" includes nulls and the user's own values.
         plain: Number of cells with plain numbers, such as -1.5e3.
         low: Minimum of the plain numbers, without `marks`.
         high: Maximum of the plain numbers, without `marks`.
         whole: Whether all plain numbers are integers.
         stamps: Whether all plain numbers are dates like 20240131.
         grouped: Number of strings like 411.000, whose point may separate thousands.
-        pointed: Number of numeric strings whose point must be a decimal point.
+        pointed: Number of numeric strings whose point must be a decimal point, and of floats.
         marks: Count of each common sentinel value, if one is at an end of the range.
         values: The distinct numbers, if `counted`.
         strings: Count of each string. Holds at most the `limit` + 1 that sort last, so that
@@ -137,7 +146,7 @@ class Profile(msgspec.Struct):
         words: Number of cells with other strings.
         length: Total length of these strings.
         first: Location and text of the first cell of each type: "gap", "plain", "infinite",
-            "written", "date" or "word".
+            "grouped", "written", "date" or "word"; "gap NA" for each spelling.
     """
 
     limit: int = 1000
@@ -212,6 +221,7 @@ class Profile(msgspec.Struct):
         elif len(column):
             self.first.setdefault("plain", (place(0), str(column[0])))
             self.whole = self.whole and not arrow.types.is_decimal(kind)  # amounts, as of money
+            self.pointed += len(column) * arrow.types.is_floating(kind)
             if not arrow.types.is_floating(kind) or arrow.types.is_float16(kind):
                 column = column.cast(arrow.float64(), safe=False)
             numbers = to_numpy(column)
@@ -255,7 +265,9 @@ class Profile(msgspec.Struct):
         strings = compute.fill_null(plain_texts(strings), one(""))
         missing = is_gap(strings, gaps)
         for index in np.flatnonzero(missing).tolist():
-            self._miss(strings[index].as_py(), int(counts[index]))
+            text = strings[index].as_py()
+            self._miss("" if text in gaps else text, int(counts[index]))
+            self._see_text(f"gap {text}", np.arange(len(strings)) == index, strings, column, place)
         self._see_text("gap", missing, strings, column, place)
         strings, counts = strings.filter(to_arrow(~missing)), counts[~missing]
         known = self.words == self.cells > 0 and len(strings) <= len(self.strings) <= self.limit
@@ -297,6 +309,7 @@ class Profile(msgspec.Struct):
             self.plain = before + int(counts[plain].sum())
             grouped = matches(strings, GROUPED)
             self.grouped += int(counts[grouped].sum())
+            self._see_text("grouped", grouped, strings, column, place)
             self.pointed += int(counts[plain & ~grouped & matches(strings, r"\.")].sum())
         rest = ~plain
         if rest.any():
@@ -397,7 +410,7 @@ def is_gap(strings: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
     for gap in gaps:
         pattern = rf"^{re.escape(gap)}$"
         if re.fullmatch(r"-?\d+", gap):  # -999 is also written as -999.0
-            pattern = rf"^{gap}(\.0+)?$"
+            pattern = rf"^{gap}([.,]0+)?$"
         mask = mask | matches(strings, pattern)
     return mask
 

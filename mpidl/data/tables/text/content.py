@@ -28,6 +28,7 @@ from mpidl.files import reading
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _PARTS = {"[Content_Types].xml", "content.xml"}  # of Excel, of LibreOffice
 _FILLED = re.compile(rb'<(?:\w+:)?c\b[^>]*? r="([A-Z]{1,3})(\d{1,7})"[^>/]*>')  # in a sheet's XML
+_COMMA = re.compile(r"\D*[\d. ]+,\d+\D*")
 _AREA, _SPARSE = 2_000_000, 20  # a sheet with a larger area must have 1 in 20 cells filled
 
 
@@ -60,7 +61,9 @@ def read_sheet(path: Path, sheet: str | None, expected: Collection[str]) -> Text
                 choices = [sheet if sheet in names else numbered.get(sheet)]
             if None in choices:
                 remedy = f"choose one of {', '.join(map(repr, names))} with --sheet"
-                raise DataError(f"has no sheet {sheet!r}", file=path, option="--sheet", remedy=remedy)
+                raise DataError(
+                    f"has no sheet {sheet!r}", file=path, option="--sheet", remedy=remedy
+                )
             chosen = None
             for name in choices:
                 _check_area(path, name)
@@ -116,9 +119,16 @@ def _write(sheet: Any) -> tuple[str, list[str]]:
                 row[column - left] = rows[low - top][column - left]
     if any(timedelta in map(type, row) for row in rows):
         notes.append("durations are read as seconds")
+    if any(isinstance(cell, str) and _COMMA.fullmatch(cell) for row in rows for cell in row):
+        # Text with decimal commas must not turn the stored number 1.234 into 1234
+        rows = [[f"{c:.4f}" if _is_grouped(c) else c for c in row] for row in rows]
     buffer = io.StringIO()
     csv.writer(buffer, lineterminator="\n").writerows(map(_cell, row) for row in rows)
     return "\n" * top + buffer.getvalue(), notes
+
+
+def _is_grouped(value: Any) -> bool:
+    return isinstance(value, float) and repr(value)[-4:-3] == "."
 
 
 def _cell(value: Any) -> Any:

@@ -20,7 +20,6 @@ from mpidl.data.tables.text.content import TextBytes, read_up_to
 from mpidl.data.tables.text.dialect import Dialect
 from mpidl.errors import DataError
 
-TAIL = 1 << 20  # maximum size of a footer in bytes
 _EMPTY = b",; \t\r\n"
 _SUMMARY = re.compile(
     r"(?i)(?:(?:grand|sub)[ -]?)?(?:totals?|totale|sums?|summe|gesamt|insgesamt|mean|average|avg|"
@@ -31,21 +30,23 @@ _MAYBE_SUM = re.compile(rf"{_SUMMARY.pattern}\W.*|somme")
 Tail = Sequence[tuple[int, str]]  # the byte offset and the text of each line
 
 
-def read_tail(text: TextBytes, encoding: str) -> tuple[Tail, int]:
-    """Return the last lines of a file, up to the last nonempty row, and their end offset."""
-    for start in dict.fromkeys((max(0, (text.size or 0) - TAIL), 0)):
+def read_tail(text: TextBytes, encoding: str, size: int) -> tuple[Tail, int]:
+    """Return the lines in about `size` bytes up to the last nonempty row, and their end offset."""
+    for start in dict.fromkeys((max(0, (text.size or 0) - size), 0)):
         data = b""
         with text.open(start) as file:
-            while piece := read_up_to(file, TAIL):
-                cut = max(0, len(data) - TAIL) if piece.strip(_EMPTY) else 0
+            while piece := read_up_to(file, size):
+                cut = max(0, len(data) - size) if piece.strip(_EMPTY) else 0
                 start, data = start + cut, data[cut:] + piece
         filled = len(data.rstrip(_EMPTY))
-        if filled > TAIL // 2:
+        if filled > size // 2:
             break
     rest = data[filled:].splitlines(keepends=True)[:1]
     lines = b"".join((data[:filled], *rest)).splitlines(keepends=True)
     offsets = list(accumulate(map(len, lines), initial=start))
-    tail = [(at, line.decode(encoding, "replace")) for at, line in zip(offsets, lines, strict=False)]
+    tail = [
+        (at, line.decode(encoding, "replace")) for at, line in zip(offsets, lines, strict=False)
+    ]
     return tail[bool(start) :], offsets[-1]  # the first line may be incomplete
 
 

@@ -226,7 +226,7 @@ def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
 def _units(
     names: Sequence[str], rows: Sequence[Row], dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
-    """Return the number of first `rows` that hold units or a rule instead of data, and the units."""
+    """Return the number of first `rows` that hold units or a rule, and the units."""
     table = [[cell.strip() for cell in cells] for _, cells in rows]
     if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):
         return 1, {}
@@ -247,7 +247,9 @@ def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: se
     """Return whether a row has units above the `numeric` columns, and no data above the others."""
     if len(row) != len(columns) or any(map(_DATE.search, row)):
         return False
-    if any(not is_missing(cell) and cell in cells for cell, cells in zip(row, columns, strict=True)):
+    if any(
+        not is_missing(cell) and cell in cells for cell, cells in zip(row, columns, strict=True)
+    ):
         return False
     words = [row[column] for column in numeric if not is_missing(row[column])]
     others = [cell for column, cell in enumerate(row) if column not in numeric]

@@ -67,11 +67,11 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
     text = open_bytes(path, plan.sheet, said.expected)
     named, size = plan.header_row or 0, text.size
     above = max(plan.skip_rows or 0, named)
-    tail, end = read_tail(text, encoding)
     footer = plan.skip_footer or 0
     raw = _head(text, above + SAMPLE)
     if not any(line.strip() for line in raw):
         raise DataError("is empty", file=path, remedy="check the path")
+    tail, end = read_tail(text, encoding, 2 * (footer + _FEW) * max(*map(len, raw), 1000))
     offsets = list(accumulate(map(len, raw), initial=0))
     if above >= len(raw) or footer > len(tail):
         remedy = "check --skip-rows, --header-row and --skip-footer"
@@ -85,7 +85,9 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
         return [raw[n].decode(encoding, "replace") for n in kept]
 
     separator = "," if text.is_workbook else said.separator or (told[1] if told else "")
-    dialect = find_dialect(sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment))
+    dialect = find_dialect(
+        sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment)
+    )
     footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     header = _find_header(sample(footer), dialect, said, path)
     lines = above + header.lines - bool(named)
@@ -96,7 +98,7 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
         footer += count_summaries(rows, tail[: len(tail) - footer])
     upper = [line.decode(encoding, "replace") for line in raw[bool(told) : above]]
     lower = [line for _, line in tail[len(tail) - footer :]]
-    _check_inherited(rows, said, "skip_rows", upper[named:])
+    _check_inherited(rows, said, "skip_rows", upper[named:] if named or not header.named else [])
     _check_inherited(rows, said, "skip_footer", lower)
     del upper[named - 1 - bool(told) : named - bool(told) if named else 0]
     notes = (*text.notes, *note_skipped(upper, "at the top"), *header.notes)
@@ -104,7 +106,9 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
     return replace(rows, header=header, stop=max(rows.start, tail[-footer][0] if footer else end))
 
 
-def _find_header(lines: Sequence[str], dialect: Dialect, said: TextHints, path: Path) -> TableHeader:
+def _find_header(
+    lines: Sequence[str], dialect: Dialect, said: TextHints, path: Path
+) -> TableHeader:
     """Return the header, which is the first of `lines` if the user has given its line number."""
     if not said.lines.header_row:
         return find_header("".join(lines), dialect, said.header, said.expected)
@@ -126,7 +130,9 @@ def _find_header(lines: Sequence[str], dialect: Dialect, said: TextHints, path: 
 def _check_inherited(rows: TextRows, said: TextHints, key: str, skipped: Sequence[str]) -> None:
     """Reject an option of the training data that would skip what may be a sample in this file."""
     option = f"--{key.replace('_', '-')}"
-    for cells in map(rows.dialect.cells, skipped if key in said.inherited and getattr(said.lines, key) else ()):
+    for cells in map(
+        rows.dialect.cells, skipped if key in said.inherited and getattr(said.lines, key) else ()
+    ):
         if len(cells) == rows.dialect.width and any(map(rows.dialect.is_number, cells)):
             given = f"{option} {getattr(said.lines, key)}"
             raise DataError(

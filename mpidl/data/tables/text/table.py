@@ -153,9 +153,7 @@ def _in_turns(rows: TextRows, context: Context) -> list[ScannedRows]:
     return context.allgather_object(scan, ScannedRows)
 
 
-def examine(
-    rows: TextRows, start: int, stop: int, turns: tuple[int, int] = (0, 1)
-) -> ScannedRows:
+def examine(rows: TextRows, start: int, stop: int, turns: tuple[int, int] = (0, 1)) -> ScannedRows:
     """Scan the rows between two row boundaries.
 
     Args:
@@ -227,9 +225,7 @@ def _checked(rows: TextRows, scans: Sequence[ScannedRows]) -> tuple[TextRows, li
     path = rows.text.path
     blocks = sorted(block for scan in scans for block in scan.blocks)
     if wrong := min((scan.wrong for scan in scans if scan.wrong), default=None):
-        raise DataError(
-            f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT
-        )
+        raise DataError(f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT)
     if problem := min((scan.problem for scan in scans if scan.problem), default=None):
         lines = rows.lines + sum(block.lines for block in blocks if block.start < problem.start)
         raise malformed(rows, problem, lines)
