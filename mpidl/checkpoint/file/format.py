@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.checkpoint.origin import JobOrigin
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
@@ -190,18 +191,18 @@ class NotAdmitted(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
 
 
-def version_for(config: Mapping[str, Any]) -> int:
-    """Return the version of a checkpoint with these settings.
+def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> int:
+    """Return the version of a checkpoint with these settings and this reading plan.
 
-    Version 5 adds the state of custom code, parameter groups and averaged weights. Earlier releases
-    can still read the checkpoints of other runs.
+    Version 5 adds the state of custom code, parameter groups, averaged weights and
+    `ReadingPlan.lines`. Earlier releases can still read the checkpoints of other runs.
     """
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})
     is_new = is_new or {"code", "source", "workers"} & data.keys()
     is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
-    return VERSION if is_new else BUILT_IN_VERSION
+    return VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

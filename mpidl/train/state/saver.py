@@ -400,7 +400,7 @@ class Saver:
         return self.arrays.describe(
             config,
             position.step,
-            version=version_for(config),
+            version=version_for(config, self.spec.plan),
             epoch=position.step // steps,
             epoch_step=position.step % steps,
             inputs=msgspec.to_builtins(self.spec),

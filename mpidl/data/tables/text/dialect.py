@@ -16,9 +16,11 @@ SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "|", " ": "space
 COMMENTS = ("#", "%", "//")
 SAMPLE = 1000  # lines that are examined to detect the separator and the header
 LONGEST = 64 << 20  # bytes of a row
+_TITLES = 20  # maximum number of lines above a fixed-width table
 _WIDE = 100  # cells per line that are examined to detect the separator
 _NUMBER = re.compile(
-    r"[+-]?(\d+(\.\d*)?|\.\d+)([eEdD][+-]?\d+)?|[+-]?(nan|inf|infinity)", re.IGNORECASE
+    r"(?i)[+-]?((\d+([.,]\d*)?|[.,]\d+)([ed][+-]?\d+)?|nan|inf|infinity"
+    r"|\d{1,3}([.,'\s]\d{3})+([.,]\d+)?)"
 )
 _TWO_NUMBERS = re.compile(r" *-?[\d.]+ +-?(?!\d{3}\b(?!\.))[\d.]+ *")  # but not "1 234"
 Row = tuple[int, list[str]]  # the number of the line where it ends, its cells
@@ -45,6 +47,7 @@ class Dialect:
         spans: Start and end position of each column in a fixed-width table, whose `separator` is a
             space.
         aligned: The `spans` to use if a later row cannot be split at spaces.
+        titles: The lines above a fixed-width table, which `spans` do not apply to.
         strict: Whether every line with the prefix is a comment, as the user has specified.
     """
 
@@ -54,14 +57,12 @@ class Dialect:
     counted: bool = False
     spans: tuple[tuple[int, int], ...] = ()
     aligned: tuple[tuple[int, int], ...] = ()
+    titles: frozenset[str] = frozenset()
     strict: bool = False
 
     def is_number(self, cell: str) -> bool:
-        """Return whether a cell holds a plain number, possibly with a decimal comma."""
-        text = cell.strip()
-        if self.separator != ",":
-            text = text.replace(",", ".", 1)
-        return _NUMBER.fullmatch(text) is not None
+        """Return whether a cell holds a number without a unit, in any usual notation."""
+        return _NUMBER.fullmatch(cell.strip()) is not None
 
     def cells(self, line: str) -> list[str]:
         """Return the stripped cells of a single line."""
@@ -116,6 +117,8 @@ class Dialect:
 
     def _cut(self, line: str) -> list[str]:
         """Split a fixed-width line at spaces only; return one cell if a word spans two columns."""
+        if line in self.titles:
+            return [line]
         line, cuts = line.rstrip().expandtabs(), [0]
         for (_, stop), (start, _) in pairwise(self.spans):
             is_wider = " " not in line[start - 1 : start + 1].ljust(2)  # than in the sample
@@ -161,19 +164,25 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
     base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
     rows = [line for line in lines if not base.is_marked(line)]
     rows = rows if base.strict or len(rows) > 1 else lines  # all ids may start with "#"
-    best, dialect = (0.0, 0.0, 0), base
+    best, dialect, text = (0.0, 0.0, 0), base, "".join(rows)
     for separator in told or SEPARATORS:
         candidate = replace(base, separator=separator)
-        split = _try(candidate, rows)
+        split = _try(candidate, rows) if separator in text or separator == " " else []
         width, count = Counter(map(len, split)).most_common(1)[0] if split else (1, 0)
-        cells = [cell for row in split for cell in row[:_WIDE]]
-        if width < 2 or (separator == " " and any(cell.endswith((",", ";")) for cell in cells)):
+        if width < 2:
             continue
+        candidate = replace(candidate, width=width)
+        cells = [cell for row in split for cell in row[:_WIDE]]
         score = count / len(split), sum(map(candidate.is_number, cells)) / len(cells), width
-        if score > best and (separator != " " or best[0] < _MOSTLY or score[1] > best[1]):
-            best, dialect = score, replace(candidate, width=width)
-    if dialect.separator == " " and dialect.width > 1:
-        dialect = _with_spans(dialect, rows)
+        if separator == " ":
+            is_prose = any(cell.endswith((",", ";")) for cell in cells)
+            is_better = score > best and not is_prose and (best[0] < _MOSTLY or score[1] > best[1])
+            if is_better or best[0] < _MOSTLY:
+                candidate = _with_spans(candidate, rows)
+            is_aligned = candidate.spans and "  " in text and best[0] < _MOSTLY
+            dialect = candidate if is_better or is_aligned else dialect
+        elif score > best:
+            best, dialect = score, candidate
     first = [cells[0].strip() for cells in _try(dialect, rows[1:])]
     numbers = sum(re.match(r"[-+.]?\d", cell) is not None or is_missing(cell) for cell in first)
     return replace(dialect, counted=2 * numbers > len(first))
@@ -193,14 +202,19 @@ def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
 def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
     """Return the fixed-width dialect if aligned columns have empty cells or cells with spaces."""
     widths = [len(dialect.cells(line)) for line in lines]
-    spans = _find_spans(lines)
-    if not ("  " in lines[0].strip() and len(spans) == widths[0] < dialect.width):
-        first = widths.index(dialect.width) if dialect.width in widths else 0
-        if len(spans) < len(below := _find_spans(lines[first:])) == dialect.width:
-            spans, widths = below, widths[first:]  # a title covers the spaces between columns
-        if len(set(widths[1:])) < 2:  # R gives the column of row names no header
+    top = range(min(_TITLES, len(lines) // 2))
+    padded = next((n for n in top if "  " in lines[n].strip()), 0)
+    first, spans = 0, _find_spans(lines)
+    if len(below := _find_spans(lines[padded:]) if padded else ()) > len(spans):
+        first, spans = padded, below  # a title covers the spaces between columns
+    if not ("  " in lines[first].strip() and len(spans) == widths[first] < dialect.width):
+        full = next((n for n in top if widths[n] == dialect.width), 0)
+        if full > first and len(spans) < len(below := _find_spans(lines[full:])) == dialect.width:
+            first, spans = full, below
+        if len(set(widths[first + 1 :])) < 2:  # R gives the column of row names no header
             return replace(dialect, aligned=spans if len(spans) == dialect.width else ())
-    return replace(dialect, width=len(spans), spans=spans) if spans else dialect
+    titles = frozenset(lines[:first])
+    return replace(dialect, width=len(spans), spans=spans, titles=titles) if spans else dialect
 
 
 def _find_spans(lines: Sequence[str]) -> tuple[tuple[int, int], ...]:
@@ -208,5 +222,11 @@ def _find_spans(lines: Sequence[str]) -> tuple[tuple[int, int], ...]:
     shown = [line.rstrip().expandtabs() for line in lines]
     columns = zip_longest(*shown, fillvalue=" ")
     filled = "".join("x" if set(column) != {" "} else " " for column in columns)
+    if "  " in shown[0].strip() and not any(map(_NUMBER.fullmatch, shown[0].split())):
+        for match in re.finditer("(?<!x)(?=(x+) (x+))", filled):  # join "New York" below "town"
+            is_named = all(shown[0][slice(*match.span(part))].strip() for part in (1, 2))
+            is_index = not match.start() and shown[-1][: match.end(1)].strip().isdigit()
+            if not (is_named or is_index):
+                filled = f"{filled[: match.end(1)]}x{filled[match.start(2) :]}"
     spans = tuple(match.span() for match in re.finditer("x+", filled))
     return spans if len(spans) > 1 and len(shown) > 1 else ()
