@@ -125,7 +125,13 @@ FOUND: dict[
         {"a [m]": "m", "b (kg/m2)": "kg/m2"},
         "",
     ),
-    "a line of units": ("a,b\nm,°C\n" + BELOW, ("a", "b"), A, {"a": "m", "b": "°C"}, "below the names"),
+    "a line of units": (
+        "a,b\nm,°C\n" + BELOW,
+        ("a", "b"),
+        A,
+        {"a": "m", "b": "°C"},
+        "below the names",
+    ),
     "units in brackets": (
         "a,k\n[m],\n1,x\n2,y\n",
         ("a", "k"),
