@@ -269,6 +269,11 @@ def all_gather_on_node(rank: int, size: int, length: int) -> Schedule:
 
 
 HIERARCHICAL = AllReduceAlgorithm(hierarchical, shared_memory=True)
+HIERARCHICAL_RABENSEIFNER = AllReduceAlgorithm(
+    lambda placement: hierarchical(placement, rabenseifner),
+    shared_memory=True,
+    fallback="rabenseifner",
+)
 
 
 @cache
@@ -315,6 +320,7 @@ ALL_REDUCE: Registry[AllReduceAlgorithm] = Registry(
         "native": "mpidl.collectives.algorithms:NATIVE",
         "nccl": "mpidl.collectives.algorithms:NCCL",
         "hierarchical": "mpidl.collectives.algorithms:HIERARCHICAL",
+        "hierarchical_rabenseifner": "mpidl.collectives.algorithms:HIERARCHICAL_RABENSEIFNER",
     },
 )
 

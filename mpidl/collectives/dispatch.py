@@ -32,6 +32,8 @@ from mpidl.errors import UNDECODABLE
 
 TABLE_VERSION = 1
 SHORT, LONG = 64 << 10, 1 << 20  # bytes
+SMALL_RING = 16  # a ring of at most this many members is never replaced because of its latency
+RING_BLOCK = 64 << 10  # bytes per member below which a larger ring is limited by latency
 
 
 def table_path() -> Path:
@@ -72,7 +74,13 @@ def load_table(path: Path) -> dict[str, list[tuple[int, str]]]:
 
 
 def choose(
-    nbytes: int, nodes: Sequence[int], *, half: bool = False, shared: bool = True, table: Any = None
+    nbytes: int,
+    nodes: Sequence[int],
+    *,
+    half: bool = False,
+    shared: bool = True,
+    table: Any = None,
+    exact: bool = False,
 ) -> str:
     """Return the name of the all-reduce algorithm that "auto" uses.
 
@@ -82,7 +90,11 @@ def choose(
         half: Whether elements are 16-bit floats, which MPI cannot reduce by itself.
         shared: Whether ranks of a node share memory.
         table: Measurements from `load_table`; without them a fixed rule decides.
+        exact: Choose only among algorithms that sum in a fixed binary-tree order.
     """
+    if exact:
+        two_levels = shared and fixed_order(tuple(nodes)) is not None
+        return "hierarchical_rabenseifner" if two_levels else "rabenseifner"
     size, count = len(nodes), max(nodes) + 1
     rows: list[tuple[int, str]] | None = (table or {}).get(layout_key(nodes))
     if rows and not half:
@@ -94,8 +106,18 @@ def choose(
     if nbytes <= SHORT:
         return "native"
     if shared and count < size:
-        return "hierarchical"
-    return "ring" if nbytes >= LONG else "rabenseifner"
+        return "hierarchical" if _suits_ring(nbytes, count) else "hierarchical_rabenseifner"
+    return "ring" if nbytes >= LONG and _suits_ring(nbytes, size) else "rabenseifner"
+
+
+def _suits_ring(nbytes: int, members: int) -> bool:
+    """Return whether a ring's 2 (members - 1) rounds carry enough data to justify their latency.
+
+    The limits are where the cost model's times of `ring` and `rabenseifner` cross at 100 Gbit/s.
+    Unless `members` is a power of two, `rabenseifner` sends twice as much, so the limit is lower.
+    """
+    block = RING_BLOCK // 4 if members & (members - 1) else RING_BLOCK
+    return members <= SMALL_RING or nbytes >= members * block
 
 
 BY_NCCL = ("auto", "nccl")  # algorithms
@@ -117,11 +139,11 @@ def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> 
         name = "auto"
     half = is_half(buffer.dtype)
     shares = group.shares and not is_device(buffer)
-    if name == "auto" and exact:
-        return (fixed_order(group.nodes) if shares else None) or rabenseifner
     if name == "auto":
-        table = load_table(table_path())
-        name = choose(buffer.nbytes, group.nodes, half=half, shared=shares, table=table)
+        table = None if exact else load_table(table_path())
+        name = choose(
+            buffer.nbytes, group.nodes, half=half, shared=shares, table=table, exact=exact
+        )
         if name == "native" and group.protected:
             name = "doubling"
     checks.encryptable(name, group)
@@ -256,7 +278,7 @@ def _divides(algorithm: Algorithm, dtype: np.dtype[Any], group: Group) -> bool:
     """
     if dtype.kind in "iu":
         return False
-    shared = hierarchical(group.nodes), fixed_order(group.nodes)
+    shared = hierarchical(group.nodes), hierarchical(group.nodes, rabenseifner)
     if group.node_count == 1 and algorithm in shared:
         return True
     return is_half(dtype) and algorithm in (algorithms.direct, algorithms.direct_reduce_scatter)

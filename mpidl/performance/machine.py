@@ -8,6 +8,8 @@ from typing import Any
 
 from mpidl.errors import ConfigError
 
+MAY_BE_ZERO = ("cores_per_node", "gpu_link_gb_s", "node_spread")
+
 
 @dataclass(frozen=True)
 class Machine:
@@ -33,6 +35,10 @@ class Machine:
         oversubscription: Ratio of the bandwidth within a switch to its uplink bandwidth; 1 in a
             full fat tree.
         nodes_per_switch: Nodes per switch. Only used if oversubscription is above 1.
+        gpu_link_gb_s: Bandwidth from one GPU to the other GPUs of its node, in each direction; 0 if
+            the ranks compute on CPUs. With GPUs, each rank has one GPU and collectives use NCCL.
+        node_spread: Standard deviation of the compute time between nodes, as a fraction of it. The
+            default is fitted to published runs by scripts/published.py.
     """
 
     latency_us: float = 5.0
@@ -49,11 +55,13 @@ class Machine:
     cores_per_node: int = 0
     oversubscription: float = 1.0
     nodes_per_switch: int = 16
+    gpu_link_gb_s: float = 0.0
+    node_spread: float = 0.035
 
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
-            if not 0 < value < math.inf and not (field.name == "cores_per_node" and value == 0):
+            if not 0 < value < math.inf and not (field.name in MAY_BE_ZERO and value == 0):
                 raise ConfigError(
                     f"{field.name} must be positive and finite, got {value}",
                     where="machine",
@@ -72,6 +80,10 @@ class Machine:
     def nodes(self, size: int) -> tuple[int, ...]:
         """Return the node index of each of `size` ranks, filling one node after another."""
         return tuple(rank // self.ranks_per_node for rank in range(size))
+
+    def count_nodes(self, size: int) -> int:
+        """Return the number of nodes that `size` ranks occupy."""
+        return -(-size // self.ranks_per_node)
 
     def thinning(self, node: int, other: int) -> float:
         """Return the factor by which oversubscription slows messages from `node` to node `other`.
@@ -94,7 +106,7 @@ class Machine:
         """
         if remote:
             return self.latency_us * 1e-6 + nbytes * flows / (self.bandwidth_gb_s * 1e9)
-        rate = min(self.node_gb_s, self.memory_gb_s / flows)
+        rate = self.gpu_link_gb_s or min(self.node_gb_s, self.memory_gb_s / flows)
         return self.node_latency_us * 1e-6 + nbytes / (rate * 1e9)
 
     def reduce_seconds(self, nbytes: float) -> float:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from mpidl.collectives.algorithms import ALL_GATHER, exchange_pairs
+from mpidl.collectives.algorithms import exchange_pairs
 from mpidl.compat import provide_former_names
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.parallel.mesh import Mesh
@@ -22,8 +22,9 @@ from mpidl.parallel.pipeline.schedule import SCHEDULES
 from mpidl.parallel.pipeline.simulate import Timeline, simulate
 from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
+from mpidl.performance.pricing import price_all_gather, price_all_reduce
 from mpidl.performance.stages import Blueprint, Divider, Kind, LayerMessage, Stage
-from mpidl.performance.step import USUAL, candidates, expected_slowest
+from mpidl.performance.step import USUAL, expected_slowest
 
 FASTEST_VARYING = ("tensor", "sequence", "pipeline", "expert", "data")
 
@@ -87,10 +88,9 @@ class Links:
         if elements > BUCKET:  # buckets are sent sequentially
             return elements / BUCKET * self.seconds(axis, kind, BUCKET, itemsize)
         if kind == "sum":
-            every = candidates(machine, size).values()
-            return min(predict(algorithm, elements, size, machine, itemsize) for algorithm in every)
+            return price_all_reduce(machine, size, elements * itemsize, itemsize=itemsize).seconds
         if kind == "gather":
-            return predict(ALL_GATHER["ring"], elements, size, machine, itemsize)
+            return price_all_gather(machine, size, elements * itemsize).seconds
         return predict(exchange_pairs, 2 * elements, size, machine, itemsize)
 
     def sent(self, axis: str, kind: Kind, elements: float) -> float:

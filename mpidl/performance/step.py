@@ -1,4 +1,4 @@
-"""Predict the time of a data-parallel step whose all-reduce overlaps with the backward pass.
+"""Predict the time of a data-parallel step, with an all-reduce or with ZeRO.
 
 The model assumes weak scaling: the batch per rank is constant. The backward pass takes two thirds
 of the compute time and produces gradients at a constant rate. A bucket's all-reduce starts when the
@@ -16,11 +16,10 @@ from functools import cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.schedule import Algorithm
 from mpidl.errors import ConfigError
-from mpidl.performance.cost import predict
+from mpidl.performance import pricing
 from mpidl.performance.machine import Machine
+from mpidl.sync.strategy import RunInfo
 
 USUAL = 0.02  # default relative standard deviation of a rank's compute time
 FEWEST = 8  # minimum number of logged intervals for estimating the spread
@@ -87,6 +86,9 @@ class Work:
         spread: Standard deviation of `compute`, as a fraction of it.
         input_bytes: Bytes of input that a rank reads per step.
         storage_gb_s: Aggregate read bandwidth of the storage for all ranks.
+        algorithm: The setting `sync.algorithm`.
+        zero_stage: ZeRO stage from 1 to 3, or 0 for the all-reduce strategy.
+        micro_batches: The setting `train.micro_batches`, counted over all ranks.
     """
 
     gradient_bytes: int
@@ -96,6 +98,9 @@ class Work:
     spread: float = USUAL
     input_bytes: float = 0.0
     storage_gb_s: float = math.inf
+    algorithm: str = "auto"
+    zero_stage: int = 0
+    micro_batches: int = 4
 
 
 @dataclass(frozen=True)
@@ -103,14 +108,17 @@ class Step:
     """One predicted training step. Times are in seconds.
 
     Attributes:
-        algorithm: The fastest all-reduce.
-        bucket_seconds: Time of one bucket's all-reduce.
+        algorithm: The algorithm that the run uses to reduce a bucket.
+        bucket_seconds: Time of one bucket's all-reduce, or with ZeRO its reduce-scatter.
         slowest: Expected forward and backward time of the slowest rank.
-        communication: Total all-reduce time of all buckets.
+        communication: Total time of all collectives.
         exposed: Communication time that the backward pass does not hide.
         starved: Time spent waiting for input despite prefetching.
         efficiency: Mean compute time divided by step time.
-        algorithms: Time of one bucket's all-reduce with each algorithm.
+        algorithms: Time of one bucket's all-reduce with each host algorithm, and with the algorithm
+            that is used. Empty with ZeRO.
+        sent_bytes: The minimum number of bytes that a rank sends.
+        unexplained: Time that the user's measured runs add to the model; may be negative.
     """
 
     ranks: int
@@ -126,52 +134,69 @@ class Step:
     seconds: float
     efficiency: float
     algorithms: dict[str, float]
-
-
-def candidates(machine: Machine, size: int) -> dict[str, Algorithm]:
-    """Return the all-reduce algorithms that can run with `size` ranks on this machine."""
-    placement = machine.nodes(size)
-    return {
-        name: entry.make(placement)
-        for name, entry in ALL_REDUCE.items()
-        # the model gives "direct" the time of the ring, though its messages go to P - 1 peers
-        if name != "direct"
-        and not entry.on_devices
-        and (machine.ranks_per_node > 1 or not entry.shared_memory)
-    }
+    sent_bytes: int
+    unexplained: float = 0.0
 
 
 def plan_step(machine: Machine, size: int, work: Work) -> Step:
-    """Predict a step on `size` ranks with the fastest all-reduce algorithm."""
+    """Predict a step on `size` ranks with the algorithms that a run would use."""
+    nodes = machine.count_nodes(size)
+    local_batches = 1 if work.micro_batches % size else work.micro_batches // size
+    overlaps = _overlaps(machine, nodes, work)
     count = max(1, -(-work.gradient_bytes // work.bucket_bytes))
+    if not overlaps and not work.zero_stage:  # all gradients share one message
+        count = 1
     bucket = -(-work.gradient_bytes // count)
-    times = {
-        name: predict(algorithm, bucket // 4, size, machine)
-        for name, algorithm in candidates(machine, size).items()
-    }
-    best = min(times, key=lambda name: times[name])
-    slowest = work.compute * (1 + work.spread * expected_slowest(size))
-    end = 0.0
-    for index in range(count):
-        ready = 1 - BACKWARD + BACKWARD * (index + 1) / count if work.overlap else 1.0
-        end = max(end, ready * slowest) + times[best]
+    if work.zero_stage:
+        price, times = pricing.price_reduce_scatter(machine, size, bucket), {}
+        reductions = local_batches
+        gathers = 2 * local_batches if work.zero_stage == 3 else 1
+        gathering = gathers * count * pricing.price_all_gather(machine, size, bucket).seconds
+        passes = reductions + gathers
+    else:
+        exact = RunInfo(ranks=size, micro_batches=work.micro_batches).exact
+        price = pricing.price_all_reduce(machine, size, bucket, work.algorithm, exact=exact)
+        times = pricing.compare_all_reduces(machine, size, bucket) | dict([price])
+        reductions, gathering, passes = 1, 0.0, 2
+    delay = work.spread * expected_slowest(size) + machine.node_spread * expected_slowest(nodes)
+    slowest = work.compute * (1 + delay)
+    # The all-reduce overlaps with the last micro-batch; ZeRO reduces in every micro-batch.
+    backward = BACKWARD * slowest / local_batches if overlaps else 0.0
+    exposed = reductions * _exposed(count, price.seconds, backward) + gathering
     reading = work.input_bytes * size / (work.storage_gb_s * 1e9)
-    seconds = max(end, reading)
+    seconds = max(slowest + exposed, reading)
     return Step(
         ranks=size,
-        nodes=max(machine.nodes(size)) + 1,
-        algorithm=best,
+        nodes=nodes,
+        algorithm=price.algorithm,
         buckets=count,
         bucket_bytes=bucket,
-        bucket_seconds=times[best],
+        bucket_seconds=price.seconds,
         slowest=slowest,
-        communication=times[best] * count,
-        exposed=end - slowest,
-        starved=seconds - end,
+        communication=reductions * count * price.seconds + gathering,
+        exposed=exposed,
+        starved=max(0.0, reading - slowest - exposed),
         seconds=seconds,
         efficiency=work.compute / seconds,
         algorithms=times,
+        sent_bytes=passes * work.gradient_bytes * (size - 1) // size,
     )
+
+
+def _overlaps(machine: Machine, nodes: int, work: Work) -> bool:
+    """Return whether a run reduces gradients concurrently with the backward pass."""
+    has_gpus = machine.gpu_link_gb_s > 0
+    if work.zero_stage:  # it needs a second CUDA stream, which stage 3 does not use
+        return work.overlap and has_gpus and work.zero_stage < 3
+    return work.overlap and (has_gpus or nodes > 1)
+
+
+def _exposed(buckets: int, bucket_seconds: float, backward: float) -> float:
+    """Return the communication time that remains after a backward pass of `backward` seconds.
+
+    Either all buckets queue behind the first, or only the last bucket remains.
+    """
+    return max(bucket_seconds, buckets * bucket_seconds - backward * (buckets - 1) / buckets)
 
 
 class UnequalStep(NamedTuple):
@@ -191,7 +216,7 @@ class UnequalStep(NamedTuple):
 def plan_unequal_step(
     machine: Machine, kinds: Sequence[tuple[int, float]], work: Work
 ) -> UnequalStep:
-    """Predict a step on heterogeneous ranks with the fastest all-reduce algorithm.
+    """Predict a step on heterogeneous ranks.
 
     Args:
         kinds: For each kind of rank, the number of ranks and their compute time in seconds with an

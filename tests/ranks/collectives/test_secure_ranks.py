@@ -138,6 +138,7 @@ def test_all_reduce_has_the_bits_of_plain_messages(
     groups = Group(plain.comm, name="plain"), Group(secure.comm, name="secure")
     # no shared memory among encrypted ranks: the same messages in both
     chosen = algorithm if algorithm not in ("hierarchical", "auto", "nccl") else "ring"
+    chosen = chosen.removeprefix("hierarchical_")
     for length in (1, 63, 40_001):
         draw = np.random.default_rng([length, plain.rank]).standard_normal(length)
         given = (draw * 9).astype(dtype)

@@ -1,0 +1,109 @@
+"""Correct predicted steps with the user's measured runs, and give each prediction a range.
+
+The constants and `ACCURACY` come from scripts/published.py; a test keeps them in agreement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from mpidl.errors import ConfigError
+from mpidl.performance.machine import Machine
+from mpidl.performance.step import Step, Work, plan_step
+
+RANGE_WIDTH = 0.15  # of the efficiency range
+RANGE_ABOVE = 0.026  # the part of the range that is above the prediction; fitted
+_BISECTIONS = 40
+
+
+def efficiency_range(efficiency: float, above: float = RANGE_ABOVE) -> tuple[float, float]:
+    """Return the lowest and highest likely efficiency, within a factor of two of the prediction."""
+    low = max(efficiency + above - RANGE_WIDTH, efficiency / 2)
+    return low, min(efficiency + above, 2 * efficiency, 1.0)
+
+
+class Calibration:
+    """The cost model, corrected so that it reproduces measured step times.
+
+    The smallest run determines the compute time. Time that the model does not explain in the
+    largest run on one node is added to every larger job. Further unexplained time on several nodes
+    is attributed to the network, and grows with the bytes that cross a node's link.
+
+    Args:
+        measured: Seconds per step by number of ranks, with the same batch size per rank. If empty,
+            predictions are those of `plan_step`.
+
+    Attributes:
+        work: The workload, with the compute time that the smallest run implies.
+
+    Raises:
+        ConfigError: No run is on a single node, or the smallest run is faster than its predicted
+            communication.
+    """
+
+    def __init__(self, machine: Machine, work: Work, measured: Mapping[int, float]) -> None:
+        self._machine, self.work = machine, work
+        if measured:
+            self.work = replace(work, compute=self._solve_compute(*min(measured.items())))
+        self._residuals = {
+            size: seconds - plan_step(machine, size, self.work).seconds
+            for size, seconds in measured.items()
+        }
+
+    def predict(self, size: int) -> Step:
+        """Predict a step on `size` ranks."""
+        step = plan_step(self._machine, size, self.work)
+        unexplained = self._unexplained(size)
+        if size not in self._residuals:
+            unexplained = max(unexplained, self.work.compute - step.seconds)
+        seconds = step.seconds + unexplained
+        efficiency = self.work.compute / seconds
+        return replace(step, unexplained=unexplained, seconds=seconds, efficiency=efficiency)
+
+    def _solve_compute(self, size: int, seconds: float) -> float:
+        """Return the compute time for which the model predicts `seconds` on `size` ranks."""
+        if size > self._machine.ranks_per_node:
+            raise ConfigError(
+                f"one run must be on a single node, but the smallest has {size} ranks and a node "
+                f"has {self._machine.ranks_per_node}",
+                option="--measured",
+                remedy="add a run on one node, or correct --ranks-per-node",
+            )
+        low, high = 0.0, seconds
+        for _ in range(_BISECTIONS):
+            middle = (low + high) / 2
+            step = plan_step(self._machine, size, replace(self.work, compute=middle))
+            low, high = (middle, high) if step.seconds < seconds else (low, middle)
+        if not low:
+            raise ConfigError(
+                f"a step on {size} rank(s) took {1e3 * seconds:.3g} ms, but the model needs "
+                f"{1e3 * step.seconds:.3g} ms for communication and input alone",
+                option="--measured",
+                remedy="check --gradient-mb, --gpu-link-gb-s, --machine and --storage-gb-s, or "
+                "add a run on one rank",
+            )
+        return high
+
+    def _unexplained(self, size: int) -> float:
+        """Return the seconds to add on `size` ranks, from the nearest measured runs."""
+        node = self._machine.ranks_per_node
+        smaller = [ranks for ranks in self._residuals if ranks <= min(size, node)]
+        local = self._residuals[max(smaller)] if smaller else 0.0
+        several = sorted(ranks for ranks in self._residuals if ranks > node)
+        if size <= node or not several:
+            return local
+        nearest = max((ranks for ranks in several if ranks <= size), default=several[0])
+        network = self._residuals[nearest] - local
+        if network > 0:  # a run that beats the model gives no reason to expect a growing gain
+            network *= self._link_share(size) / self._link_share(nearest)
+        return local + network
+
+    def _link_share(self, size: int) -> float:
+        """Return the fraction of the gradients that crosses a node's link in one ring pass.
+
+        A host all-reduce runs between nodes; NCCL and ZeRO run between all ranks.
+        """
+        flat = self._machine.gpu_link_gb_s or self.work.zero_stage
+        members = size if flat else self._machine.count_nodes(size)
+        return (members - 1) / members
