@@ -105,6 +105,7 @@ def tables() -> dict[str, str]:
         "formats": formats(),
         "kernels": kernels(),
         "api": api_reference.index(),
+        "accuracy": published.summary(),
         "published": published.table(),
     }
 

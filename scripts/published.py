@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
-from published_runs import DEVELOPMENT, Run
+from published_runs import BLIND, DEVELOPMENT, Run
 
 from mpidl.performance.calibration import RANGE_WIDTH, Calibration, efficiency_range
 from mpidl.performance.machine import Machine
@@ -101,3 +101,49 @@ def validate(runs: Sequence[Run], *, calibrated: bool = False) -> list[Predictio
 def mean_error(predictions: Sequence[Prediction]) -> float:
     """Return the mean absolute error in percentage points."""
     return statistics.fmean(abs(row.efficiency - row.run.efficiency) for row in predictions)
+
+
+def summary() -> str:
+    """Return a Markdown table of the errors, with and without calibration."""
+    lines = [
+        "| runs | count | `--measured` | mean error | largest error | in the range | "
+        f"mean error of always {CONSTANT:g} % |",
+        "| --- | --- | --- | --- | --- | --- | --- |",
+    ]
+    for name, runs in (("development", DEVELOPMENT), ("blind", BLIND)):
+        subset = [run for run in runs if run.small_runs]
+        for label, chosen, calibrated in (
+            (name, runs, False),
+            (f"{name}, with 1- and 2-node results", subset, False),
+            (f"{name}, with 1- and 2-node results", subset, True),
+        ):
+            rows = validate(chosen, calibrated=calibrated)
+            largest = max(abs(row.efficiency - row.run.efficiency) for row in rows)
+            constant = statistics.fmean(abs(CONSTANT - run.efficiency) for run in chosen)
+            lines.append(
+                f"| {label} | {len(rows)} | {'yes' if calibrated else 'no'} | "
+                f"{mean_error(rows):.1f} | {largest:.1f} | "
+                f"{sum(row.is_in_range for row in rows)} | {constant:.1f} |"
+            )
+    return "\n".join(lines) + "\n"
+
+
+def table() -> str:
+    """Return a Markdown table with one row for each run, the development runs first."""
+    lines = [
+        "| source | model | GPUs | relative to | published | predicted | range | calibrated |",
+        "| --- | --- | --- | --- | --- | --- | --- | --- |",
+    ]
+    for run, efficiency, low, high in validate(DEVELOPMENT + BLIND):
+        calibrated = validate([run] if run.small_runs else [], calibrated=True)
+        lines.append(
+            f"| {run.site.source} | {run.model} | {run.ranks:,} | {run.baseline} | "
+            f"{run.efficiency:.1f} | {efficiency:.1f} | {low:.0f}-{high:.0f} | "
+            + "".join(f"{row.efficiency:.1f} " for row in calibrated)
+            + "|"
+        )
+    return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    print(fit(DEVELOPMENT), summary(), table(), sep="\n\n", end="")

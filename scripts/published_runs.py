@@ -42,7 +42,7 @@ class Run:
         baseline: Number of GPUs that the efficiency is relative to.
         efficiency: Published throughput per GPU, in percent of the baseline's.
         small_runs: Seconds per step by number of GPUs, on one and two nodes; empty unless the
-            source has both.
+            source has both, and the run is larger.
         baseline_batch: Samples per GPU and step of the baseline, as a multiple of the run's.
         overlap: Whether communication overlaps with the backward pass.
         zero_stage: 3 for FSDP.
@@ -78,7 +78,7 @@ def from_speeds(
     small = {ranks: time for ranks, time in seconds.items() if ranks <= 2 * site.gpus}
     efficiency = 100 * seconds[first] / seconds[last]
     run = Run(site, model, megabytes, seconds[first], last, first, efficiency, **options)
-    return replace(run, small_runs=small) if 2 * site.gpus in small else run
+    return replace(run, small_runs=small) if 2 * site.gpus in small and last not in small else run
 
 
 GOYAL = Site("Goyal et al.", 8, 50, PCIE_3)
@@ -88,6 +88,8 @@ DLPERF = Site("DLPerf", 8, 100, NVLINK_V100)
 DGX_A100 = Site("NVIDIA", 8, 1600, NVLINK_A100)
 DGX_2H = Site("NVIDIA", 16, 800, NVLINK_V100)
 MOSAIC = Site("MosaicML", 8, 1600, NVLINK_A100)
+PYTORCH = Site("PyTorch", 8, 400, NVLINK_V100)
+PADDLE = Site("PaddlePaddle", 8, 100, NVLINK_V100)
 
 # The runs that were known when the model was designed. The constants are fitted to them.
 # fmt: off
@@ -127,5 +129,40 @@ DEVELOPMENT = (
                 {8: 1090678, 16: 2088560, 128: 15863837}, zero_stage=3, bucket_mb=251 / 13),
     from_speeds(MOSAIC, "MPT-1B, FSDP", 2632, 10 * 2048,
                 {8: 154171, 16: 305372, 128: 2386897}, zero_stage=3, bucket_mb=2632 / 25),
+)
+
+# The runs that were looked up after the model and its constants were fixed. Never fit to them.
+BLIND = (
+    # PyTorch lists the samples per second of one GPU.
+    from_speeds(PYTORCH, "ResNet-50", RESNET_50, 32,
+                {1: 329, 8: 8 * 296, 16: 16 * 294, 64: 64 * 284}),
+    from_speeds(PYTORCH, "ResNet-50", RESNET_50, 32, {1: 329, 16: 16 * 306}),
+    from_speeds(PYTORCH, "ResNet-101", 178, 32, {1: 197, 16: 16 * 178}),
+    from_speeds(PYTORCH, "ResNeXt-50", 100, 32, {1: 220, 16: 16 * 203}),
+    from_speeds(PYTORCH, "ResNeXt-101", 355, 32, {1: 77, 16: 16 * 71}),
+    *(
+        from_speeds(PADDLE, f"ResNet-50, {name}", RESNET_50, 256, {1: one_gpu, 32: four_nodes})
+        for name, one_gpu, four_nodes in (
+            ("Paddle", 393.561, 10984.436),
+            ("TensorFlow", 415.786, 12671.9),
+            ("PyTorch", 370.194, 10523.32),
+            ("Paddle, AMP", 1438.518, 39972.131),
+            ("TensorFlow, AMP", 1218.82, 33317.67),
+            ("PyTorch, AMP", 790.033, 21259.81),
+        )
+    ),
+    *(
+        from_speeds(PADDLE, f"ResNet-50, Fleet, {precision}, batch {batch}", RESNET_50, batch,
+                    dict(zip((8, 16, 32), speeds, strict=True)))
+        for precision, batch, *speeds in (
+            ("FP32", 32, 2488.49, 4629.71, 9093.41),
+            ("FP32", 64, 2643.75, 5325.44, 10536.83),
+            ("FP32", 128, 2797.31, 5635.98, 11261.72),
+            ("AMP", 32, 4467.82, 8628.19, 16970.01),
+            ("AMP", 64, 6148.98, 12071.29, 23682.78),
+            ("AMP", 128, 7324.31, 14342.03, 28397.43),
+            ("AMP", 256, 8166.11, 16189.79, 32366.39),
+        )
+    ),
 )
 # fmt: on

@@ -82,6 +82,7 @@ EXAMPLES: dict[str, tuple[str, str]] = {
     ),
     "plan": (
         "mpidl plan --ranks 2..1024 --ranks-per-node 8",
+        "mpidl plan --ranks 8..512 --gpu-link-gb-s 300 --measured runs/one --measured runs/two",
         "mpidl plan run.toml --split --ranks 16 --memory-gib 80",
     ),
     "tune": ("mpirun -n 4 mpidl tune", "mpirun -n 4 mpidl tune --largest-mib 256"),

@@ -6,16 +6,17 @@ import json
 import re
 from dataclasses import asdict, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from mpidl.cli import plan_split
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, OptionGroup
 from mpidl.cli.plan_split import SplitOptions
 from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.options import NotNegativeNumber, Rate
+from mpidl.options import NotNegativeNumber, Positive, Rate
 
 if TYPE_CHECKING:
+    from mpidl.performance.calibration import Calibration
     from mpidl.performance.machine import Machine
     from mpidl.performance.step import Step, Work
 
@@ -24,6 +25,7 @@ ONE_RANK_PER_NODE = (
     "and no link is shared; give --ranks-per-node, or --machine with what "
     "'mpidl bench network --output FILE' measured"
 )
+ON_CPUS = "the ranks are assumed to compute on CPUs; for GPUs, give --gpu-link-gb-s"
 
 
 class MachineOptions(OptionGroup, frozen=True):
@@ -35,6 +37,9 @@ class MachineOptions(OptionGroup, frozen=True):
         latency_us: Latency between nodes in microseconds; overrides the machine file.
         bandwidth_gbit: Link bandwidth of a node in Gbit/s; overrides the machine file.
         oversubscription: Ratio of node links to uplinks of a switch; 1 for a full fat tree.
+        gpu_link_gb_s: Plan for GPUs with NCCL, one per rank. The value is the bandwidth from a GPU
+            to the others of its node in GB/s, one way: 12 for PCIe 3, 25 for PCIe 4, and for NVLink
+            150 (V100), 300 (A100) or 450 (H100). 0 plans for CPUs.
         gflops: With --split: matmul speed of a rank in GFLOP/s (default: from the machine file,
             else measured on this machine).
     """
@@ -44,6 +49,7 @@ class MachineOptions(OptionGroup, frozen=True):
     latency_us: float | None = None
     bandwidth_gbit: float | None = None
     oversubscription: float | None = None
+    gpu_link_gb_s: float | None = None
     gflops: float | None = None
 
 
@@ -58,6 +64,7 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
         "latency_us": args.latency_us,
         "bandwidth_gb_s": gbit / 8 if gbit is not None else None,
         "oversubscription": args.oversubscription,
+        "gpu_link_gb_s": args.gpu_link_gb_s,
         "gflops": args.gflops,
     }
     try:
@@ -70,6 +77,8 @@ def read_machine(args: MachineOptions, *, needs_gflops: bool) -> tuple[Machine, 
                 expected = "an integer" if known[key] == "int" else "a number"
                 raise ValueError(f"{key} is {value!r}, but must be {expected}")
         notes = [] if "ranks_per_node" in given else [ONE_RANK_PER_NODE]
+        if "gpu_link_gb_s" not in given:
+            notes.append(ON_CPUS)
         if needs_gflops and "gflops" not in given:
             given["gflops"] = _measure_core()
             notes.append(
@@ -106,7 +115,13 @@ class PlanCommand(Command, frozen=True):
         ranks: Number of ranks, or a range FIRST..LAST that is stepped by doubling.
         gradient_mb: Total gradient size in MB (default: 102, as for ResNet-50).
         compute_ms: Measured time of a forward and backward pass on one rank, in ms.
-        bucket_mib: Size of a gradient bucket in MiB.
+        measured: Calibrate with a run of your own: a run directory, or RANKS=MS with the time of a
+            step in ms. Give one run on one node and one on two nodes, with the same batch size per
+            rank. Replaces --compute-ms; a directory also supplies the model size and settings.
+        bucket_mib: Size of a gradient bucket in MiB, as in sync.bucket_mib, whose default is 4.
+        algorithm: All-reduce algorithm, as in sync.algorithm.
+        zero_stage: ZeRO stage, as in sync.stage; 0 for the allreduce strategy.
+        micro_batches: Micro-batches per step over all ranks, as in train.micro_batches.
         no_overlap: Do not overlap the all-reduce with the backward pass.
         spread: Standard deviation of a rank's compute time in percent, or the folder of a
             single-rank run to measure it from (default: 2 %). Each step waits for the slowest rank.
@@ -124,7 +139,11 @@ class PlanCommand(Command, frozen=True):
     division: SplitOptions = SplitOptions()
     gradient_mb: Rate = 102.0
     compute_ms: Rate = 250.0
+    measured: Annotated[tuple[str, ...], Flag(metavar="RUN|RANKS=MS")] = ()
     bucket_mib: Rate = 25.0
+    algorithm: str = "auto"
+    zero_stage: Annotated[Literal[0, 1, 2, 3], Flag(read=int)] = 0
+    micro_batches: Positive = 4
     no_overlap: bool = False
     spread: Annotated[str | None, Flag(metavar="PERCENT|RUN")] = None
     input_mb: NotNegativeNumber = 0.0
@@ -134,11 +153,13 @@ class PlanCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Print the prediction. Needs no MPI launcher."""
-        if self.plot and (self.division.split or self.unlike):
-            remedy = "omit --plot"
-            raise ConfigError(
-                "cannot be used with --split or --unlike", option="--plot", remedy=remedy
-            )
+        for option, value in (("--plot", self.plot), ("--measured", self.measured)):
+            if value and (self.division.split or self.unlike):
+                raise ConfigError(
+                    "cannot be used with --split or --unlike",
+                    option=option,
+                    remedy=f"omit {option}",
+                )
         machine, notes = read_machine(self.machine, needs_gflops=self.division.split)
         ranks = _read_ranks(self.ranks)
         if self.division.split or self.division.config:
@@ -146,28 +167,69 @@ class PlanCommand(Command, frozen=True):
         elif self.unlike:
             result = _plan_heterogeneous(machine, _read_work(self), self.unlike, quiet=self.json)
         else:
-            result = _plan_homogeneous(machine, _read_work(self), self, ranks)
+            result = _plan_homogeneous(_calibrate(machine, self, notes), self, ranks)
         for note in notes:
             logger.notice(note)
         return result | {"notes": notes}
 
 
+def _calibrate(machine: Machine, args: PlanCommand, notes: list[str]) -> Calibration:
+    """Return the cost model, calibrated with the runs in --measured. Updates `notes`."""
+    from mpidl.performance.calibration import Calibration
+
+    work, defaults = _read_work(args), _read_work(PlanCommand())
+    if not args.measured:
+        return Calibration(machine, work, {})
+    from mpidl.cli import plan_runs
+
+    if work.compute != defaults.compute:
+        remedy = "omit it, or give the time of a step on one rank as --measured 1=MS"
+        raise ConfigError("cannot be used with --measured", option="--compute-ms", remedy=remedy)
+    runs = plan_runs.read_measured(args.measured)
+    machine = plan_runs.adopt_machine(machine, runs, has_layout=ONE_RANK_PER_NODE not in notes)
+    work = plan_runs.adopt_work(work, defaults, runs)
+    _check_algorithm(work)
+    knows_device = any(run.uses_gpus is not None for run in runs)
+    notes[:] = [note for note in notes if note == ON_CPUS and not knows_device]
+    if work.gradient_bytes == defaults.gradient_bytes:
+        notes.append("the runs do not show the model size: assuming 102 MB; give --gradient-mb")
+    if runs[-1].ranks <= machine.ranks_per_node:
+        notes.append("no measured run has several nodes, so the network is not calibrated")
+    return Calibration(machine, work, {run.ranks: run.seconds for run in runs})
+
+
 def _plan_homogeneous(
-    machine: Machine, work: Work, args: PlanCommand, ranks: tuple[int, int]
+    model: Calibration, args: PlanCommand, ranks: tuple[int, int]
 ) -> dict[str, Any]:
     """Predict the step time of identical ranks for each rank count in the range."""
     from mpidl.observe.plot import check_plot, plot_plan
-    from mpidl.performance.step import plan_step, rank_counts
+    from mpidl.performance.calibration import ACCURACY
+    from mpidl.performance.step import rank_counts
 
     if args.plot:
         check_plot(args.plot)
-    steps = [plan_step(machine, size, work) for size in rank_counts(*ranks)]
+    work, steps = model.work, [model.predict(size) for size in rank_counts(*ranks)]
+    ranges = [model.likely_range(step) for step in steps]
     if not args.json:
-        _print_plan(machine, work, steps)
+        _print_plan(model, steps, ranges)
+        print(f"\n{ACCURACY}")
     if args.plot:
-        title = f"{args.gradient_mb:g} MB of gradients, {args.compute_ms:g} ms of compute a step"
-        plot_plan(steps, args.plot, title)
-    return {"machine": machine.to_json(), "steps": [asdict(step) for step in steps]}
+        title = f"{work.gradient_bytes / 1e6:g} MB of gradients, {1e3 * work.compute:.4g} ms"
+        plot_plan(steps, args.plot, f"{title} of compute a step", ranges)
+    rows = [
+        asdict(step)
+        | {
+            "efficiency_range": [low, high],
+            "seconds_range": [work.compute / high, work.compute / low],
+        }
+        for step, (low, high) in zip(steps, ranges, strict=True)
+    ]
+    return {
+        "machine": model.machine.to_json(),
+        "compute": work.compute,
+        "steps": rows,
+        "accuracy": " ".join(ACCURACY.split()),
+    }
 
 
 def _plan_split(machine: Machine, args: PlanCommand, ranks: tuple[int, int]) -> dict[str, Any]:
@@ -236,7 +298,7 @@ def _read_work(args: PlanCommand) -> Work:
     """Build the per-rank workload from the options."""
     from mpidl.performance.step import Work
 
-    return Work(
+    work = Work(
         gradient_bytes=int(args.gradient_mb * 1e6),
         compute=args.compute_ms / 1e3,
         bucket_bytes=max(1, int(args.bucket_mib * MIB)),
@@ -244,7 +306,25 @@ def _read_work(args: PlanCommand) -> Work:
         spread=_read_spread(args.spread),
         input_bytes=args.input_mb * 1e6,
         storage_gb_s=args.storage_gb_s,
+        algorithm=args.algorithm,
+        zero_stage=args.zero_stage,
+        micro_batches=args.micro_batches,
     )
+    _check_algorithm(work)
+    return work
+
+
+def _check_algorithm(work: Work) -> None:
+    from mpidl.collectives.algorithms import ALL_REDUCE
+
+    known = ("auto",) if work.zero_stage else ("auto", *ALL_REDUCE)
+    if work.algorithm not in known:
+        strategy = "ZeRO" if work.zero_stage else "the all-reduce"
+        raise ConfigError(
+            f"{strategy} has no algorithm {work.algorithm!r}",
+            option="--algorithm",
+            remedy=f"use one of: {', '.join(known)}",
+        )
 
 
 def _read_spread(text: str | None) -> float:
@@ -265,47 +345,58 @@ def _read_spread(text: str | None) -> float:
     return measured_spread(records)
 
 
-def _print_plan(machine: Machine, work: Work, steps: list[Step]) -> None:
+def _print_plan(model: Calibration, steps: list[Step], ranges: list[tuple[float, float]]) -> None:
     """Print the predicted steps, the algorithm comparison and the last row's calculation."""
+    machine, work = model.machine, model.work
     link = f"{8 * machine.bandwidth_gb_s:g} Gbit/s and {machine.latency_us:g} us between nodes"
-    reducing = f"reducing {machine.reduce_gb_s:g} GB/s"
-    print(f"machine: {machine.ranks_per_node} rank(s) a node, {link}, {reducing}")
-    titles = ("slowest", "exchange", "exposed", "step", "efficiency")
-    columns = " ".join(f"{title:>10}" for title in titles)
-    print(f"{'ranks':>7} {'nodes':>7}  {'algorithm':<12} {columns}")
-    for step in steps:
-        seconds = (step.slowest, step.communication, step.exposed, step.seconds)
-        times = " ".join(f"{1e3 * value:>7.2f} ms" for value in seconds)
-        efficiency = f"{100 * step.efficiency:>9.1f}%"
-        print(f"{step.ranks:>7} {step.nodes:>7}  {step.algorithm:<12} {times} {efficiency}")
+    inside = f"CPUs that reduce {machine.reduce_gb_s:g} GB/s"
+    if machine.gpu_link_gb_s:
+        inside = f"GPUs linked at {machine.gpu_link_gb_s:g} GB/s"
+    print(f"machine: {machine.ranks_per_node} rank(s) a node, {link}, {inside}")
+    width = max(len(name) for name in ("algorithm", *(step.algorithm for step in steps)))
+    titles = f"{'slowest':>9} {'exchange':>9} {'exposed':>9} {'step (ms)':>18} {'efficiency':>11}"
+    print(f"{'ranks':>7} {'nodes':>6}  {'algorithm':<{width}} {titles}")
+    for step, (low, high) in zip(steps, ranges, strict=True):
+        seconds = (step.slowest, step.communication, step.exposed)
+        times = " ".join(f"{1e3 * value:>9.2f}" for value in seconds)
+        total = _format_range(1e3 * work.compute / high, 1e3 * work.compute / low, 1)
+        efficiency = _format_range(100 * low, 100 * high, 0)
+        row = f"{step.ranks:>7} {step.nodes:>6}  {step.algorithm:<{width}} {times}"
+        print(f"{row} {total:>18} {efficiency:>9} %")
     names = sorted({name for step in steps for name in step.algorithms})
-    print("\none bucket's all-reduce in ms; * marks the fastest")
-    print(f"{'ranks':>7} " + " ".join(f"{name:>14}" for name in names))
-    for step in steps:
-        print(f"{step.ranks:>7} " + " ".join(f"{_cell(step, name):>14}" for name in names))
+    if len(names) > 1:
+        print("\none bucket's all-reduce in ms; * marks the algorithm that the run uses")
+        print(f"{'ranks':>7} " + " ".join(f"{name:>11}" for name in names))
+        for step in steps:
+            cells = (_cell(step, name).rjust(max(11, len(name))) for name in names)
+            print(f"{step.ranks:>7} " + " ".join(cells))
     _print_calculation(work, steps[-1])
+
+
+def _format_range(low: float, high: float, decimals: int) -> str:
+    """Return "LOW-HIGH", or one number if both round to it."""
+    return "-".join(dict.fromkeys(f"{value:.{decimals}f}" for value in (low, high)))
 
 
 def _cell(step: Step, name: str) -> str:
     if name not in step.algorithms:
         return ""
-    return f"{1e3 * step.algorithms[name]:>12.3f} {'*' if name == step.algorithm else ' '}"
+    return f"{1e3 * step.algorithms[name]:.3f} {'*' if name == step.algorithm else ' '}"
 
 
 def _print_calculation(work: Work, step: Step) -> None:
-    """Print how one row of the table is calculated."""
+    """Print how the central estimate of one row is calculated."""
     compute, slowest, total = (1e3 * value for value in (work.compute, step.slowest, step.seconds))
-    start = f"as they are ready, every {slowest * 2 / 3 / step.buckets:.2f} ms of backward"
-    start = start if work.overlap else "after backward"
-    print(
-        f"\ncalculation for {step.ranks} ranks: {compute:g} ms of compute on average, with a "
-        f"spread of {100 * work.spread:.2g} %,\n"
-        f"  are {slowest:.2f} ms on the slowest rank, for which all wait;\n"
-        f"  {step.buckets} bucket(s) of {step.bucket_bytes / 1e6:.1f} MB are sent {start};\n"
-        f"  each takes {1e3 * step.bucket_seconds:.2f} ms ({step.algorithm}), "
-        f"all of them {1e3 * step.communication:.2f} ms, "
-        f"of which {1e3 * step.exposed:.2f} ms are exposed;\n"
-        + (f"  reading input takes {1e3 * step.starved:.2f} ms more;\n" if step.starved else "")
-        + f"  step {total:.2f} ms, "
-        f"efficiency {compute:g} / {total:.2f} = {100 * step.efficiency:.1f} %"
-    )
+    reduction = f"ZeRO stage {work.zero_stage} reduce-scatter" if work.zero_stage else "all-reduce"
+    lines = [
+        f"{compute:.2f} ms of compute on average are {slowest:.2f} ms on the slowest rank",
+        f"the {reduction} of each of {step.buckets} bucket(s) of {step.bucket_bytes / 1e6:.1f} MB "
+        f"takes {1e3 * step.bucket_seconds:.2f} ms ({step.algorithm})",
+        f"a rank sends {step.sent_bytes / 1e6:.1f} MB in {1e3 * step.communication:.2f} ms, "
+        f"of which the backward pass does not hide {1e3 * step.exposed:.2f} ms",
+        f"reading input takes {1e3 * step.starved:.2f} ms more" if step.starved else "",
+        f"the measured runs add {1e3 * step.unexplained:+.2f} ms" if step.unexplained else "",
+        f"step {total:.2f} ms, efficiency {compute:.2f} / {total:.2f} = "
+        f"{100 * step.efficiency:.1f} %",
+    ]
+    print(f"\ncentral estimate for {step.ranks} ranks:\n  " + ";\n  ".join(filter(None, lines)))

@@ -157,11 +157,20 @@ def plot_collectives(results: Sequence[dict[str, Any]], path: Path, title: str) 
     finish(figure, path, title)
 
 
-def plot_plan(steps: Sequence[Any], path: Path, title: str) -> None:
-    """Plot the scaling efficiency and per-bucket all-reduce times that `mpidl plan` predicts."""
+def plot_plan(
+    steps: Sequence[Any], path: Path, title: str, ranges: Sequence[tuple[float, float]] = ()
+) -> None:
+    """Plot the scaling efficiency and per-bucket all-reduce times that `mpidl plan` predicts.
+
+    Args:
+        ranges: The lowest and highest likely efficiency of each step, drawn as a band.
+    """
     figure, ((left, right),) = subplots(2)
     ranks = [step.ranks for step in steps]
     left.plot(ranks, [100 * step.efficiency for step in steps], "o-", color="black")
+    if ranges:
+        lows, highs = [100 * low for low, _ in ranges], [100 * high for _, high in ranges]
+        left.fill_between(ranks, lows, highs, color="0.85")
     left.axhline(90, color="0.7", ls=":")
     left.set(
         xlabel="ranks", ylabel="predicted weak-scaling efficiency (%)", xscale="log", ylim=(0, 104)

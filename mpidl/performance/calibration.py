@@ -14,6 +14,14 @@ from mpidl.performance.step import Step, Work, plan_step
 
 RANGE_WIDTH = 0.15  # of the efficiency range
 RANGE_ABOVE = 0.026  # the part of the range that is above the prediction; fitted
+ACCURACY = """\
+Accuracy on published GPU runs of other frameworks, each predicted without fitting to its source:
+  without --measured: mean error 6.5 points on the 19 runs used to design the model (always
+    answering 90 %: 5.6) and 4.1 on 18 further runs (4.6); the range held only 22 of these 37;
+  with --measured on 1 and 2 nodes: 2.5 points on 9 of the 19 (3.7) and 1.0 on 8 of the 18 (6.6);
+    the range held 14 of these 17.
+Without --measured, the model misses its target of 5 points and 80 % of runs in the range.
+Predictions for CPU clusters, and calibrated predictions beyond 256 ranks, are not validated."""
 _BISECTIONS = 40
 
 
@@ -43,7 +51,7 @@ class Calibration:
     """
 
     def __init__(self, machine: Machine, work: Work, measured: Mapping[int, float]) -> None:
-        self._machine, self.work = machine, work
+        self.machine, self.work = machine, work
         if measured:
             self.work = replace(work, compute=self._solve_compute(*min(measured.items())))
         self._residuals = {
@@ -53,7 +61,7 @@ class Calibration:
 
     def predict(self, size: int) -> Step:
         """Predict a step on `size` ranks."""
-        step = plan_step(self._machine, size, self.work)
+        step = plan_step(self.machine, size, self.work)
         unexplained = self._unexplained(size)
         if size not in self._residuals:
             unexplained = max(unexplained, self.work.compute - step.seconds)
@@ -61,19 +69,25 @@ class Calibration:
         efficiency = self.work.compute / seconds
         return replace(step, unexplained=unexplained, seconds=seconds, efficiency=efficiency)
 
+    def likely_range(self, step: Step) -> tuple[float, float]:
+        """Return a step's efficiency range; it is a point for one rank and for a measured run."""
+        if step.ranks == 1 or step.ranks in self._residuals:
+            return step.efficiency, step.efficiency
+        return efficiency_range(step.efficiency)
+
     def _solve_compute(self, size: int, seconds: float) -> float:
         """Return the compute time for which the model predicts `seconds` on `size` ranks."""
-        if size > self._machine.ranks_per_node:
+        if size > self.machine.ranks_per_node:
             raise ConfigError(
                 f"one run must be on a single node, but the smallest has {size} ranks and a node "
-                f"has {self._machine.ranks_per_node}",
+                f"has {self.machine.ranks_per_node}",
                 option="--measured",
                 remedy="add a run on one node, or correct --ranks-per-node",
             )
         low, high = 0.0, seconds
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2
-            step = plan_step(self._machine, size, replace(self.work, compute=middle))
+            step = plan_step(self.machine, size, replace(self.work, compute=middle))
             low, high = (middle, high) if step.seconds < seconds else (low, middle)
         if not low:
             raise ConfigError(
@@ -87,7 +101,7 @@ class Calibration:
 
     def _unexplained(self, size: int) -> float:
         """Return the seconds to add on `size` ranks, from the nearest measured runs."""
-        node = self._machine.ranks_per_node
+        node = self.machine.ranks_per_node
         smaller = [ranks for ranks in self._residuals if ranks <= min(size, node)]
         local = self._residuals[max(smaller)] if smaller else 0.0
         several = sorted(ranks for ranks in self._residuals if ranks > node)
@@ -104,6 +118,6 @@ class Calibration:
 
         A host all-reduce runs between nodes; NCCL and ZeRO run between all ranks.
         """
-        flat = self._machine.gpu_link_gb_s or self.work.zero_stage
-        members = size if flat else self._machine.count_nodes(size)
+        flat = self.machine.gpu_link_gb_s or self.work.zero_stage
+        members = size if flat else self.machine.count_nodes(size)
         return (members - 1) / members

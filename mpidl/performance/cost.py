@@ -84,7 +84,8 @@ def _round_seconds(
             away = remote[rank]
             seconds = _exchange_seconds(step, after, machine, itemsize, away, flows[away])
         elif isinstance(step, Shared):
-            nbytes = (step.stop - step.start) * itemsize
+            # every other shared-memory collective does one of the two halves of an all-reduce
+            nbytes = (step.stop - step.start) * itemsize / (1 if step.what == "all_reduce" else 2)
             seconds = machine.shared_seconds(nbytes, len(step.members))
         slowest = max(slowest, seconds)
     return slowest

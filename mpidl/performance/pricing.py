@@ -101,8 +101,8 @@ def _price_blocks(
     """Predict a reduce-scatter or all-gather: by NCCL, in shared memory or by `schedule`."""
     if machine.gpu_link_gb_s:
         return Price("nccl", _nccl_ring(machine, size, nbytes))
-    if 1 < size <= machine.ranks_per_node:  # half of the work of a shared-memory all-reduce
-        return Price("shared memory", _predict(on_node, nbytes // 8, size, machine))
+    if 1 < size <= machine.ranks_per_node:
+        name, schedule = "shared memory", on_node
     return Price(name, _predict(schedule, nbytes // 4, size, machine))
 
 

@@ -150,14 +150,15 @@ def plan_step(machine: Machine, size: int, work: Work) -> Step:
     if work.zero_stage:
         price, times = pricing.price_reduce_scatter(machine, size, bucket), {}
         reductions = local_batches
-        gathers = 2 * local_batches if work.zero_stage == 3 else 1
-        gathering = gathers * count * pricing.price_all_gather(machine, size, bucket).seconds
-        passes = reductions + gathers
+        # Stage 3 gathers in both passes, but keeps the bucket at which a pass turns around.
+        gathers = 2 * local_batches * (count - 1) + 1 if work.zero_stage == 3 else count
+        gathering = gathers * pricing.price_all_gather(machine, size, bucket).seconds
+        transfers = reductions * count + gathers
     else:
         exact = RunInfo(ranks=size, micro_batches=work.micro_batches).exact
         price = pricing.price_all_reduce(machine, size, bucket, work.algorithm, exact=exact)
         times = pricing.compare_all_reduces(machine, size, bucket) | dict([price])
-        reductions, gathering, passes = 1, 0.0, 2
+        reductions, gathering, transfers = 1, 0.0, 2 * count
     delay = work.spread * expected_slowest(size) + machine.node_spread * expected_slowest(nodes)
     slowest = work.compute * (1 + delay)
     # The all-reduce overlaps with the last micro-batch; ZeRO reduces in every micro-batch.
@@ -179,7 +180,7 @@ def plan_step(machine: Machine, size: int, work: Work) -> Step:
         seconds=seconds,
         efficiency=work.compute / seconds,
         algorithms=times,
-        sent_bytes=passes * work.gradient_bytes * (size - 1) // size,
+        sent_bytes=transfers * bucket * (size - 1) // size,
     )
 
 

@@ -121,15 +121,17 @@ def _efficiency(facts: RunFacts) -> str:
     if ranks < 2 or not step or not computing or not facts.parameters:
         return ""
     nodes = [rank.node for rank in facts.ranks]
+    from mpidl.performance.calibration import efficiency_range
     from mpidl.performance.machine import Machine
     from mpidl.performance.step import Work, plan_step
 
     machine = Machine(ranks_per_node=max(map(nodes.count, nodes)))
     planned = plan_step(machine, ranks, Work(4 * facts.parameters, computing))
+    low, high = efficiency_range(planned.efficiency)
     return (
         f"<p>The forward and backward passes take {100 * min(computing / step, 1):.0f} % of a "
-        f"step. <code>mpidl plan</code> predicts {100 * planned.efficiency:.0f} % for this model "
-        "on a 100 Gbit/s network.</p>"
+        f"step. <code>mpidl plan</code> predicts {100 * low:.0f} to {100 * high:.0f} % for this "
+        "model on CPUs and a 100 Gbit/s network.</p>"
     )
 
 

@@ -30,6 +30,23 @@ def test_plan_shows_its_calculation(capsys: pytest.CaptureFixture[str], tmp_path
     assert found["machine"]["bandwidth_gb_s"] == 1.25 and found["steps"][0]["nodes"] == 16
 
 
+def test_figures_calibrate_the_range(capsys: pytest.CaptureFixture[str]) -> None:
+    arguments = ["plan", "--ranks", "8..32", "--ranks-per-node", "8", "--gpu-link-gb-s", "150"]
+    arguments += ["--measured", "16=340", "--measured", "8=280"]
+    assert main([*arguments, "--json"]) == 0
+    result = json.loads(capsys.readouterr().out)
+    one_node, two_nodes, four_nodes = result["steps"]
+    assert one_node["seconds_range"] == pytest.approx([0.28, 0.28])
+    assert two_nodes["seconds_range"] == pytest.approx([0.34, 0.34])
+    low, high = four_nodes["efficiency_range"]
+    assert low < four_nodes["efficiency"] < high and high - low == pytest.approx(0.15)
+    assert result["notes"] == []
+    assert main(arguments) == 0
+    text = capsys.readouterr().out
+    assert f"{100 * low:.0f}-{100 * high:.0f} %" in text
+    assert result["accuracy"] in " ".join(text.split())
+
+
 def test_unlike_nodes_come_with_the_notes_on_the_machine(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -51,6 +68,17 @@ def test_unlike_nodes_come_with_the_notes_on_the_machine(
         ["--oversubscription", "0.5"],
         ["--spread", "no-such-run"],
         ["--unlike", "8x250", "--plot", "plan.png"],
+        ["--gpu-link-gb-s", "-1"],
+        ["--algorithm", "rnig"],
+        ["--algorithm", "tree", "--zero-stage", "2"],
+        ["--measured", "1=250"],
+        ["--measured", "1=250", "--ranks-per-node", "8", "--unlike", "8x250"],
+        ["--measured", "1=250", "--ranks-per-node", "8", "--compute-ms", "100"],
+        ["--measured", "1=250", "--ranks-per-node", "8", "--measured", "1=260"],
+        ["--measured", "16=250", "--ranks-per-node", "8"],
+        ["--measured", "8=0.1", "--ranks-per-node", "8"],
+        ["--measured", "8=0", "--ranks-per-node", "8"],
+        ["--measured", "no-such-run"],
     ],
 )
 def test_plan_refuses_nonsense(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
