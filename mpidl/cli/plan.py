@@ -192,7 +192,7 @@ def _calibrate(machine: Machine, args: PlanCommand, notes: list[str]) -> Calibra
     knows_device = any(run.uses_gpus is not None for run in runs)
     notes[:] = [note for note in notes if note == ON_CPUS and not knows_device]
     if work.gradient_bytes == defaults.gradient_bytes:
-        notes.append("the runs do not show the model size: assuming 102 MB; give --gradient-mb")
+        notes.append("the gradients are assumed to have 102 MB; give --gradient-mb")
     if runs[-1].ranks <= machine.ranks_per_node:
         notes.append("no measured run has several nodes, so the network is not calibrated")
     return Calibration(machine, work, {run.ranks: run.seconds for run in runs})

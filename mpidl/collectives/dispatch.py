@@ -33,7 +33,8 @@ from mpidl.errors import UNDECODABLE
 TABLE_VERSION = 1
 SHORT, LONG = 64 << 10, 1 << 20  # bytes
 SMALL_RING = 16  # a ring of at most this many members is never replaced because of its latency
-RING_BLOCK = 64 << 10  # bytes per member below which a larger ring is limited by latency
+# Bytes per member that a larger ring needs, if the member count is a power of two and otherwise
+RING_BLOCK, UNEVEN_RING_BLOCK = 512 << 10, 32 << 10
 
 
 def table_path() -> Path:
@@ -113,10 +114,10 @@ def choose(
 def _suits_ring(nbytes: int, members: int) -> bool:
     """Return whether a ring's 2 (members - 1) rounds carry enough data to justify their latency.
 
-    The limits are where the cost model's times of `ring` and `rabenseifner` cross at 100 Gbit/s.
+    At the limits, the cost model gives `ring` and `rabenseifner` about equal times at 100 Gbit/s.
     Unless `members` is a power of two, `rabenseifner` sends twice as much, so the limit is lower.
     """
-    block = RING_BLOCK // 4 if members & (members - 1) else RING_BLOCK
+    block = UNEVEN_RING_BLOCK if members & (members - 1) else RING_BLOCK
     return members <= SMALL_RING or nbytes >= members * block
 
 

@@ -16,10 +16,10 @@ RANGE_WIDTH = 0.15  # of the efficiency range
 RANGE_ABOVE = 0.026  # the part of the range that is above the prediction; fitted
 ACCURACY = """\
 Accuracy on published GPU runs of other frameworks, each predicted without fitting to its source:
-  without --measured: mean error 6.5 points on the 19 runs used to design the model (always
+  without --measured: mean error 6.4 points on the 19 runs used to design the model (always
     answering 90 %: 5.6) and 4.1 on 18 further runs (4.6); the range held only 22 of these 37;
-  with --measured on 1 and 2 nodes: 2.5 points on 9 of the 19 (3.7) and 1.0 on 8 of the 18 (6.6);
-    the range held 14 of these 17.
+  with --measured on 1 and 2 nodes: 2.4 points on 9 of the 19 (always 90 %: 3.7) and 1.0 on 8 of
+    the 18 (6.6); the range held 14 of these 17.
 Without --measured, the model misses its target of 5 points and 80 % of runs in the range.
 Predictions for CPU clusters, and calibrated predictions beyond 256 ranks, are not validated."""
 _BISECTIONS = 40
@@ -43,6 +43,7 @@ class Calibration:
             predictions are those of `plan_step`.
 
     Attributes:
+        machine: The machine, which calibration does not change.
         work: The workload, with the compute time that the smallest run implies.
 
     Raises:

@@ -32,7 +32,7 @@ def test_plan_shows_its_calculation(capsys: pytest.CaptureFixture[str], tmp_path
 
 def test_figures_calibrate_the_range(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["plan", "--ranks", "8..32", "--ranks-per-node", "8", "--gpu-link-gb-s", "150"]
-    arguments += ["--measured", "16=340", "--measured", "8=280"]
+    arguments += ["--measured", "16=340", "--measured", "8=280", "--gradient-mb", "440"]
     assert main([*arguments, "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     one_node, two_nodes, four_nodes = result["steps"]

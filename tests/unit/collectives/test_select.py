@@ -38,7 +38,7 @@ def test_auto_takes_the_cheaper_of_ring_and_rabenseifner_between_many_nodes(
         price_all_reduce(machine, nodes * per_node, mebibytes << 20, name).seconds
         for name in ("auto", "hierarchical", "hierarchical_rabenseifner")
     )
-    assert auto <= 1.15 * min(rivals)
+    assert auto <= 1.1 * min(rivals)
 
 
 @pytest.mark.parametrize("per_node", [1, 4, 32])
