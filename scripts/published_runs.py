@@ -19,7 +19,7 @@ class Site:
     """The publisher of a run, and its hardware.
 
     Attributes:
-        source: Runs with the same source are left out of the fit together.
+        source: Runs with the same source are omitted from the fit together.
         gpus: GPUs per node.
         gbit: Link speed of a node, in Gbit/s.
         gpu_link: Link speed between the GPUs of a node, in GB/s.

@@ -115,7 +115,7 @@ class PlanCommand(Command, frozen=True):
         ranks: Number of ranks, or a range FIRST..LAST that is stepped by doubling.
         gradient_mb: Total gradient size in MB (default: 102, as for ResNet-50).
         compute_ms: Measured time of a forward and backward pass on one rank, in ms.
-        measured: Calibrate with a run of your own: a run directory, or RANKS=MS with the time of a
+        measured: Calibrate with a measured run: a run directory, or RANKS=MS with the time of a
             step in ms. Give one run on one node and one on two nodes, with the same batch size per
             rank. Replaces --compute-ms; a directory also supplies the model size and settings.
         bucket_mib: Size of a gradient bucket in MiB, as in sync.bucket_mib, whose default is 4.

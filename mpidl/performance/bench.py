@@ -98,7 +98,7 @@ def compare(
     for nbytes in sizes:
         rows = _compare_at(group, contenders, nbytes, seconds)
         best = min(rows, key=lambda row: float(row["median_us"]))
-        times = " ".join(f"{row['median_us']:>13.1f}" for row in rows)
+        times = " ".join(f"{row['median_us']:>13.1f}".rjust(len(row["algorithm"])) for row in rows)
         rates = f"{best['algorithm_gb_s']:.3f}, {best['bus_gb_s']:.3f} ({best['algorithm']})"
         say(f"{nbytes:>10} {times}   {rates}")
         results += rows

@@ -40,7 +40,7 @@ class Calibration:
 
     Args:
         measured: Seconds per step by number of ranks, with the same batch size per rank. If empty,
-            predictions are those of `plan_step`.
+            the model is not corrected.
 
     Attributes:
         machine: The machine, which calibration does not change.

@@ -83,8 +83,9 @@ def _round_seconds(
             after = following[rank] if following else None
             away = remote[rank]
             seconds = _exchange_seconds(step, after, machine, itemsize, away, flows[away])
-        elif isinstance(step, Shared):
-            # every other shared-memory collective does one of the two halves of an all-reduce
+        elif isinstance(step, Shared) and rank == step.members[0]:
+            # Count the round once: the other members enter it while the first is still exchanging.
+            # A reduce, broadcast, reduce-scatter or all-gather is one half of an all-reduce.
             nbytes = (step.stop - step.start) * itemsize / (1 if step.what == "all_reduce" else 2)
             seconds = machine.shared_seconds(nbytes, len(step.members))
         slowest = max(slowest, seconds)

@@ -195,7 +195,7 @@ def _overlaps(machine: Machine, nodes: int, work: Work) -> bool:
 def _exposed(buckets: int, bucket_seconds: float, backward: float) -> float:
     """Return the communication time that remains after a backward pass of `backward` seconds.
 
-    Either all buckets queue behind the first, or only the last bucket remains.
+    Either each bucket waits for the preceding bucket, or only the last bucket remains.
     """
     return max(bucket_seconds, buckets * bucket_seconds - backward * (buckets - 1) / buckets)
 

@@ -85,7 +85,8 @@ def test_plan_says_that_it_assumes_one_rank_a_node(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found, err = plan(capsys)
-    assert len(found["notes"]) == 1 and "--ranks-per-node" in found["notes"][0] and "note:" in err
+    assert "--ranks-per-node" in found["notes"][0] and "note:" in err
+    assert len(found["notes"]) == 2 and "--gpu-link-gb-s" in found["notes"][1]
     assert main(["plan", "--ranks", "8"]) == 0 and "--ranks-per-node" in capsys.readouterr().err
     (tmp_path / "m.json").write_text('{"latency_us": 3}')
     assert plan(capsys, "--machine", str(tmp_path / "m.json"))[0]["notes"] == found["notes"], (
@@ -93,7 +94,7 @@ def test_plan_says_that_it_assumes_one_rank_a_node(
     )
     (tmp_path / "m.json").write_text('{"ranks_per_node": 1}')
     for told in (["--ranks-per-node", "1"], ["--machine", str(tmp_path / "m.json")]):
-        found, err = plan(capsys, *told)
+        found, err = plan(capsys, *told, "--gpu-link-gb-s", "0")
         assert found["notes"] == [] and "note" not in err
 
 
