@@ -229,6 +229,7 @@ class ReadingOptions(OptionGroup, frozen=True):
             written by 'mpidl look --write'.
         rename: Rename a column, as in "Druck=pressure Débit=flow". All files of a dataset, and all
             inputs of a trained model, must use the same names.
+        time_format: The strptime format of a time column, as in "date=%d.%m.%Y %H:%M".
         axes: Axis names of the arrays, as in time,level,y,x, or u=time,y,x for one array.
         channels_first: Images are (channels, height, width): transpose them to (height, width,
             channels).
@@ -245,6 +246,7 @@ class ReadingOptions(OptionGroup, frozen=True):
     format: Annotated[str | None, OneOf(_formats())] = None
     words: Annotated[tuple[str, ...], Flag("--read", metavar="NAME=TYPE")] = ()
     rename: Annotated[tuple[str, ...], Flag(metavar="OLD=NEW")] = ()
+    time_format: Annotated[tuple[str, ...], Flag(metavar="NAME=FORMAT")] = ()
     axes: Annotated[tuple[str, ...], Flag(metavar="AXIS,AXIS")] = ()
     missing_value: MissingValues = ()
     channels_first: bool = False
@@ -271,7 +273,7 @@ class ReadingOptions(OptionGroup, frozen=True):
         from mpidl.data.schema.plan_options import read_words
 
         channels = "first" if self.channels_first else "last" if self.channels_last else None
-        plan = read_words(self.words, self.axes, self.missing_value, self.rename)
+        plan = read_words(self.words, self.axes, self.missing_value, self.rename, self.time_format)
         given = {
             "label": self.label,
             "features": self.features,

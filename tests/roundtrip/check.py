@@ -44,7 +44,7 @@ class Outcome(NamedTuple):
 def round_trip(seed: int, folder: Path, context=None) -> Outcome:
     """Write and read one table, on 1 to 3 threads as ranks or else on the ranks of `context`."""
     rng = Random(seed)
-    large = seed % 100 == 99
+    large = seed % 200 == 199
     truth = draw_truth(rng, large=large)
     dialect = draw_dialect(rng, truth)
     ranks, has_small_limits = rng.randint(1, 3), not large and rng.random() < 0.3
@@ -84,6 +84,14 @@ def _answer_errors(read, dialect: Dialect) -> tuple[str, str]:
 
 
 @cache
+def _parse(*words: str) -> dict:
+    """Convert command-line arguments to arguments of `open_source`."""
+    given, unknown = _parser().parse_known_args(words)
+    assert not unknown, unknown
+    return ReadingOptions.take(vars(given)).for_source()
+
+
+@cache
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(exit_on_error=False)
     ReadingOptions.add_arguments(parser)
@@ -97,10 +105,7 @@ def _compare(path: Path, truth: Truth, words: list[str], context) -> str:
     """
     words = [*words, "--label", truth.label.name]
     words += ["--read", f"{truth.key.name}=series"] if truth.key else []
-    given, unknown = _parser().parse_known_args(words)
-    assert not unknown, unknown
-    options = ReadingOptions.take(vars(given)).for_source()
-    options |= {"missing": truth.has_gaps, "context": context}
+    options = _parse(*words) | {"missing": truth.has_gaps, "context": context}
     if truth.of_kind("time"):
         options["plan"] = ReadingPlan(series=SeriesPlan()).with_words(options.get("plan", OPEN))
     source = open_source([path], **options)

@@ -24,7 +24,7 @@ VOCABULARIES = {
 }
 # (weight, choices): the sizes surround the 100 and 1,000 lines that are sampled
 ROWS = ((66, range(6, 90)), (14, range(95, 300)), (12, range(990, 1010)), (8, range(1100, 2600)))
-# Every 100th table exceeds one of these: 256 KiB, 1 MiB, 65,536 rows, or a block of 4 MiB
+# Every 200th table exceeds one of these: 256 KiB, 1 MiB, 65,536 rows, or a block of 4 MiB
 LARGE = (9_000, 30_000, 66_000, 130_000)
 
 

@@ -77,7 +77,7 @@ def _by_position(samples: Any, name: str) -> Any:
 
 def open_object(x: Any, y: Any, split: str) -> CustomDataset:
     """Wrap a map-style dataset, a dict of columns, or the pair (x, y) as a `CustomDataset`."""
-    if isinstance(y, str) and is_frame(x):
+    if isinstance(y, str | int) and is_frame(x):
         x, y = x.drop(columns=y), x[y]
     samples = _by_position(x, split) if y is None else _Pairs({"x": x, "y": y}, split)
     return CustomDataset(samples, name_object(x), f"data.{split}")

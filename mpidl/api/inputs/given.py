@@ -189,7 +189,7 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int)
         return Pair(argument, y)
     if isinstance(argument, tuple | list) and len(argument) == 2:
         return take_column(Pair(*argument))
-    if is_frame(argument) and (isinstance(y, str) or is_names(y)):
+    if is_frame(argument) and (isinstance(y, str | int) or is_names(y)):
         return take_column(Pair(argument, y))
     if is_streamed(argument) and not isinstance(argument, int | float):
         return write_down(argument, seed)

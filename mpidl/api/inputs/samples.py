@@ -80,10 +80,11 @@ def is_streamed(x: Any) -> bool:
 def take_column(pair: Pair) -> Pair:
     """Split off the label columns if `y` names columns of a DataFrame, as in fit(df, "species")."""
     x, y = pair
-    names = [y] if isinstance(y, str) else y
-    if not is_frame(x) or not isinstance(names, list) or not all(type(n) is str for n in names):
+    is_name = isinstance(y, str | int)
+    names: Any = [y] if is_name else y
+    if not is_frame(x) or not (is_name or (type(y) is list and all(type(n) is str for n in y))):
         return pair
-    if len(x) == len(names) and not set(names) <= set(x.columns):
+    if not is_name and len(x) == len(names) and not set(names) <= set(x.columns):
         return pair  # a label for each sample
     for name in names:
         if name not in x.columns:

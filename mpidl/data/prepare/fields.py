@@ -54,7 +54,8 @@ class Tally:
     @classmethod
     def of(cls, field: Field) -> Tally:
         """Return an empty tally for a field."""
-        return cls(Moments.empty(channels_of(field.shape) or 1) if has_statistics(field) else None)
+        channels = channels_of(field.shape, named=bool(field.columns))
+        return cls(Moments.empty(channels or 1) if has_statistics(field) else None)
 
     def add(self, array: NDArray[Any], role: str) -> None:
         """Update the running statistics with an array of samples."""

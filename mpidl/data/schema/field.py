@@ -111,7 +111,7 @@ def _attributes(field: FieldMeaning) -> dict[str, Any]:
 
 
 MAX_CLASSES = 1 << 20
-MAX_CHANNELS = 4096  # limit for per-channel statistics
+MAX_CHANNELS = 4096  # limit for per-channel statistics of arrays
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 Deviation = Annotated[float, Meta(ge=0)]
 Arrays = dict[str, Any]  # field -> array (n, *shape of one sample), or `Ragged`
@@ -229,7 +229,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     absent: Annotated[tuple[Count, ...], Meta(max_length=MAX_CLASSES)] = ()
     gaps: Gaps | None = None
     columns: tuple[str, ...] = ()
-    missing: Annotated[tuple[float, ...], Meta(max_length=MAX_CHANNELS)] = ()
+    missing: tuple[float, ...] = ()
     fill: Fill | None = None
     present: Annotated[float, Meta(gt=0, le=1)] = 1.0
     # UNSET is not written, so that earlier releases can read datasets without these features.

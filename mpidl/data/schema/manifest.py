@@ -19,7 +19,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 import mpidl
-from mpidl.data.schema.field import Count, Field, Statistics, plain_name
+from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.errors import DataError, at_place
@@ -160,7 +160,7 @@ class WindowCutter:
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
 VERSION = 5  # earlier ones: see mpidl.migrations
-PLAIN_VERSION = 4  # written without ragged or encoded fields, `groups` and `ReadingPlan.lines`
+PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
 Layout = Literal["shards", "shared", "in-place"]
 
 
@@ -313,7 +313,7 @@ def new_manifest(
 ) -> Manifest:
     """Return a manifest of the oldest format version that can describe these fields and shards."""
     samples = sum(shard.samples for shard in shards)
-    extended = any(field.ragged or field.encoded for field in fields.values())
+    extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
     extended = extended or (plan is not None and plan.lines is not None)
     return Manifest(
         FORMAT,

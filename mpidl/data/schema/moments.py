@@ -19,14 +19,14 @@ MAX_COLUMNS = 512  # limit for per-column statistics of a 2-D field
 Exact = NDArray[np.float64]
 
 
-def channels_of(shape: tuple[int, ...]) -> int:
+def channels_of(shape: tuple[int, ...], *, named: bool = False) -> int:
     """Return the number of channels (last axis) that get separate statistics, or 0.
 
     A 2-D field may be a grayscale image or a (time, channels) series, so it gets both overall and
-    per-column statistics unless it is very wide.
+    per-column statistics unless it is very wide. The `named` columns of a table have no limit.
     """
     most = MAX_COLUMNS if len(shape) == 2 else MAX_CHANNELS
-    return shape[-1] if 0 < len(shape) <= 16 and shape[-1] <= most else 0
+    return shape[-1] if 0 < len(shape) <= 16 and (named or shape[-1] <= most) else 0
 
 
 @dataclass
@@ -103,11 +103,14 @@ class Moments:
 
     def together(self) -> Moments:
         """Return the moments of all channels pooled into one."""
-        result = Moments.empty(1)
-        parts = (self.count, self.mean, self.squares, self.smallest, self.largest)
-        for values in zip(*parts, strict=True):
-            result.merge(Moments(*(np.array([value]) for value in values)))
-        return result
+        count = mean = squares = 0.0
+        for size, center, spread in np.c_[self.count, self.mean, self.squares].tolist():
+            if size:  # as `merge`, which takes 30 times as long for a single channel
+                weight, delta = size / (count + size), center - mean
+                squares = squares + spread + delta * delta * (count * weight)
+                count, mean = count + size, mean + delta * weight
+        pooled = (count, mean, squares, self.smallest.min(), self.largest.max())
+        return Moments(*(np.array([value]) for value in pooled))
 
     def deviations(self) -> Exact:
         """Return the standard deviation of each channel; 0 for an empty channel."""
@@ -127,7 +130,7 @@ def statistics_of(parts: Sequence[Moments], shape: tuple[int, ...]) -> Statistic
         channels.merge(part)
     everything = channels.together()
     mean, std = float(everything.mean[0]), float(everything.deviations()[0])
-    if not channels_of(shape):
+    if not channels_of(shape) and len(channels.mean) == 1:
         return Statistics.with_checksum(mean, std)
     # Channels without any value (such as land columns of an ocean map) get the overall statistics
     known = channels.count > 0

@@ -6,6 +6,7 @@ identifier is the file, or one or two columns, within which each time occurs onc
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -22,7 +23,14 @@ from mpidl.errors import DataError, nearest
 
 # Lowercase names of numeric time columns
 CLOCKS = {"time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame"}
+# Names that may denote a time or a measured duration; such a column is a time only if it is sorted
+_TIMED = re.compile(
+    r"((?i:time|zeit|temps|elapsed|timestamp|date|[bhm]?jd)|t)[ _/]*"
+    r"([\[(].*|(?i:[mµun]?s|sec|seconds|min|minutes|h|hours|d|days|utc|unix))?"
+)
 DAY = 86400.0
+CENTURY = 36525 * DAY
+MOST_PAIRED = 20  # columns among which two are sought that together identify the series
 # Length in seconds of the fixed-length date parts, and the valid range of each part
 _SECONDS = {"day": DAY, "hour": 3600.0, "minute": 60.0, "second": 1.0}
 _RANGES = {
@@ -39,11 +47,11 @@ _SHORT = {"yy": "year", "yyyy": "year", "yr": "year", "mo": "month", "mnth": "mo
 _SHORT |= {"doy": "day", "hr": "hour"}
 
 
-def find_clock(source: Source) -> tuple[str, ...]:
+def find_clock(source: Source, marks: Indices | None = None) -> tuple[str, ...]:
     """Return the time columns, most significant first, or () if there are none.
 
     They are a date column (plus time-of-day columns if it has no time), a year with finer date
-    parts, or a numeric column with a name in `CLOCKS`.
+    parts, or a numeric column with the name of a time. `marks` has each row's series, if known.
     """
     columns = (source.plan or OPEN).columns
     date_columns = {
@@ -65,8 +73,14 @@ def find_clock(source: Source) -> tuple[str, ...]:
     if len(parts) > 1 and _part_of(parts[0]) == "year":
         years = read_column(source, parts[0])
         return parts[: 1 if years is not None and _is_unique(years) else None]
-    named = (name for name in names if name.strip().lower() in CLOCKS)
-    return tuple(name for name in named if read_column(source, name) is not None)[:1]
+    for name in names:
+        is_clock = name.strip().lower() in CLOCKS and name != "T"  # T is a temperature
+        if is_clock and read_column(source, name) is not None:
+            return (name,)
+    rows = slice(None) if marks is None else np.argsort(marks, kind="stable")
+    inside = slice(None) if marks is None else np.diff(marks[rows]) == 0
+    timed = {name: read_column(source, name) for name in counted if _TIMED.fullmatch(name.strip())}
+    return tuple(n for n, t in timed.items() if t is not None and is_steady(t[rows], inside))[:1]
 
 
 def is_dated(source: Source, clock: Sequence[str]) -> bool:
@@ -74,7 +88,7 @@ def is_dated(source: Source, clock: Sequence[str]) -> bool:
     return len(clock) > 1 or (source.plan or OPEN).column(clock[0]).kind == "date"
 
 
-def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[np.float64]:
+def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[Any]:
     """Return the time of each step; in seconds if it is combined from several columns.
 
     Raises:
@@ -111,9 +125,9 @@ def read_column(source: Source, name: str) -> NDArray[Any] | None:
         return None
 
 
-def is_steady(values: NDArray[Any]) -> bool:
-    """Return whether the values are strictly monotonic."""
-    steps = np.diff(values)
+def is_steady(values: NDArray[Any], inside: Any = slice(None)) -> bool:
+    """Return whether the values are strictly monotonic; `inside` selects the steps to check."""
+    steps = np.diff(values)[inside]
     return bool((steps > 0).all() or (steps < 0).all())
 
 
@@ -165,12 +179,12 @@ def _is_within_day(values: NDArray[Any]) -> bool:
     return bool(((values >= 0) & (values < DAY)).all())
 
 
-def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
-    """Return a column as float64, after checking that no value is missing."""
+def _read_checked(source: Source, name: str, where: str) -> NDArray[Any]:
+    """Return a column as int64 or float64, after checking that no value is missing."""
     values = read_column(source, name)
     if values is None:
         raise missing_column(source, name, where)
-    times = values.astype(np.float64)
+    times = values.astype(np.int64 if values.dtype.kind in "iu" else np.float64)
     if not np.isfinite(times).all():
         row = int(np.argmin(np.isfinite(times)))
         raise DataError(
@@ -180,6 +194,11 @@ def _read_checked(source: Source, name: str, where: str) -> NDArray[np.float64]:
             remedy="fill it in, remove the row, or ignore the column: "
             f"{write_option('--read', name, 'drop')}",
         )
+    if "%y" in ((source.plan or OPEN).column(name).form or ""):
+        # Two-digit years were read as 1969 to 2068. The longest break separates the centuries.
+        known = np.unique(times)
+        breaks = np.diff(known, append=known[0] + CENTURY)
+        times[times > known[breaks.argmax()]] -= CENTURY if breaks.max() > 2 * breaks[-1] else 0
     return times
 
 
@@ -212,8 +231,8 @@ def order_steps(source: Source, where: str) -> Steps:
         DataError: A time is missing, or occurs twice within a series.
     """
     said = source.plan.series if source.plan and source.plan.series else SeriesPlan()
-    clock = said.order or find_clock(source)
     marks = _series_ids(source, said.by, where) if said.by else None
+    clock = said.order or find_clock(source, marks)
     if not clock:
         return _in_file_order(source, said, marks)
     times, named = read_times(source, clock, where), _quote_names(clock)
@@ -241,18 +260,23 @@ def order_steps(source: Source, where: str) -> Steps:
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
     plan = SeriesPlan(by, clock, step, said.why or f"{named} orders the steps")
-    dated = times if is_dated(source, clock) else None
+    dated = times.astype(np.float64) if is_dated(source, clock) else None
     return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes))
 
 
 def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
     """Return the steps of series without a time column, in file order."""
     total = np.array([source.samples])
+    note = (
+        "no time column was recognized: rows are taken as evenly spaced steps, oldest first "
+        "(--read NAME=time selects one, and --time-format NAME=FORMAT specifies its format)"
+    )
+    notes = (note,) if (source.plan or OPEN).columns else ()
     if marks is None:
-        return Steps(None, total, None, said)
+        return Steps(None, total, None, said, notes)
     rows = np.argsort(marks, kind="stable")
     stops = np.concatenate([np.flatnonzero(np.diff(marks[rows])) + 1, total])
-    return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said)
+    return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said, notes)
 
 
 def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
@@ -276,22 +300,25 @@ def _infer_series(
     source: Source, clock: Sequence[str], times: NDArray[np.float64], where: str
 ) -> tuple[tuple[str, ...], Indices | None]:
     """Return the fewest columns that identify series with unique times, and each row's series."""
-    if _restarts(source, times):
+    if _files_overlap(source, times):
         return (FILE,), _series_ids(source, (FILE,), where)
-    if len(np.unique(times)) == len(times):
+    distinct, instants = np.unique(times, return_inverse=True)
+    if len(distinct) == len(times):
         return (), None
-    marks = list(_candidate_columns(source, clock))
-    instants = np.unique(times, return_inverse=True)[1]
-    for count in (1, 2):
-        options: list[tuple[int, tuple[str, ...], Indices]] = []  # ranked by series count
-        for names in combinations(marks, count):
-            codes = _series_ids(source, names, where)
-            sure = names == (FILE,) or (count == 1 and not _is_number(source, names[0]))
-            if _separates(codes, instants, sure=sure):
-                options.append((0 if names == (FILE,) else int(codes.max()), names, codes))
-        if options:
-            return min(options, key=lambda option: option[0])[1:]
-    return (), None  # the caller rejects the duplicate times
+    options: list[tuple[int, tuple[str, ...], Indices]] = []  # ranked by series count
+    few: dict[str, Indices] = {}
+    for name in _candidate_columns(source, clock):
+        codes = _series_ids(source, (name,), where)
+        if _separates(codes, instants, sure=name == FILE or not _is_number(source, name)):
+            options.append((0 if name == FILE else int(codes.max()), (name,), codes))
+        elif 0 < codes.max() < 4 * len(times) / len(distinct) and len(few) < MOST_PAIRED:
+            few[name] = codes  # with more values, half of the series cannot cover half of the times
+    for first, second in () if options else combinations(few, 2):
+        codes = np.unique(few[first] * len(times) + few[second], return_inverse=True)[1]
+        if _separates(codes, instants, sure=False):
+            options.append((int(codes.max()), (first, second), codes))
+    names = min(options, key=lambda option: option[0])[1] if options else ()
+    return names, _series_ids(source, names, where) if names else None  # else times are rejected
 
 
 def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:
@@ -313,19 +340,14 @@ def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:
     return len(np.unique(codes * times + instants)) == len(codes)
 
 
-def _restarts(source: Source, times: NDArray[np.float64]) -> bool:
-    """Return whether time ascends within each file but restarts between some files."""
+def _files_overlap(source: Source, times: NDArray[Any]) -> bool:
+    """Return whether time ascends within each file, and some files cover the same period."""
     files = read_column(source, FILE)
     if files is None or not files.any():
         return False
-    first = np.flatnonzero(np.diff(files)) + 1
-    return bool((times[first] < times[first - 1]).any() and _ascends_within(times, first))
-
-
-def _ascends_within(times: NDArray[np.float64], starts: Indices) -> bool:
-    steps = np.diff(times)
-    steps[starts - 1] = 1
-    return bool((steps > 0).all())
+    inside = np.diff(files) == 0
+    starts, ends = np.sort(times[np.r_[True, ~inside]]), np.sort(times[np.r_[~inside, True]])
+    return bool((np.diff(times)[inside] > 0).all() and (starts[1:] < ends[:-1]).any())
 
 
 def _candidate_columns(source: Source, clock: Sequence[str]) -> Iterator[str]:
@@ -335,7 +357,7 @@ def _candidate_columns(source: Source, clock: Sequence[str]) -> Iterator[str]:
         yield FILE
     for name, column in (source.plan or OPEN).columns.items():
         known = column.kind in ("word", "class", "id", "number") and column.role != "label"
-        if known and name not in clock and read_column(source, name) is not None:
+        if known and name not in (*clock, FILE) and read_column(source, name) is not None:
             yield name
 
 

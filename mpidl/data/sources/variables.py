@@ -33,23 +33,24 @@ from mpidl.messages import MessageText, Option
 from mpidl.options import Section
 
 # Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
-_LONG_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
+_OTHER_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
+_OTHER_UNITS["nanosecond"] = 1e-9 / 86400
 _SINCE = re.compile(
     r"(\w+)\s+since\s+(-?\d{1,4})-(\d{1,2})-(\d{1,2})"
-    r"(?:[T\s]+(\d{1,2}):(\d{1,2})(?::(\d+\.?\d*))?)?\s*([+-][\d:]+)?"
+    r"(?:[T\s]+(\d{1,2})(?::(\d{1,2})(?::(\d+\.?\d*))?)?)?\s*([+-][\d:]+)?"
 )
 
 
-def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[np.float64]:
+def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]:
     """Convert CF times to seconds since 1970-01-01 UTC in their own calendar.
 
     Values whose `units` are not of the form "hours since 2000-01-01" are returned unchanged.
     """
     values = numbers.astype(np.float64)
     if not (match := _SINCE.match(units.strip())):
-        return values
+        return numbers
     cftime = load_extra("cftime", "reading time coordinates")
-    days = _LONG_UNITS.get(match[1].lower().removesuffix("s"))
+    days = _OTHER_UNITS.get(match[1].lower().removesuffix("s"))
     # cftime rejects month 0, day 0 and 24:00, which files do contain, so the clock is added here.
     year, month, day = (int(part) for part in match.group(2, 3, 4))
     hours, minutes, seconds = (float(part or 0) for part in match.group(5, 6, 7))

@@ -53,7 +53,7 @@ class ArrowTable(StoredTable):
         groups = [(p, group, rows) for p in self._parts for group, rows in enumerate(p.rows)]
         self._groups = [(part, group) for part, group, rows in groups if rows]
         self._edges = [0, *accumulate(rows for *_, rows in groups if rows)]
-        self.total = self._edges[-1]
+        self.total, self.lengths = self._edges[-1], [sum(part.rows) for part in self._parts]
         self._open: _Cursor | None = None
 
     def place(self, row: int) -> str:

@@ -70,7 +70,7 @@ class Hdf5Table(StoredTable):
         self._open = lru_cache(MOST_OPEN)(open_file)
         lengths = [len(self._dataset(path, next(iter(self._columns.values())))) for path in paths]
         self._edges = [0, *accumulate(lengths)]
-        self.total = self._edges[-1]
+        self.total, self.lengths = self._edges[-1], lengths
         first = self._batch(paths[0], self.names, 0, 0)
         self.schema = first.schema
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,16 +14,16 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import FieldMetadata
-from mpidl.data.schema.plan import ColumnPlan
+from mpidl.data.schema.plan import ColumnPlan, SeriesPlan
 from mpidl.data.schema.plan_options import FORMS, write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
-from mpidl.data.tables.arrays import to_numpy, to_texts
+from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
-from mpidl.data.tables.columns.dates import is_text, prefer_swapped
+from mpidl.data.tables.columns.dates import dates_to_seconds, is_text, prefer_swapped
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
-from mpidl.data.tables.columns.layout import Planner, TableLayout
+from mpidl.data.tables.columns.layout import Planner, TableLayout, not_a_time
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.scan import (
     WantedColumn,
@@ -36,6 +35,7 @@ from mpidl.data.tables.scan import (
 )
 from mpidl.data.tables.source import RenamedTable, TableFile
 from mpidl.data.tables.stored import (
+    PlainColumns,
     RenamedColumns,
     StoredTable,
     has_any_length,
@@ -47,6 +47,7 @@ from mpidl.data.tables.stored import (
 from mpidl.errors import DataError
 
 _KNOWN = (is_array, is_number_type, is_text, arrow.types.is_temporal, arrow.types.is_null)
+CELLS = 1 << 20  # cells of a text table that are reread at a time to compare keys exactly
 SHOWN = 10_000  # rows that are examined to suggest a label column
 
 
@@ -60,9 +61,8 @@ class Table(NamedTuple):
 
     def encoder(self, name: str, layout: TableLayout) -> Encoder:
         """Return the encoder of a column."""
-        plan = layout.asides.get(name, layout.columns[name])
-        gaps = (*self.roles.plan.missing, *layout.columns[name].missing)
-        return Encoder(plan, gaps, name in (*layout.fields.labels, *layout.asides))
+        plan = layout.columns[name]
+        return Encoder(plan, (*self.roles.plan.missing, *plan.missing), plan.role != "feature")
 
     def refuse(self, name: str, row: int, text: str) -> DataError:
         """Return the error for a cell that does not fit its column's plan."""
@@ -90,8 +90,11 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             file = RenamedTable(file, rename_columns(file.names, roles, where))
         elif roles.known or roles.plan.names:
             file = _as_known(file, roles)
-        table = table._replace(file=file)
         choice = choose_columns(file.names, roles, where)
+        if isinstance(file, StoredTable):
+            numbers = [name for name in file.names if choice.of(name).kind == "number"]
+            file = PlainColumns(file, {*numbers, *choice.labels, *choice.features})
+        table = table._replace(file=file)
         arrays = _arrays(file, choice, where) if isinstance(file, StoredTable) else []
         wanted = _wanted(file.names, choice, roles, arrays)
     whole, marks, kept = scan_table(file, wanted, context, parsed=not stored)
@@ -101,6 +104,9 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
     keys = _keys(table, layout, kept)
+    if layout.key and layout.fields.number and len(widths := set(map(len, keys))) == 1:
+        form = "0" * widths.pop()  # restores the leading zeros of a dataset's integer ids
+        layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     ragged = _ragged_columns(table, layout.fields.arrays)
     columns = _lazy_columns(table, layout, ragged) if stored else _load_columns(table, layout, kept)
     sizes = {name: column.sizes for name, column in ragged.items()}
@@ -150,14 +156,13 @@ def _settle_dates(
     Raises:
         DataError: The order cannot be inferred, and it affects the order of the steps.
     """
-    if table.roles.plan.series is None:
-        return layout
     said, notes = dict(planner.choice.said), []
-    for name, plan in layout.asides.items():
-        known = said.get(name, ColumnPlan())
-        if known.form or plan.kind != "date" or not is_doubtful_date(plan, planner.profiles[name]):
+    for name in layout.dates:
+        plan, known = layout.columns[name], said.get(name, ColumnPlan())
+        is_known = known.form == plan.form or (known.form or "")[:2] in ("%d", "%m")
+        if is_known or not is_doubtful_date(plan, planner.profiles[name]):
             continue
-        swapped = prefer_swapped(read_aside(table, layout, name))
+        swapped = prefer_swapped(dates_to_seconds(_read_whole(table, [name])[name], plan.form))
         words = [write_option("--read", name, word) for word in ("day", "month")]
         if swapped is None:
             text = planner.profiles[name].first["date"][1]
@@ -182,35 +187,21 @@ def _settle_dates(
     return again._replace(notes=(*again.notes, *notes))
 
 
-class SampleKeys(Sequence[str]):
-    """A sequence of sample names, backed by an Arrow string array."""
-
-    def __init__(self, strings: Any) -> None:
-        self._texts = strings
-
-    def __len__(self) -> int:
-        return len(self._texts)
-
-    def __getitem__(self, number: Any) -> Any:
-        selected = self._texts[number]
-        return selected.to_pylist() if isinstance(number, slice) else selected.as_py()
-
-
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:
-    """Return the sample names in the id column, which only predictions need. Collective."""
-    name = layout.key
-    if name is None or not table.roles.known:
+    """Return the ids as typed, unless they are not needed or are plain integers. Collective."""
+    name, are_integers = layout.key, layout.fields.number is not None
+    if name is None or not (table.roles.known or are_integers):
         return ()
     with together(table.context, "reading the names of samples"):
-        pieces = kept.get(name) or [
-            piece.batch.column(name) for piece in table.file.pieces([name], {})
-        ]
-        strings = [text for cells in pieces for text in spell(cells).to_pylist()]
-    return SampleKeys(
-        to_texts(
-            [text for part in gather_ranks(table.context, strings, list[str]) for text in part]
+        pieces = kept.get(name) or [batch[name] for _, batch in table.file.pieces([name], {})]
+        are_plain = are_integers and all(
+            not is_text(cells.type) or matches(cells.cast("string"), "^(0|-?[1-9][0-9]*)$").all()
+            for cells in pieces
         )
-    )
+    if all(gather_ranks(table.context, are_plain, bool)):
+        return ()
+    strings = [text for cells in pieces for text in spell(cells).to_pylist()]
+    return [text for part in gather_ranks(table.context, strings, list[str]) for text in part]
 
 
 def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
@@ -256,13 +247,6 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
         array: NDArray[Any] = part.read(columns(part.names, start, stop))[name]
         return array
 
-    def values(name: str) -> NDArray[Any]:
-        if name == "file":
-            return np.zeros(rows, np.int64)
-        if name in names or (name in layout.asides and roles.plan.series is not None):
-            return columns([name], 0, rows)[name]
-        return read_aside(table, layout, name)
-
     first = read(0, min(rows, SHOWN))
     candidates: tuple[str, ...] = ()
     if not fields.labels and fields.slots:
@@ -280,37 +264,51 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
         candidates=candidates,
         notes=(*table.file.notes, *layout.notes),
         column=column,
-        values=values,
+        values=_exact_values(table, layout, rows, columns),
         plan=structs.replace(roles.plan, columns=layout.columns, arrays={}, axes=(), labels=None),
     )
 
 
-def read_aside(table: Table, layout: TableLayout, name: str) -> NDArray[Any]:
-    """Read a whole column that is not a field, as numbers or category codes. Not collective.
+def _read_whole(table: Table, names: Sequence[str]) -> dict[str, Any]:
+    """Return all cells of some columns, as typed. Not collective."""
+    batches = [batch for _, batch in table.file.whole().pieces(names, {})]
+    return {n: arrow.chunked_array([b[n] for b in batches]).combine_chunks() for n in names}
 
-    Raises:
-        KeyError: There is no such column.
-    """
-    if name not in table.file.names:
-        raise KeyError(name)
-    pieces = [piece.batch.column(0) for piece in table.file.whole().pieces([name], {})]
-    if name in layout.asides:
-        encoder = table.encoder(name, layout)
-        return joined([encoder.encode(piece, partial(table.refuse, name)) for piece in pieces])
-    strings = arrow.chunked_array([spell(piece) for piece in pieces])
-    with suppress(arrow.ArrowInvalid):
-        return to_numpy(strings.cast(arrow.float64()).combine_chunks())
-    coded = strings.combine_chunks().dictionary_encode()
-    return to_numpy(coded.indices).astype(np.int64)
+
+def _exact_values(
+    table: Table, layout: TableLayout, rows: int, columns: Columns
+) -> Callable[[str], NDArray[Any]]:
+    """Return `Source.values`, which rereads the cells because features are rounded to float32."""
+    file, series = table.file, table.roles.plan.series or SeriesPlan()
+    width = 1 if isinstance(file, StoredTable) else max(1, CELLS // rows)
+    places = {name: place // width * width for place, name in enumerate(file.names)}
+    read = lru_cache(2)(lambda first: _read_whole(table, file.names[first : first + width]))
+
+    @lru_cache(8)
+    def values(name: str) -> NDArray[Any]:
+        if name == "file" and name not in places:
+            lengths = file.lengths or [rows]
+            return np.repeat(np.arange(len(lengths)), lengths)
+        if name in layout.arrays:
+            raise KeyError(name)
+        if name not in layout.dates:
+            cells, refuse = read(places[name])[name], partial(table.refuse, name)
+            return table.encoder(name, layout).exact(cells, refuse, is_key=name in series.by)
+        times = columns([name], 0, rows)[name]
+        is_named = name in series.order or table.roles.plan.column(name).kind == "date"
+        for row in np.flatnonzero(np.isnan(times) & is_named)[:1].tolist():
+            text = spell(read(places[name])[name][row : row + 1])[0].as_py()
+            raise not_a_time(file.whole().place(row), text, name, table.where)
+        return times
+
+    return values
 
 
 # --- columns in memory ---
 def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Columns:
     """Encode this rank's rows and gather all rows in memory on every rank. Collective."""
     encoded: dict[str, NDArray[Any]] = {}
-    names = layout.fields.names
-    if table.roles.plan.series is not None:  # also load the time and series columns
-        names += tuple(layout.asides)
+    names = (*layout.fields.names, *layout.dates)
     with together(table.context, "reading columns once more"):
         again = {name: table.encoder(name, layout) for name in names if name not in kept}
         for name in [name for name in kept if name in again or name not in names]:
@@ -330,7 +328,7 @@ def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged
     """Return a function that reads and encodes rows from the files on demand."""
     file = table.file
     assert isinstance(file, StoredTable)
-    needed = (*layout.fields.names, *layout.asides)
+    needed = (*layout.fields.names, *layout.dates)
     encoders = {name: table.encoder(name, layout) for name in needed}
     arrays = layout.arrays
 

@@ -37,7 +37,7 @@ class WantedColumn(NamedTuple):
     Attributes:
         name: Name in the file.
         gaps: Additional cell values that count as missing.
-        names_series: Whether it identifies or orders time series, which needs all of its values.
+        names_series: Whether it identifies or orders time series, which float32 would round.
     """
 
     name: str
@@ -49,8 +49,7 @@ class WantedColumn(NamedTuple):
     def profile(self) -> Profile:
         """Return empty statistics that keep as many distinct values as this column needs."""
         counted = self.is_label or self.said.kind in ("word", "class")
-        complete = self.is_label or self.names_series
-        return Profile(limit=MAX_CLASSES if complete else 1000, counted=counted)
+        return Profile(limit=MAX_CLASSES if self.is_label else 1000, counted=counted)
 
 
 class Scan(msgspec.Struct):

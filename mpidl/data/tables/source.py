@@ -33,6 +33,7 @@ class TableFile(ABC):
         notes: Assumptions made about the file, for the user.
         units: The unit of each column for which the file states one.
         total: Number of rows over all ranks, if known before reading.
+        lengths: Number of rows in each file; may be empty for a single file.
         separator: Column separator of a text file.
         lines: The user's choice of lines in a text file, which the reading plan stores.
     """
@@ -42,6 +43,7 @@ class TableFile(ABC):
     notes: tuple[str, ...] = ()
     units: Mapping[str, str]
     total: int | None = None
+    lengths: Sequence[int] = ()
     separator: str = ","
     lines: LinePlan | None = None
 
@@ -92,7 +94,7 @@ class RenamedTable(TableFile):
         self.units = {
             name: file.units[old] for name, old in self._origins.items() if old in file.units
         }
-        self.total = file.total
+        self.total, self.lengths = file.total, file.lengths
         self.separator = file.separator
         if file.named:
             self.notes += note_names(self._origins)

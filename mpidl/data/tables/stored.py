@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import copy
 from typing import Any
 
 import numpy as np
 import pyarrow as arrow
+import pyarrow.compute as compute
 from numpy.typing import NDArray
 
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
-from mpidl.data.tables.arrays import to_numpy
+from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
+from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.source import Piece, TableFile, note_names
 from mpidl.errors import DataError
 
 ROWS = 1 << 16  # in memory at a time
+# The frequency of pandas periods -> the NumPy unit in which they count from 1970
+_PERIODS = {"Y": "Y", "Q": "3M", "M": "M", "W": "W", "D": "D", "h": "h", "min": "m", "s": "s"}
 Share = tuple[int, int]  # rank and number of ranks
 
 
@@ -87,7 +92,7 @@ class RenamedColumns(StoredTable):
         )
         self.units = {n: file.units[old] for n, old in self._origins.items() if old in file.units}
         self.notes = (*file.notes, *note_names(self._origins))
-        self.total, self.share = file.total, file.share
+        self.total, self.share, self.lengths = file.total, file.share, file.lengths
 
     def place(self, row: int) -> str:
         return self._file.place(row)
@@ -97,9 +102,61 @@ class RenamedColumns(StoredTable):
         return [batch.rename_columns(list(names)) for batch in batches]
 
     def whole(self) -> TableFile:
-        whole = self._file.whole()
+        view, whole = copy(self), self._file.whole()
         assert isinstance(whole, StoredTable)
-        return RenamedColumns(whole, self.names)
+        view._file, view.share = whole, whole.share
+        return view
+
+
+class PlainColumns(RenamedColumns):
+    """A view of a `StoredTable` without the types of pandas. Durations in `numbers` are seconds."""
+
+    def __init__(self, file: StoredTable, numbers: Collection[str]) -> None:
+        super().__init__(file, file.names)
+        self._fields = {
+            field.name: field
+            for field in file.schema
+            if _pandas_type(field)
+            or (arrow.types.is_dictionary(field.type) and not is_text(field.type))
+            or (arrow.types.is_duration(field.type) and field.name in numbers)
+        }
+        for name, field in self._fields.items():
+            plain = arrow.field(name, _to_plain(arrow.nulls(0, field.type), field).type)
+            self.schema = self.schema.set(self.names.index(name), plain)
+
+    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
+        batches = self._file.read(names, start, stop)
+        for place, name in enumerate(names):
+            if field := self._fields.get(name):
+                batches = [b.set_column(place, name, _to_plain(b[name], field)) for b in batches]
+        return batches
+
+
+def _pandas_type(field: Any) -> str:
+    """Return the JSON parameters of a pandas period or interval, also without pandas, or ""."""
+    metadata = field.metadata or {}
+    if getattr(field.type, "extension_name", "").startswith("pandas."):
+        return str(field.type.__arrow_ext_serialize__())
+    is_pandas = metadata.get(b"ARROW:extension:name", b"").startswith(b"pandas.")
+    return str(metadata.get(b"ARROW:extension:metadata")) if is_pandas else ""
+
+
+def _to_plain(column: Any, field: Any) -> Any:
+    """Decode categories; convert intervals to strings, periods to times, durations to seconds."""
+    if arrow.types.is_dictionary(column.type):
+        return _to_plain(column.dictionary, field).take(column.indices)
+    column = getattr(column, "storage", column)
+    if arrow.types.is_duration(column.type):
+        return to_arrow(dates_to_seconds(column))
+    if arrow.types.is_struct(column.type):
+        cells = (cell.values() if cell else () for cell in column.to_pylist())
+        return to_texts([" to ".join(map(str, ends)) for ends in cells])
+    frequency = re.search(r'"freq": "\d*(\w+)', _pandas_type(field))
+    if frequency and (unit := _PERIODS.get(frequency[1])) and column.type == arrow.int64():
+        seconds = to_numpy(column).astype(f"datetime64[{unit}]").astype("datetime64[s]")
+        times = to_arrow(seconds.astype(np.int64)).cast(arrow.timestamp("s"))
+        return compute.if_else(column.is_valid(), times, arrow.nulls(1, times.type)[0])
+    return column
 
 
 def is_array(kind: Any) -> bool:

@@ -77,7 +77,7 @@ class UnitedTable(HeldTable):
         else:
             self._check_columns(tables)
         rows = [len(next(iter(table.values()))) for table in tables]
-        self._stops = list(accumulate(rows))
+        self.lengths, self._stops = rows, list(accumulate(rows))
         self.total = self._stops[-1]
         columns = {name: _join([table.get(name) for table in tables], rows) for name in self.names}
         self._table = arrow.table(columns)
@@ -165,9 +165,12 @@ def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> A
         return cells
     if not profile.cells or said.kind in _AS_TEXT or is_id(about.name, said):
         return _texts(cells)
+    if said.kind == "date" and "%" in (said.form or "") and profile.dates < profile.cells:
+        return _texts(cells)
     if profile.plain + profile.written == profile.cells and (plan := plan_numbers(about)):
         numbers = Encoder(plan, gaps, is_label=True).encode(cells, refuse).astype(np.float64)
-        return to_arrow(numbers)
+        is_exact = not profile.whole or profile.written or max(map(abs, profile.extent)) < 2**53
+        return to_arrow(numbers) if is_exact else _texts(cells)
     if profile.dates == profile.cells:
         seconds = Encoder(decide(about), gaps).encode(cells, refuse)
         stamps = to_arrow(np.nan_to_num(seconds * 1e6).astype(np.int64)).cast(arrow.timestamp("us"))

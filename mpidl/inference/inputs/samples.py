@@ -373,6 +373,9 @@ class _StoredSamples:
         kinds = {name: (field.shape, field.dtype) for name, field in fields.items()}
         self._key = find_key(kinds, names)
         self._reader.select([*names, self._key])
+        columns = (self._reader.manifest.plan or OPEN).columns.values()
+        form = next((column.form for column in columns if column.kind == "id"), None) or ""
+        self._digits = form.count("0") if self._key == "id" else 0
 
     def __len__(self) -> int:
         return len(self._reader)
@@ -382,7 +385,10 @@ class _StoredSamples:
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
         count = len(next(iter(arrays.values())))
-        return make_ids(np.arange(low, low + count), arrays, self._key)
+        columns = make_ids(np.arange(low, low + count), arrays, self._key)
+        if self._digits:  # the table had ids such as 00007
+            columns[KEY] = np.char.zfill(columns[KEY].astype(f"S{self._digits}"), self._digits)
+        return columns
 
     def close(self) -> None:
         self._reader.close()

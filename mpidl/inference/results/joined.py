@@ -22,7 +22,7 @@ from mpidl.data.tables.text.opening import WINDOWS
 from mpidl.data.tables.text.table import TextTable
 from mpidl.errors import DataError
 from mpidl.inference.inputs.ids import KEY, SAMPLE
-from mpidl.inference.results.output import write_result
+from mpidl.inference.results.output import FORMULA, NUMBER, write_result
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 
@@ -30,10 +30,6 @@ SEPARATORS = ",", ";", "\t"  # preserved in the output; other separators become 
 _MARK = next(mark for mark, encoding in MARKS.items() if encoding == "utf-8")
 _PREDICTED = "value", "label"  # the outputs whose columns get the suffix "predicted"
 _QUOTED = r"""["\r\n]|^\s|\s$"""
-# Spreadsheets evaluate cells that start with these characters as formulas ...
-_FORMULA = r"^[=+@\t-]"
-# ... except for numbers, dates and telephone numbers
-_NUMBER = r"(?i)^[+-]?([\d\s.,:/eE+-]*|inf|infinity|nan)%?$"
 _COMMA, _POINT = r"^[+-]?\d+,\d+$", r"^[+-]?\d+\.\d+$"
 
 
@@ -152,10 +148,11 @@ class PredictedRows:
         """Whether all predictions have been taken."""
         return self._done == len(self._numbers)
 
-    def take(self, start: int, stop: int) -> list[Any]:
+    def take(self, start: int, stop: int, mark: str = ".") -> list[Any]:
         """Return the cells of rows [start, stop) as one Arrow string array per column.
 
         Rows without a prediction, such as the first steps of a time series, get empty cells.
+        Numbers, but not class names, are written with the decimal mark `mark`.
         """
         low = self._done
         numbers = self._numbers[low : low + stop - start]
@@ -166,15 +163,15 @@ class PredictedRows:
         at, gap = to_arrow(places), arrow.nulls(1, arrow.int64())[0]
         at = compute.if_else(to_arrow(places < 0), gap, at)
         arrays = {name: array[low:high].reshape(count, -1) for name, array in self._arrays.items()}
-        cells = (_spell(arrays[c.array][:, c.element], c.words) for c in self._columns)
+        cells = (_spell(arrays[c.array][:, c.element], c.words, mark) for c in self._columns)
         return [compute.fill_null(column.take(at), one("")) for column in cells]
 
 
-def _spell(values: NDArray[Any], words: Sequence[str]) -> Any:
+def _spell(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
     """Format values as class names if `words` is given, else as shortest round-trip numbers."""
     if words:
         return to_texts(words).take(to_arrow(values.astype(np.int64)))
-    return to_arrow(values).cast(arrow.string())
+    return compute.replace_substring(to_arrow(values).cast(arrow.string()), ".", mark)
 
 
 class JoinedTable:
@@ -215,10 +212,8 @@ class JoinedTable:
         has_commas, start = None if separator != "," else False, 0
         for cells in self._rows():
             stop = start + len(cells[0])
-            predicted = rows.take(start, stop)
             has_commas = _have_commas(cells) if has_commas is None else has_commas
-            if has_commas:
-                predicted = [compute.replace_substring(column, ".", ",") for column in predicted]
+            predicted = rows.take(start, stop, "," if has_commas else ".")
             yield _lines([_cell(column, separator) for column in (*cells, *predicted)], separator)
             start = stop
         if not rows.is_done:
@@ -253,10 +248,10 @@ def _to_strings(column: Any) -> Any:
 
 def _cell(strings: Any, separator: str) -> Any:
     """Escape formulas, and quote the strings that need it (RFC 4180)."""
-    begins = compute.match_substring_regex(strings, _FORMULA)
+    begins = compute.match_substring_regex(strings, FORMULA)
     if to_numpy(begins).any():
         formula = compute.and_(
-            begins, compute.invert(compute.match_substring_regex(strings, _NUMBER))
+            begins, compute.invert(compute.match_substring_regex(strings, NUMBER))
         )
         safe = compute.binary_join_element_wise(one("'"), strings, one(""))
         strings = compute.if_else(formula, safe, strings)

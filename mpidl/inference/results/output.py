@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +28,11 @@ ROWS = 1 << 20  # rows per read
 IDS = ("last", "first", "none")
 _BEFORE = "0.1.0"  # version string of the releases that put the index and key columns first
 _FORMATS = dict.fromkeys("iub", "%d")  # floats use "%s", the shortest round-trip form
+# Spreadsheets evaluate cells that start with these characters as formulas ...
+_STARTS = "=+@\t\r-"
+FORMULA = f"^[{_STARTS}]"
+# ... except for numbers, dates and telephone numbers
+NUMBER = r"(?i)^[+-]?([\d\s.,:/eE+-]*|inf|infinity|nan)%?$"
 
 
 def check_target(path: Path) -> None:
@@ -212,9 +218,13 @@ def write_csv(file: IO[bytes], columns: Columns) -> None:
 
 
 def _quoted(strings: NDArray[Any]) -> NDArray[Any]:
-    """Quote byte strings as CSV cells, which may contain commas and newlines (RFC 4180)."""
+    """Quote byte strings as CSV cells (RFC 4180), and prefix formulas with an apostrophe."""
     words = np.char.replace(np.char.decode(strings, "utf-8", "backslashreplace"), '"', '""')
-    return np.char.add(np.char.add('"', words), '"')
+    starts = np.full(words.shape, '"', "U2")
+    for place in zip(*np.nonzero(np.isin(words.astype("U1"), list(_STARTS))), strict=True):
+        if not re.match(NUMBER, words[place]):
+            starts[place] = "\"'"
+    return np.char.add(np.char.add(starts, words), '"')
 
 
 Writer = Callable[[IO[bytes], Columns], None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from functools import cache
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,7 +11,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.tables.arrays import one, places_in, to_arrow, to_numpy
+from mpidl.data.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
 DAY = 86400.0
 CLEAR = 3.0  # ratio of unevenness that is evidence of a wrong day/month order
@@ -66,9 +66,25 @@ def _usual_step(times: NDArray[np.float64]) -> float:
     return float(np.median(steps)) if len(steps) else 0.0
 
 
-_MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
-_OTHER = {"mär": 3, "mrz": 3, "mai": 5, "okt": 10, "dez": 12}  # German
-_MONTH = rf"(?P<b>(?i:{'|'.join([*_MONTHS, *_OTHER])})[a-zä]*)\.?"
+# English, German, French and Spanish names, which may be cut to three or four letters
+_NAMES = (
+    "january januar janvier enero,february februar février febrero,march märz mrz mars marzo,"
+    "april avril abril,may mai mayo,june juni juin junio,july juli juillet julio,"
+    "august août agosto,september septembre septiembre,october oktober octobre octubre,"
+    "november novembre noviembre,december dezember décembre diciembre"
+)
+_MONTHS = {
+    name[:length]: month
+    for month, names in enumerate(_NAMES.split(","), 1)
+    for name in names.split()
+    for length in (3, 4, None)
+    if name[:length] != "jui"
+}
+_MONTH = rf"(?P<b>(?i:{'|'.join(_MONTHS)}))\.?"
+# Hours ahead of UTC
+_ZONES = {"Z": 0, "UTC": 0, "GMT": 0, "BST": 1, "CET": 1, "CEST": 2, "EET": 2, "EEST": 3, "JST": 9}
+_ZONES |= {"EST": -5, "EDT": -4, "CST": -6, "CDT": -5, "MST": -7, "MDT": -6, "PST": -8, "PDT": -7}
+_OFFSET = rf"(?P<z>{'|'.join(_ZONES)}|[+-]\d\d(?::?\d\d)?)"
 _DAY = r"(?P<d>\d{1,2})(?:st|nd|rd|th)?\.?"
 _YEAR = r"(?P<y>\d{4}|\d{2})"
 _WEEKDAY = r"(?:(?P<a>(?i:mon|tue|wed|thu|fri|sat|sun)[a-z]*)\.?,? )?"
@@ -76,7 +92,7 @@ _CLOCK = (
     r"(?P<H>\d{1,2}):(?P<M>\d{2})(?::(?P<S>\d{2}(?:[.,]\d+)?))?"
     r"(?: ?(?P<p>[AaPp])\.?[Mm]\.?)?"
 )
-_ZONE = r"(?: ?(?P<z>Z|UTC|GMT|[+-]\d{2}:?\d{2}))?"
+_ZONE = rf"(?: ?{_OFFSET})?"
 # Patterns of the date before the time of day; "e" and "f" are day and month, or month and day
 _DAYS = {
     "year first": r"(?P<y>\d{4})[-/.](?P<m>\d{1,2})(?:[-/.](?P<d>\d{1,2}))?",
@@ -93,11 +109,17 @@ _DAYS = {
 _PATTERNS = {
     "whole hour": r"^(?P<H>\d{1,2})\.(?P<M>00)\.(?P<S>00)$",  # 18.00.00 is no day of a month
     **{name: rf"^{day}(?:(?:T|:|,? +){_CLOCK}{_ZONE})?$" for name, day in _DAYS.items()},
-    "digits": rf"^{_DAYS['digits']}(?:[T ](?P<H>\d\d):?(?P<M>\d\d):?(?P<S>\d\d)?{_ZONE})?$",
+    "digits": rf"^{_DAYS['digits']}(?:[T :](?P<H>\d\d):?(?P<M>\d\d):?(?P<S>\d\d)?{_ZONE})?$",
     "clock": rf"^{_CLOCK}{_ZONE}$",
     "year behind": rf"^{_WEEKDAY}{_MONTH} +{_DAY} +{_CLOCK} (?P<y>\d{{4}})$",
 }
 _WORDS = {"w": "%V", "m": "%m", "d": "%d", "M": "%M", "S": "%S", "p": "%p", "z": "%z"}
+# The `strptime` directives, and %q for a quarter
+_DIRECTIVES = {code: rf"(?P<{code}>\d{{1,2}})" for code in "mdHM"}
+_DIRECTIVES |= {"Y": r"(?P<y>\d{4})", "y": r"(?P<y>\d\d)", "I": _DIRECTIVES["H"], "%": "%"}
+_DIRECTIVES |= {"S": r"(?P<S>\d{1,2}(?:[.,]\d+)?)", "j": r"(?P<j>\d{1,3})", "q": "(?P<q>[1-4])"}
+_DIRECTIVES |= {"b": _MONTH, "B": _MONTH, "a": r"\pL+", "A": r"\pL+", "V": r"(?P<w>\d{1,2})"}
+_DIRECTIVES |= {"z": _OFFSET, "Z": _OFFSET, "f": r"(?P<F>\d+)", "p": r"(?P<p>[AaPp])\.?[Mm]\.?"}
 
 
 def is_text(kind: Any) -> bool:
@@ -129,10 +151,10 @@ def find_dates(cells: Any) -> Dates:
         left = cells.take(to_arrow(rest))
         name = _pattern_of(left[0].as_py())
         if name is None:  # the first cell is not a date, but others may be
-            name = next((pattern for pattern in _PATTERNS if _matches(left, pattern).any()), None)
+            name = next((key for key in _PATTERNS if matches(left, _PATTERNS[key]).any()), None)
         if name is None:
             break
-        here = _matches(left, name)
+        here = matches(left, _PATTERNS[name]).copy()
         if name == "year last":
             parts = compute.extract_regex(left.filter(to_arrow(here)), _PATTERNS[name])
             first, second = _number(parts, "e", 0), _number(parts, "f", 0)
@@ -152,7 +174,10 @@ COUNTED = {
     SERIAL: (86400.0, 25569.0),
     "seconds since 1970-01-01": (1.0, 0.0),
     "milliseconds since 1970-01-01": (1e-3, 0.0),
+    "microseconds since 1970-01-01": (1e-6, 0.0),
 }
+# Formats of dates that are written as integers, by their number of digits
+STAMPS = {8: "%Y%m%d", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
 
 
 def form_of(cell: str, *, day_first: bool = False) -> str:
@@ -179,7 +204,8 @@ def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]
 
     Args:
         cells: An Arrow array of strings, numbers or temporal values.
-        form: A format from `form_of` or `COUNTED`. It decides whether 1/2/2024 is in January.
+        form: A `strptime` format, or a key of `COUNTED`. Cells in another common format are
+            converted too, with the same order of day and month.
     """
     if arrow.types.is_temporal(cells.type):
         return _typed_seconds(cells)
@@ -189,23 +215,48 @@ def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]
         return np.asarray((numbers - first) * seconds)
     if not is_text(cells.type):  # days as 20240131
         cells = cells.cast(arrow.int64(), safe=False)
-    cells = cells.cast(arrow.string())
-    times = np.full(len(cells), np.nan)
-    day_first = form is not None and "%d" in form and form.find("%d") < form.find("%m")
-    cells = compute.fill_null(cells, one(""))
-    for name, pattern in _PATTERNS.items():
-        places = np.flatnonzero(np.isnan(times) & _matches(cells, name))
-        if places.size:
-            parts = compute.extract_regex(cells.take(to_arrow(places)), pattern)
-            times[places] = _seconds(parts, day_first=day_first)
+    cells = compute.utf8_trim_whitespace(compute.fill_null(cells.cast(arrow.string()), one("")))
+    form = form or ""
+    patterns = [_translate(form)] if "%" in form else []
+    if not form.startswith("%y"):  # the common formats would take that year for a day or month
+        patterns += _PATTERNS.values()
+    times, rest = np.full(len(cells), np.nan), np.arange(len(cells))
+    for pattern in patterns:
+        parts = compute.extract_regex(cells, pattern)
+        if (here := to_numpy(parts.is_valid())).any():
+            day_first = 0 <= form.find("%d") < form.find("%m")
+            times[rest[here]] = _seconds(parts.drop_null(), day_first=day_first)
+            cells, rest = cells.filter(to_arrow(~here)), rest[~here]
+        if not len(rest):
+            break
     return times
+
+
+def fits(form: str, cells: Sequence[str]) -> bool:
+    """Return whether any of the cells is written in a `strptime` format."""
+    return bool(matches(to_texts(cells), _translate(form)).any())
+
+
+def _translate(form: str) -> str:
+    """Return the regex of a `strptime` format. Adjacent numbers must have their full width."""
+    pattern = ""
+    form = re.sub(r"Q[1-4]", "Q%q", form)  # `form_of` keeps the first cell's quarter
+    for match in re.finditer(r"%(.)|.", form):
+        part = _DIRECTIVES.get(match[1]) or re.escape(match[0]).replace("\\ ", r"\s+")
+        after, before = form[match.end() :], form[: match.start()]
+        if re.match("%[YymdHIMSj]", after) or re.search("%[YymdHIMSj]$", before):
+            part = part.replace("{1,", "{")
+        if match[1] == "S" and "%f" in form:
+            part = part.replace(r"(?:[.,]\d+)?", "")
+        pattern += part
+    return f"^{pattern}$"
 
 
 def _typed_seconds(cells: Any) -> NDArray[np.float64]:
     if arrow.types.is_time(cells.type):
-        cells = cells.cast(arrow.time64("us")).cast(arrow.int64())
+        cells = cells.cast(arrow.time64("us"), safe=False).cast(arrow.int64())
     elif arrow.types.is_duration(cells.type):
-        cells = cells.cast(arrow.duration("us")).cast(arrow.int64())
+        cells = cells.cast(arrow.duration("us"), safe=False).cast(arrow.int64())
     else:
         cells = cells.cast(arrow.timestamp("us"), safe=False).cast(arrow.int64())
     return np.asarray(to_numpy(cells.cast(arrow.float64(), safe=False)) / 1e6)
@@ -217,15 +268,20 @@ def _seconds(parts: Any, *, day_first: bool) -> NDArray[np.float64]:
     day, month = ("e", "f") if day_first else ("f", "e")
     months = _number(parts, month if "e" in names else "m", 1)
     if "b" in names:
-        months = _months(compute.struct_field(parts, "b"))
+        months = _look_up(parts, "b", lambda name: _MONTHS.get(name.lower(), 0)).astype(np.int64)
     if "q" in names:
         months = 3 * _number(parts, "q", 1) - 2
     days = _number(parts, day if "e" in names else "d", 1)
     years = _number(parts, "y", 1970)
     years = np.where(years < 69, 2000 + years, np.where(years < 100, 1900 + years, years))
-    bad = (months < 1) | (months > 12) | (days < 1) | (days > 31)
-    since = (years - 1970) * 12 + np.clip(months, 1, 12) - 1
-    stamps = since.astype("datetime64[M]").astype("datetime64[D]").astype(np.int64) + days - 1
+    days = _number(parts, "j", 1) if "j" in names else days
+    first = ((years - 1970) * 12 + months - 1).astype("datetime64[M]")
+    start, stop = (
+        (first + count).astype("datetime64[D]").astype(np.int64)
+        for count in (0, 12 if "j" in names else 1)
+    )
+    stamps = start + days - 1
+    bad = (months < 1) | (months > 12) | (days < 1) | (stamps >= stop)
     if "w" in names:  # the first week has the fourth of January
         fourth = (years - 1970).astype("datetime64[Y]").astype("datetime64[D]").astype(np.int64) + 3
         stamps = fourth - (fourth + 3) % 7 + 7 * (_number(parts, "w", 1) - 1) + days - 1
@@ -234,55 +290,39 @@ def _seconds(parts: Any, *, day_first: bool) -> NDArray[np.float64]:
         half = compute.utf8_lower(compute.struct_field(parts, "p"))
         morning, night = (to_numpy(compute.equal(half, one(letter))) for letter in "ap")
         hours = np.where(morning | night, hours % 12 + 12 * night, hours)
-    seconds = stamps * 86400.0 + hours * 3600 + _number(parts, "M", 0) * 60 + _real(parts, "S")
-    return np.where(bad, np.nan, seconds - _offsets(parts))
+    minutes, seconds = _number(parts, "M", 0), _number(parts, "S", 0, arrow.float64())
+    bad |= (minutes > 59) | (seconds >= 61) | ((hours > 24) & ("y" in names))
+    if "F" in names:
+        digits = to_numpy(compute.utf8_length(compute.struct_field(parts, "F")))
+        seconds = seconds + _number(parts, "F", 0, arrow.float64()) / 10.0**digits
+    ahead = _look_up(parts, "z", _ahead) if "z" in names else 0.0
+    return np.where(bad, np.nan, stamps * DAY + hours * 3600 + minutes * 60 + seconds - ahead)
 
 
-def _number(parts: Any, name: str, default: int) -> NDArray[np.int64]:
-    """Return a regex group as integers, with `default` if it is absent."""
+def _number(parts: Any, name: str, default: int, kind: Any = "int64") -> NDArray[Any]:
+    """Return a regex group as numbers of the Arrow type `kind`, with `default` if it is absent."""
     if name not in [field.name for field in parts.type]:
         return np.full(len(parts), default)
     strings = compute.struct_field(parts, name)
+    strings = compute.replace_substring(strings, ",", ".") if name == "S" else strings
     filled = compute.if_else(compute.equal(strings, one("")), one(str(default)), strings)
-    return to_numpy(filled.cast(arrow.int64()))
+    return to_numpy(filled.cast(kind))
 
 
-def _real(parts: Any, name: str) -> Any:
-    if name not in [field.name for field in parts.type]:
-        return 0.0
-    strings = compute.replace_substring(compute.struct_field(parts, name), ",", ".")
-    filled = compute.if_else(compute.equal(strings, one("")), one("0"), strings)
-    return to_numpy(filled.cast(arrow.float64()))
-
-
-def _months(names: Any) -> NDArray[np.int64]:
-    keys = [*_MONTHS, *_OTHER]
-    numbers = np.array([*range(1, 13), *_OTHER.values(), 0])
-    short = compute.utf8_slice_codeunits(compute.utf8_lower(names), 0, 3)
-    return np.asarray(numbers[places_in(short, keys)])
-
-
-def _offsets(parts: Any) -> Any:
-    """Return the UTC offsets in seconds."""
-    if "z" not in [field.name for field in parts.type]:
-        return 0.0
-    zones = compute.struct_field(parts, "z").dictionary_encode()
-    ahead = [_ahead(zone) for zone in zones.dictionary.to_pylist()]
-    return np.array([*ahead, 0.0])[to_numpy(zones.indices)]
+def _look_up(parts: Any, name: str, convert: Callable[[str], float]) -> NDArray[Any]:
+    """Convert each distinct string of a regex group once."""
+    coded = compute.struct_field(parts, name).dictionary_encode()
+    return np.array([*map(convert, coded.dictionary.to_pylist())])[to_numpy(coded.indices)]
 
 
 def _ahead(zone: str) -> float:
+    """Return a time zone's UTC offset in seconds."""
     digits = zone[1:].replace(":", "")
     if not digits.isdigit():
-        return 0.0
-    return (-1 if zone[0] == "-" else 1) * (int(digits[:2]) * 3600.0 + int(digits[2:]) * 60)
+        return 3600.0 * _ZONES.get(zone, 0)
+    return (-1 if zone[0] == "-" else 1) * (int(digits[:2]) * 3600.0 + int(digits[2:] or 0) * 60)
 
 
-@cache
 def _pattern_of(cell: str) -> str | None:
     """Return the name of the first of `_PATTERNS` that matches a string, or None."""
     return next((name for name, pattern in _PATTERNS.items() if re.match(pattern, cell)), None)
-
-
-def _matches(cells: Any, name: str) -> NDArray[np.bool_]:
-    return to_numpy(compute.match_substring_regex(cells, _PATTERNS[name])).copy()

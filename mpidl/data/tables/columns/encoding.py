@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,7 +29,7 @@ class Encoder(NamedTuple):
 
     Attributes:
         gaps: Additional cell values that count as missing.
-        is_label: Whether the column is a label, whose values are not rounded to float32.
+        is_label: Whether the column is a label or a time, which is not rounded to float32.
     """
 
     plan: ColumnPlan
@@ -50,6 +51,26 @@ class Encoder(NamedTuple):
         numbers = self._real(column, refuse)
         with np.errstate(over="ignore"):  # infinite ones are refused where the rest is checked
             return numbers if self.is_label else numbers.astype(np.float32, copy=False)
+
+    def exact(self, column: Any, refuse: Refuse, *, is_key: bool) -> NDArray[Any]:
+        """Encode a whole column as int64 or float64, such that different keys stay different.
+
+        Args:
+            is_key: Whether to compare the cells as typed, so that 007 differs from 7.
+        """
+        if self.plan.kind == "date":
+            return self.encode(column, refuse)
+        if not is_key and not self.plan.words:
+            with suppress(DataError, arrow.ArrowException):
+                numbers = self._real(column, refuse).astype(np.float64)
+                if not (np.abs(numbers) >= _EXACT).any():
+                    return numbers
+                return to_numpy(column.cast(arrow.int64()))
+        coded = spell(column).dictionary_encode()
+        codes = to_numpy(coded.indices).astype(np.int64)
+        if self.plan.words:  # numbered in alphabetical order, as the categories are
+            return np.asarray(to_numpy(compute.rank(coded.dictionary)).astype(np.int64)[codes] - 1)
+        return codes
 
     def _real(self, column: Any, refuse: Refuse) -> NDArray[Any]:
         """Return the cells as floats, with NaN for missing values."""
@@ -111,12 +132,15 @@ def spell(column: Any) -> Any:
     """Format cells as strings: integers without a decimal point, booleans as in Python."""
     if is_text(column.type):
         return compute.fill_null(plain_texts(column), one(""))
+    if arrow.types.is_integer(column.type):
+        return compute.fill_null(column.cast(arrow.string()), one(""))
+    cells = ["" if cell is None else cell for cell in column.to_pylist()]
     if arrow.types.is_floating(column.type):
-        strings = [
-            f"{cell:.0f}" if cell == round(cell) else f"{cell:g}" for cell in column.to_pylist()
+        kind = column.type.to_pandas_dtype()  # prints the shortest digits that identify a value
+        cells = [
+            cell if cell == "" else int(cell) if cell % 1 == 0 else kind(cell) for cell in cells
         ]
-        return to_texts(strings)
-    return to_texts([str(cell) for cell in column.to_pylist()])
+    return to_texts([str(cell) for cell in cells])
 
 
 BLOCK = 1 << 12  # rows whose features stay in the cache of a core

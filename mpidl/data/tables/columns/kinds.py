@@ -11,7 +11,7 @@ from mpidl.data.schema.missing import find_mark
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.tables.arrays import to_texts
-from mpidl.data.tables.columns.dates import SERIAL, form_of
+from mpidl.data.tables.columns.dates import SERIAL, STAMPS, fits, form_of
 from mpidl.data.tables.columns.profile import COMMA, POINT, TIMES, Profile, describe_numbers
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -158,10 +158,14 @@ def _are_codes(profile: Profile) -> bool:
 
 
 def _date_form(column: Column) -> str | None:
-    """Return the format of the first date, or None if dates are not strings."""
+    """Return the specified format if it fits, else that of the first date, or None."""
     profile, said = column.profile, column.said.form or ""
     text = profile.first.get("date", ("", ""))[1]
-    known = said.find("%d") < said.find("%m") if "%d" in said else "." in text
+    is_refuted = {"%m": profile.day_first, "%d": profile.month_first}.get(said[:2])
+    cells = [cell for _, cell in profile.first.values()]
+    if "%" in said and not is_refuted and (fits(said, cells) or not (text or column.said.why)):
+        return said
+    known = said[:2] == "%d" if said[:2] in ("%d", "%m") else "." in text
     counted = profile.day_first or profile.month_first
     day_first = profile.day_first > profile.month_first if counted else known
     return form_of(text, day_first=day_first) or None
@@ -178,10 +182,8 @@ def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
 def _numbers(column: Column) -> ColumnPlan:
     """Return the plan of a numeric column in any notation."""
     profile = column.profile
-    if profile.stamps and not column.named and column.said.kind is None and profile.plain:
-        return column.plan("date", "all numbers are days, as 20240131", form="%Y%m%d")
     if column.said.kind is None and not column.named and (form := _counted_form(column)):
-        return column.plan("date", f"by its name and its numbers it counts {form}", form=form)
+        return column.plan("date", f"its numbers are times ({form})", form=form)
     plan = plan_numbers(column)
     if plan is None:
         return _words(column)
@@ -208,13 +210,16 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
 
 
 def _counted_form(column: Column) -> str | None:
-    """Return the format of numbers that are timestamps (Excel days or Unix time), or None."""
+    """Return the format of numbers that are timestamps (20240131, Excel or Unix time), or None."""
     low, high = column.profile.extent
     declared = column.said.kind == "date"
+    stamp = STAMPS.get(len(f"{low:.0f}")) if column.profile.stamps and high < 10 * low else None
+    if stamp and (low < 1e8 or declared or is_clock(column.name) or _DATED.fullmatch(column.name)):
+        return stamp
     if 20_000 <= low <= high <= 80_000 and (declared or _DATED.fullmatch(column.name.strip())):
         return SERIAL
     if declared or is_clock(column.name):
-        for form, unit in (("seconds", 1), ("milliseconds", 1000)):
+        for form, unit in (("seconds", 1), ("milliseconds", 1e3), ("microseconds", 1e6)):
             if 3e8 * unit <= low <= high <= 4e9 * unit:  # 1979 to 2096
                 return f"{form} since 1970-01-01"
     return None

@@ -17,6 +17,7 @@ from mpidl.data.sources.source import Roles
 from mpidl.data.tables.columns.choice import ColumnRoles
 from mpidl.data.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.data.tables.columns.kinds import (
+    FEW,
     MOST,
     Column,
     DecimalMarks,
@@ -30,6 +31,8 @@ from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
+_CLASSES = re.compile(r"(?i)class|label|categor|cluster|code|species|(type|[ _-]id|^id)$")
+_TARGET = re.compile(r"(?i)y|targets?|column\d+")  # names that fit classes and measurements
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
@@ -38,8 +41,8 @@ class TableLayout(NamedTuple):
 
     Attributes:
         columns: The plan of each column, in file order.
-        key: A string column that identifies samples.
-        asides: Encoding plans of columns that are not fields but may order or identify series.
+        key: The column that identifies samples.
+        dates: The date columns, if the table holds time series.
         arrays: The list columns.
         notes: Notes for the user on decisions that are not obvious.
     """
@@ -47,7 +50,7 @@ class TableLayout(NamedTuple):
     columns: dict[str, ColumnPlan]
     fields: Fields
     key: str | None
-    asides: dict[str, ColumnPlan]
+    dates: tuple[str, ...]
     arrays: tuple[str, ...]
     notes: tuple[str, ...]
 
@@ -96,6 +99,8 @@ class Planner(NamedTuple):
             if name not in plans:
                 plans[name] = self._decide(name, arrays)
         plans = {name: plans[name] for name in self.names}
+        for name in self.roles.plan.series.order if self.roles.plan.series else ():
+            self._check_time(name, plans.get(name))
         features = self._features(plans, labels)
         scalars = [name for name in features if name not in arrays]
         for name in scalars:
@@ -124,9 +129,22 @@ class Planner(NamedTuple):
         profile = self.profiles[name]
         if name in self.choice.learned and not profile.cells and self.roles.missing:
             return structs.replace(said, kind=said.kind or "number", why="it has no values")
+        series = self.roles.plan.series
+        if series and name in series.order and profile.stamps and profile.plain == profile.cells:
+            said = structs.replace(said, kind=said.kind or "date")
         plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
+        if is_label and plan.kind == "class" and said.kind is None and self._is_measured(name):
+            why = f"it has {len(profile.values):,} different whole numbers"
+            plan = structs.replace(plan, kind="number", why=why)
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit)
+
+    def _is_measured(self, name: str) -> bool:
+        """Return whether a label has too many integers for classes, unless its name says so."""
+        count = len(self.profiles[name].values) * (self.profiles[name].plain > 0)
+        if self.roles.plan.series is None and (count <= MOST or _TARGET.fullmatch(name)):
+            return False
+        return count > FEW and not _CLASSES.search(name)
 
     def _features(
         self, columns: Mapping[str, ColumnPlan], labels: Mapping[str, ColumnPlan]
@@ -180,6 +198,11 @@ class Planner(NamedTuple):
                 remedy=remedy,
             )
 
+    def _check_time(self, name: str, plan: ColumnPlan | None) -> None:
+        """Reject a time column of strings, whose alphabetical order need not be that of time."""
+        if plan and plan.kind != "date" and name in self.profiles and self.profiles[name].words:
+            raise not_a_time(*self.profiles[name].first["word"], name, self.where)
+
     def _check_label(self, name: str, plan: ColumnPlan) -> None:
         """Reject missing labels, unless the label is continuous and missing values are allowed."""
         profile = self.profiles[name]
@@ -202,8 +225,11 @@ class Planner(NamedTuple):
             remedy = MessageText(
                 Phrase("shard", "shard"), " with ", Option("--missing", "mean"), f", {remedy}"
             )
-        elif self.roles.missing:
-            remedy += "; only continuous labels may be missing, and integers count as classes"
+        elif not plan.words:
+            number = write_option("--read", name, "number")
+            remedy += (
+                f"; if the integers are measurements, not classes, add {number} or --real-labels"
+            )
         what = f"{place} has no label{shown} in column {name!r}"
         raise DataError(what, file=self.where, column=name, remedy=remedy)
 
@@ -232,27 +258,10 @@ class Planner(NamedTuple):
             name: structs.replace(plan, role=used.get(name, "other"))
             for name, plan in columns.items()
         }
-        key = next(iter(ids), None) if number is None else None
-        notes = tuple(self._notes(planned))
-        return TableLayout(planned, fields, key, self._asides(planned, fields.names), arrays, notes)
-
-    def _asides(
-        self, columns: Mapping[str, ColumnPlan], taken: Sequence[str]
-    ) -> dict[str, ColumnPlan]:
-        """Return `TableLayout.asides`: the date columns and the named series columns."""
-        series = self.roles.plan.series
-        named = () if series is None else (*series.by, *series.order)
-        asides = {}
-        for name, profile in self.profiles.items():
-            plan = columns[name]
-            if name in taken or not (plan.kind == "date" or name in named):
-                continue
-            if plan.kind != "date" and profile.words:
-                plan = ColumnPlan("word", words=tuple(sorted(profile.strings)))
-            elif plan.kind != "date":
-                plan = ColumnPlan("number", form=plan.form)
-            asides[name] = plan
-        return asides
+        dates = [name for name in self.profiles if columns[name].kind == "date"]
+        dates = [] if self.roles.plan.series is None else dates
+        key, notes = next(iter(ids), None), tuple(self._notes(planned))
+        return TableLayout(planned, fields, key, tuple(dates), arrays, notes)
 
     def _real(self, columns: Mapping[str, ColumnPlan], labels: Sequence[str]) -> Any:
         """Return the dtype of continuous labels, or None for class labels."""
@@ -299,10 +308,25 @@ class Planner(NamedTuple):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
             count = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
             return f"{count}, one-hot encoded{more}"
-        amounts = plan.role == "label" and plan.kind == "number" and known.kind is None
+        is_guess = plan.role == "label" and known.kind is None
+        most = FEW if self.roles.plan.series is None else 2
+        if is_guess and plan.kind == "class" and not plan.words and len(profile.values) > most:
+            return f"{len(profile.values):,} classes; if these are measurements, add --real-labels"
+        amounts = is_guess and plan.kind == "number"
         if amounts and profile.whole and profile.plain:
             return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
         return _numbers_note(plan, profile, told=known.kind is not None)
+
+
+def not_a_time(place: str, text: str, name: str, where: str) -> DataError:
+    """Return the error for a cell of a time column that cannot be parsed."""
+    example = write_option("--time-format", name, "%d.%m.%Y %H:%M")
+    return DataError(
+        f"{place} has {text[:40]!r} in column {name!r}, which is not a valid date or time",
+        file=where,
+        column=name,
+        remedy=f"correct that cell, or specify the column's format, as in {example}",
+    )
 
 
 def _numbers_note(plan: ColumnPlan, profile: Profile, *, told: bool) -> str:

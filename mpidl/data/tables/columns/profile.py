@@ -388,11 +388,15 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
 
 
 def are_stamps(numbers: NDArray[Any], low: float, high: float) -> bool:
-    """Return whether all integers are plausible dates like 20240131."""
-    if low < 19000101 or high > 21001231:
+    """Return whether all integers are plausible dates like 20240131, or times like 2024013123."""
+    scale = next(
+        (n for n in (1, 100, 10**4, 10**6) if 19000101 * n <= low <= high < 21010000 * n), 0
+    )
+    if not scale:
         return False
-    months, days = numbers // 100 % 100, numbers % 100
-    return bool(((months >= 1) & (months <= 12) & (days >= 1) & (days <= 31)).all())
+    days, hours = np.divmod(numbers.astype(np.int64) * 100 // scale, 100)
+    months, days = days // 100 % 100, days % 100
+    return bool(((months >= 1) & (months <= 12) & (days >= 1) & (days <= 31) & (hours <= 24)).all())
 
 
 def plain_texts(column: Any) -> Any:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import accumulate, islice
+from itertools import accumulate, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -292,6 +292,11 @@ class TextTable(TableFile):
     @cached_property
     def total(self) -> int:  # type: ignore[override]
         return sum(slot.block.rows for slot in self.every)
+
+    @cached_property
+    def lengths(self) -> list[int]:  # type: ignore[override]
+        files = groupby(self.every, lambda slot: id(slot.part))
+        return [sum(slot.block.rows for slot in slots) for _, slots in files]
 
     def pieces(
         self, names: Sequence[str], types: Mapping[str, Any] | None = None
