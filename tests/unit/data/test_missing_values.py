@@ -199,3 +199,12 @@ def test_a_number_far_from_all_others_is_noted(tmp_path: Path, context: Context)
     source, options = open_source([tmp_path / "a.npz"]), WriteOptions(1)
     write_dataset(source, tmp_path / "set", options, context, lambda count: None, note=notes.append)
     assert any("'x' has -999" in note and "--missing-value x=-999" in note for note in notes)
+
+
+@pytest.mark.full
+def test_each_column_of_a_wide_table_has_its_mean(tmp_path: Path, shard: Shard) -> None:
+    columns = np.arange(4100)
+    rows = ([f"g{n}" for n in columns], columns + 0.25, columns + 0.75, ["", *(columns[1:] + 0.5)])
+    (tmp_path / "a.csv").write_text("".join(",".join(map(str, row)) + "\n" for row in rows))
+    manifest = load_manifest(shard(tmp_path / "a.csv", tmp_path / "set"))
+    assert manifest.fields["features"].missing == tuple(columns + 0.5) and manifest.version == 5

@@ -158,7 +158,7 @@ def _are_codes(profile: Profile) -> bool:
 
 
 def _date_form(column: Column) -> str | None:
-    """Return the specified format if it fits, else that of the first date, or None."""
+    """Return the specified format if it fits, else the first date's format, or None."""
     profile, said = column.profile, column.said.form or ""
     text = profile.first.get("date", ("", ""))[1]
     is_refuted = {"%m": profile.day_first, "%d": profile.month_first}.get(said[:2])

@@ -134,7 +134,7 @@ class Planner(NamedTuple):
             said = structs.replace(said, kind=said.kind or "date")
         plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
         if is_label and plan.kind == "class" and said.kind is None and self._is_measured(name):
-            why = f"it has {len(profile.values):,} different whole numbers"
+            why = f"it has {len(profile.values):,} different integers"
             plan = structs.replace(plan, kind="number", why=why)
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit)

@@ -277,6 +277,8 @@ def test_steps_are_sorted_by_the_coordinate_of_time(tmp_path: Path) -> None:
         ("days since 1582-10-15", "standard", -12219292800 + 2 * 86400),
         ("days since 0000-00-00", "standard", -62167219200 + 2 * 86400),
         ("Weeks since 1970-01-01  24:00", "none", 15 * 86400),
+        ("hours since 1970-01-01 06", "", 8 * 3600),
+        ("nanoseconds since 1970-01-01 00:00:01", "", 1 + 2e-9),
         ("msecs since 1970-01-01", "", 0.002),
         ("parsecs since 1970-01-01", "", 2),
         ("K", "", 2),

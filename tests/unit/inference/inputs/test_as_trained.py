@@ -242,3 +242,13 @@ def test_the_column_order_is_that_of_the_training_release(run, release, argument
     unpack(release, Path())
     run("predict", *arguments, "--out", "out.csv")
     assert Path("out.csv").read_text().startswith(header)
+
+
+def test_ids_keep_their_leading_zeros_in_tables_and_datasets(run):
+    ids = [f"{row:05}" for row in ROWS]
+    write_table(id=ids, x=ROWS / 7, y=ROWS % 2)
+    train(run, "a.csv")
+    for data in ("a.csv", "data"):
+        predict(run, data)
+        with np.load("out.npz") as archive:
+            assert archive["key"].astype(str).tolist() == ids

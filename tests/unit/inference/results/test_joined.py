@@ -66,6 +66,12 @@ def test_texts_are_no_formulas_of_spreadsheets(tmp_path: Path) -> None:
     assert [row[2] for row in rows] == ["'=a", "b"] * 4
 
 
+def test_decimal_commas_do_not_change_class_names(tmp_path: Path) -> None:
+    model = spec("kind", classes=("E. coli", "1.5"))
+    text = join(tmp_path, {"a.csv": b"x;t\n1,5;2\n2,5;3\n"}, model, label=np.arange(2)).decode()
+    assert text.splitlines()[1:] == ["1,5;2;E. coli", "2,5;3;1.5"]
+
+
 def test_a_table_of_excel_stays_one(tmp_path: Path) -> None:
     """With its separator, decimal commas, and a mark by which Excel knows UTF-8."""
     table = "Ort;T °C\nKöln;1,5\nBonn;2,25\n".encode("cp1252")

@@ -153,7 +153,16 @@ def test_tables_hold_large_numbers_and_any_key(rows: list[tuple[int, str]]) -> N
     text = io.StringIO(file.getvalue().decode(), newline="")
     header, *found = list(csv.reader(text))
     assert header == ["sample", "key", "p_0", "p_1"]
-    assert found == [[str(number), key, "0.0", "0.0"] for number, key in rows]
+    for cells, (number, key) in zip(found, rows, strict=True):
+        assert cells[0] == str(number) and cells[2:] == ["0.0", "0.0"]
+        assert cells[1] == key or (cells[1] == f"'{key}" and key[0] in "=+-@\t\r")
+
+
+def test_keys_and_classes_are_not_formulas() -> None:
+    buffer = io.BytesIO()
+    write_csv(buffer, {"key": np.array([b"=high", b"-ve", b"@a", b"-5", b"007", b""])})
+    cells = [row[0] for row in csv.reader(buffer.getvalue().decode().splitlines()[1:])]
+    assert cells == ["'=high", "'-ve", "'@a", "-5", "007", ""]
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
