@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from random import Random
+from statistics import fmean, pstdev
 
 from tests.roundtrip.truth import Column, Truth, weighted
 from tests.unit.data.formats.test_workbook import write_workbook
@@ -27,8 +28,8 @@ TIMES = (
     (2, ("%Y%m%d", ":%H%M")),
 )
 ENCODINGS = ((65, "utf-8"), (12, "utf-8-sig"), (15, "cp1252"), (8, "utf-16"))
-ABOVE = ((70, ""), (12, "comments"), (8, "title"), (4, "metadata"), (6, "units"))
-BELOW = ((90, ""), (4, "empty"), (2, "comment"), (2, "total"), (2, "source"))
+ABOVE = ((68, ""), (2, "logger"), (12, "comments"), (8, "title"), (4, "metadata"), (6, "units"))
+BELOW = ((90, ""), (4, "empty"), (2, "comment"), (2, "total"), (1, "summary"), (2, "source"))
 
 
 @dataclass
@@ -38,6 +39,7 @@ class Dialect:
     Attributes:
         mark: The decimal mark.
         group: The thousands separator, or "".
+        unit: The template of the cells of the first numeric column, such as "{} %".
         gap: The spelling of a missing value.
         options: The true command-line arguments, by the text that names them in an error.
     """
@@ -46,6 +48,7 @@ class Dialect:
     mark: str = "."
     group: str = ""
     exponent: str = ""
+    unit: str = "{}"
     trimmed: bool = False
     gap: str = ""
     time: str = ""
@@ -73,6 +76,8 @@ def draw_dialect(rng: Random, truth: Truth) -> Dialect:
         dialect.group = rng.choice("..\u00a0" if dialect.mark == "," else ",,,'")
     elif dialect.layout != "workbook" and rng.random() < 0.08:
         dialect.exponent = rng.choice("eeED" if dialect.is_spaced else "eE")
+    if not (dialect.is_spaced or dialect.exponent) and rng.random() < 0.05:
+        dialect.unit = rng.choice(("{}%", "${}", "{} km"))
     dialect.trimmed = rng.random() < 0.4 and dialect.layout not in ("right", "left")
     dialect.gap = weighted(rng, (50, ""), (25, "NA"), (15, "NaN"), (4, "#N/A"), (3, "-9999"))
     numbers = [value for column in truth.of_kind("real", "count") for value in column.values]
@@ -103,6 +108,8 @@ def _adapt_names(truth: Truth, dialect: Dialect) -> None:
             column.name = column.name.replace(" ", "_")
         if dialect.encoding == "cp1251":
             column.name = column.name.encode("ascii", "ignore").decode()
+        if column.kind == "word" and dialect.is_spaced:
+            column.values = [v and v.replace("\n", " ") for v in column.values]
         if column.kind == "word" and dialect.encoding == "cp1251":
             column.values = [
                 v and v.encode("cp1251", "ignore").decode("cp1251") for v in column.values
@@ -130,25 +137,29 @@ def spell(value, column: Column, dialect: Dialect):
 def write_table(rng: Random, truth: Truth, dialect: Dialect, folder: Path) -> Path:
     """Write the file, and fill in `dialect.options`."""
     cells = [[spell(value, column, dialect) for value in column.values] for column in truth.columns]
-    rows = [list(row) for row in zip(*cells, strict=True)]
     numeric = [column.kind in ("real", "count") for column in truth.columns]
-    if dialect.above == "units" and sum(numeric) > 1 and not dialect.is_spaced:
+    if dialect.layout != "workbook":
+        first = numeric.index(True)
+        cells[first] = [c if c == dialect.gap else dialect.unit.format(c) for c in cells[first]]
+    rows = [list(row) for row in zip(*cells, strict=True)]
+    if dialect.is_spaced and dialect.above in ("units", "logger"):
+        dialect.above = ""
+    if dialect.above == "units":
         rows.insert(0, [rng.choice(("[m]", "[kg]", "[%]")) if known else "" for known in numeric])
+    if dialect.above == "logger":  # as in TOA5 files
+        rows[:0] = [[word if known else "" for known in numeric] for word in ("mV", "Avg")]
     if dialect.header:
         rows.insert(0, [column.name for column in truth.columns])
     above, below = _surroundings(rng, dialect)
-    if dialect.below == "total" and not numeric[0] and not dialect.is_spaced:
-        sums = [
-            spell(round(sum(filter(None, column.values)), column.decimals), column, dialect)
-            if known
-            else ""
-            for column, known in zip(truth.columns, numeric, strict=True)
-        ]
-        below = [["Total", *sums[1:]]]
-    dialect.options = _true_options(truth, dialect, len(above), sum(map(bool, below)))
+    if not numeric[0] and not dialect.is_spaced:
+        below += _summaries(truth, dialect)
+    footer = len(below) if any(below) else 0
+    dialect.options = _true_options(truth, dialect, len(above), footer)
     if dialect.layout == "workbook":
         sheets = [[*above, *rows, *below], [["Notes"], ["measured in spring"]]]
-        return write_workbook(folder / "table.xlsx", sheets[: rng.randint(1, 2)])
+        sheets = weighted(rng, (6, sheets[:1]), (3, sheets), (1, sheets[::-1]))
+        dialect.options["--sheet"] = ["--sheet", "S2" if sheets[0][0] == ["Notes"] else "S1"]
+        return write_workbook(folder / "table.xlsx", sheets)
     quoting = weighted(rng, (85, csv.QUOTE_MINIMAL), (15, csv.QUOTE_ALL))
     lines = _join(rows, dialect, quoting)
     lines = [*_join_notes(above, dialect), *lines, *_join_notes(below, dialect)]
@@ -161,6 +172,21 @@ def write_table(rng: Random, truth: Truth, dialect: Dialect, folder: Path) -> Pa
     return path
 
 
+def _summaries(truth: Truth, dialect: Dialect) -> list[list[str]]:
+    """Return rows of totals or statistics, whose first cell is their name."""
+    functions = {"total": {"Total": sum}, "summary": {"Mean": fmean, "SD": pstdev}}
+    rows = []
+    for name, function in functions.get(dialect.below, {}).items():
+        rows.append([name])
+        for column in truth.columns[1:]:
+            cell = ""
+            if column.kind in ("real", "count"):
+                number = function([value for value in column.values if value is not None])
+                cell = spell(round(number, column.decimals), column, dialect)
+            rows[-1].append(cell)
+    return rows
+
+
 def _surroundings(rng: Random, dialect: Dialect) -> tuple[list[list[str]], list[list[str]]]:
     """Return the lines above and below the table, as cells."""
     comments = [
@@ -168,6 +194,7 @@ def _surroundings(rng: Random, dialect: Dialect) -> tuple[list[list[str]], list[
     ]
     above = {
         "comments": comments,
+        "logger": [["TOA5", "Station", "CR1000", "6843", "Std.32", "CPU:met.CR1", "51", "Hourly"]],
         "title": [["Measurements of the spring campaign"], []][: rng.randint(1, 2)],
         "metadata": [["Station:", "Alpha"], ["Latitude:", f"47{dialect.mark}25"], []],
     }
@@ -194,7 +221,7 @@ def _join(rows: list[list[str]], dialect: Dialect, quoting: int = csv.QUOTE_MINI
         parts = text.split('"')
         parts[::2] = [part.replace(",", ", ") for part in parts[::2]]
         text = '"'.join(parts)
-    return text.splitlines()
+    return text.split("\r\n")[:-1]
 
 
 def _true_options(truth: Truth, dialect: Dialect, above: int, below: int) -> dict[str, list[str]]:
@@ -204,8 +231,13 @@ def _true_options(truth: Truth, dialect: Dialect, above: int, below: int) -> dic
         "--no-header": ["--header" if dialect.header else "--no-header"],
         "--skip-rows": ["--skip-rows", str(above)],
         "--skip-footer": ["--skip-footer", str(below)],
-        "--sheet": ["--sheet", "S1"],
+        "--header-row": ["--header-row", str(above + 1)],
     }
+    if not dialect.header:
+        del options["--header-row"]
+    if extra := {"logger": 2, "units": 1}.get(dialect.above):
+        options["--skip-rows"] = options["--header-row"]
+        options["--header-row"] += ["--skip-rows", str(above + 1 + extra)]
     if dialect.layout != "workbook":
         options["--separator"] = ["--separator", SEPARATORS.get(dialect.layout, "space")]
     if dialect.encoding.startswith("cp"):

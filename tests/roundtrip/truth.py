@@ -20,6 +20,8 @@ VOCABULARIES = {
     "code": ("J45.0", "E11.9", "I10"),
     "remark": ("dry, warm", "wet; cold", 'the "usual"', "calm"),
     "analyte": ("Total nitrogen", "Nitrate", "Total phosphorus"),
+    "note": ("ok", "seen twice,\nchecked", "late"),
+    "period": ("1M", "3M", "1Y"),
     "region": ("Москва", "Казань", "Пермь"),
 }
 # (weight, choices): the sizes surround the 100 and 1,000 lines that are sampled

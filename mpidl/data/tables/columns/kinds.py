@@ -181,7 +181,6 @@ def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
 # --- numbers ---
 def _numbers(column: Column) -> ColumnPlan:
     """Return the plan of a numeric column in any notation."""
-    profile = column.profile
     if column.said.kind is None and not column.named and (form := _counted_form(column)):
         return column.plan("date", f"its numbers are times ({form})", form=form)
     plan = plan_numbers(column)

@@ -63,7 +63,7 @@ def test_labels_without_a_name_have_no_past(tmp_path: Path, kind: str) -> None:
     cut = cut_series(source, Windows(2, ahead=1), "a", labels=labels)
     shape = source.read(0, 1)["features"].shape[1:]
     assert cut.read(0, 1)["features"].shape == (1, 2, *shape)
-    assert "past" in cut.notes[-1] and "label" in cut.notes[-1]
+    assert any("past" in note and "label" in note for note in cut.notes)
 
 
 def test_missing_values_take_the_mean_of_their_column(tmp_path: Path, context: Context) -> None:
