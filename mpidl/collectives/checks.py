@@ -219,7 +219,7 @@ def overflow(
         everywhere: Whether all ranks hold the same result. If False, the ranks communicate to find
             out whether any result overflowed.
     """
-    if value.dtype != FLOAT16 or op in ("min", "max"):
+    if value.dtype != FLOAT16 or op in ("min", "max") or not group.checks_overflow:
         yield
         return
     peak = float(np.abs(value).max()) if value.size else 0.0

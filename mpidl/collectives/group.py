@@ -116,6 +116,7 @@ class Group(Activity):
         route: Transport for device arrays, or None until the first device collective.
         mixed: Whether only some of the ranks use a GPU.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
+        checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
     """
@@ -128,6 +129,7 @@ class Group(Activity):
         self._aware: bool | None = None
         self._is_queued = False  # whether device collectives return before they are complete
         self.guard = GUARD.value
+        self.checks_overflow = True
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpidl.collectives import checks
 from mpidl.comm.transport import array_module, is_device
+from mpidl.distributed import devices
 from mpidl.errors import CollectiveError
 
 CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
@@ -29,7 +30,8 @@ class Taken:
         writable: Whether the operation modifies the array in place.
 
     Attributes:
-        view: NumPy or CuPy view of the caller's memory.
+        view: NumPy or CuPy view of the caller's memory, or of its pinned host copy if the array is
+            an accelerator tensor that CuPy cannot read.
         flat: The elements as a 1-D array in C order. This is a copy if the array is non-contiguous
             or unaligned, so call `store` after modifying it.
 
@@ -37,10 +39,16 @@ class Taken:
         CollectiveError: The array cannot be sent, or cannot be modified in place.
     """
 
-    __slots__ = ("_copied", "flat", "view")
+    __slots__ = ("_copied", "_staged", "flat", "view")
 
     def __init__(self, given: Any, what: str, name: str = "", *, writable: bool = True) -> None:
-        self.view = given if type(given) is np.ndarray else as_array(given)
+        self._staged: devices.StagedTensor | None = None
+        if type(given) is not np.ndarray:
+            if devices.is_on_accelerator(given) and not devices.is_read_by_cupy(given):
+                self._staged = devices.StagedTensor(given)
+                given = self._staged.host
+            given = as_array(given)
+        self.view = given
         flags = getattr(self.view, "flags", None)
         plain = flags is None or (flags.c_contiguous and getattr(flags, "aligned", True))
         self._copied = not plain
@@ -58,10 +66,15 @@ class Taken:
         """Copy `flat` back into the caller's array, if it is a copy."""
         if self._copied:
             self.view[...] = self.flat.reshape(self.view.shape)
+        if self._staged is not None:
+            self._staged.store()
 
 
 def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
     """Wrap an array for a collective that only copies data, and so also accepts booleans."""
+    if devices.is_on_accelerator(given):
+        torch = sys.modules["torch"]
+        return Taken(given.view(torch.uint8) if given.dtype == torch.bool else given, what, name)
     array = as_array(given)
     is_bool = getattr(array, "dtype", None) == np.bool_ and not isinstance(array, np.generic)
     return Taken(array.view(np.uint8) if is_bool else array, what, name)

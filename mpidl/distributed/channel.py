@@ -4,6 +4,9 @@ Handing an operation to another thread costs more than reducing a small array. Q
 are therefore fused into one message, as in Horovod (Sergeev and Del Balso, 2018). All ranks must
 fuse the same number of all-reduces. Each rank counts the compatible all-reduces at the front of its
 queue, and the smallest count of any rank is used.
+
+Operations that use NCCL bypass the thread, because NCCL deadlocks if two threads enqueue their
+calls in an order that differs among ranks. The caller enqueues them on a side stream instead.
 """
 
 from __future__ import annotations
@@ -24,8 +27,9 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
-from mpidl.comm.transport import ThreadDevice
+from mpidl.comm.transport import SideStream, ThreadDevice, follow
 from mpidl.distributed.arrays import Taken
+from mpidl.distributed.devices import stream_of
 from mpidl.errors import CollectiveError, MpidlError, wrap
 from mpidl.log import logger
 
@@ -120,6 +124,30 @@ class Handle:
         return self._result
 
 
+class StreamHandle(Handle):
+    """An operation that is enqueued on a side stream.
+
+    `wait` makes the current stream wait for the operation, and does not block the host.
+    """
+
+    __slots__ = ("_event", "_like")
+
+    def __init__(self, channel: Channel, operation: Operation, like: Any) -> None:
+        super().__init__(channel, operation)
+        self._like = like
+        self._event: Any = None
+
+    def done(self) -> bool:
+        """Return whether the GPU has completed the operation."""
+        return bool(self._event.done)
+
+    def wait(self) -> Any:
+        """Order the current stream after the operation; return its result, or raise its error."""
+        with stream_of(self._like):
+            follow(self._event)
+        return super().wait()
+
+
 class Channel:
     """Runs the asynchronous operations of a group in submission order.
 
@@ -140,6 +168,8 @@ class Channel:
         self._queue: queue.SimpleQueue[Handle | None] = queue.SimpleQueue()
         self._finished = threading.Condition()
         self._fusion_buffer: NDArray[np.uint8] | None = None
+        self._side_stream: SideStream | None = None
+        self._enqueued: deque[StreamHandle] = deque()  # keeps the arrays of the GPU's work alive
         self._thread: threading.Thread | None = None
         if thread:
             self._thread = threading.Thread(
@@ -157,6 +187,30 @@ class Channel:
             self._run_alone(handle)
         return handle
 
+    def enqueue(self, operation: Operation, group: Group, like: Any) -> Handle:
+        """Enqueue an NCCL operation on the side stream, after the current stream's pending work.
+
+        Args:
+            group: Group of the synchronous operations, whose communicator orders all NCCL calls.
+            like: The caller's array, whose framework defines the current stream.
+        """
+        side = self._side_stream = self._side_stream or SideStream()
+        while self._enqueued and self._enqueued[0].done():
+            self._enqueued.popleft()
+        handle, failure = StreamHandle(self, operation, like), None
+
+        def run() -> None:
+            handle._result = operation(group)
+
+        try:
+            side.run(run)
+        except Exception as error:
+            failure = error
+        handle._event = side.mark()
+        self._enqueued.append(handle)
+        self._finish([handle], failure)
+        return handle
+
     def wait(self, handle: Handle) -> None:
         """Wait until the operation of `handle` has completed."""
         with self._finished:
@@ -171,6 +225,8 @@ class Channel:
 
     def close(self) -> None:
         """End the thread after the operations that are queued."""
+        while self._enqueued:
+            self._enqueued.popleft()._event.synchronize()
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import operator
+import sys
 import threading
 import zlib
 from collections.abc import Iterable, Sequence
@@ -12,9 +13,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpidl.collectives import Group, checks, watchdog
+from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.comm import context as ranks
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
+from mpidl.distributed import devices
+from mpidl.distributed.arrays import as_array
 from mpidl.distributed.channel import Channel, Handle, Operation
 from mpidl.errors import CollectiveError
 
@@ -41,12 +45,30 @@ def _handle(handle: Any) -> Handle:
     return handle
 
 
-def launch(operation: Operation, group: ProcessGroup, async_op: bool) -> Any:
+def launch(operation: Operation, group: ProcessGroup, async_op: bool, like: Any = None) -> Any:
     """Run `operation` on `group`, or enqueue it and return a `Handle` if `async_op` is true.
 
     If MPI lacks THREAD_MULTIPLE, the operation completes before the handle is returned.
+
+    Args:
+        like: An array of the operation, as the caller passed it. It determines the stream, and
+            whether the operation uses NCCL.
     """
-    return group.async_channel().submit(operation) if async_op else operation(group.group())
+    if like is None or type(like) is np.ndarray:
+        return group.async_channel().submit(operation) if async_op else operation(group.group())
+    with devices.stream_of(like):
+        if async_op and uses_nccl(like, group.group()):
+            return group.async_channel().enqueue(operation, group.group(), like)
+        return launch(operation, group, async_op)
+
+
+def uses_nccl(array: Any, group: Group) -> bool:
+    """Return whether collectives on `array` use NCCL. The first call on a GPU is collective."""
+    if devices.is_on_accelerator(array):
+        if not devices.is_read_by_cupy(array):
+            return False
+        array = as_array(array.new_empty(1, dtype=sys.modules["torch"].uint8))
+    return group.size > 1 and goes_by_nccl(array, group)
 
 
 GROUP_TAGS = 32767  # the tag range that every MPI library supports
@@ -288,14 +310,11 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
     return group
 
 
-def group_of_members(members: Sequence[int], name: str) -> ProcessGroup:
-    """Create a group like `new_group`, except that only the members need to call this function."""
+def communicator_of_members(members: Sequence[int], name: str) -> Any:
+    """Return a new communicator of some world ranks, in the given order. Collective among them."""
     everyone = world().group().comm
     chosen = everyone.Get_group().Incl(members)
-    comm = everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)
-    group = ProcessGroup(comm, members, name, threads=_started().threads_allowed)
-    comm.Free()
-    return group
+    return everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)
 
 
 def _ranks(members: Any, size: int) -> list[int]:

@@ -15,11 +15,13 @@ from mpidl.comm.transport import array_module
 from mpidl.compat import with_former_arguments
 from mpidl.distributed.arrays import Taken, taken_for_copy
 from mpidl.distributed.channel import Reduction, checksum
+from mpidl.distributed.devices import on_caller_stream
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
 from mpidl.errors import CollectiveError
 
 
+@on_caller_stream
 def all_reduce(
     array: Any,
     op: str = "sum",
@@ -62,7 +64,7 @@ def all_reduce(
             taken.store()
             return array
     elif async_op:
-        return resolved.async_channel().submit(Reduction(array, taken, op, name))
+        return launch(Reduction(array, taken, op, name), resolved, True, array)
     collectives.all_reduce(flat, comm=resolved.group(), op=op, name=name)
     taken.store()
     return array
@@ -78,6 +80,7 @@ def _joinable(group: ProcessGroup, async_op: bool) -> bool:
     return group.joinable
 
 
+@on_caller_stream
 def grouped_all_reduce(
     arrays: Sequence[Any],
     op: str = "sum",
@@ -124,9 +127,10 @@ def grouped_all_reduce(
             entry.store()
         return list(arrays)
 
-    return launch(operate, resolved, async_op)
+    return launch(operate, resolved, async_op, next(iter(arrays), None))
 
 
+@on_caller_stream
 def reduce(
     array: Any,
     root: int = 0,
@@ -150,9 +154,10 @@ def reduce(
             taken.store()
         return array
 
-    return launch(operate, resolved, async_op)
+    return launch(operate, resolved, async_op, array)
 
 
+@on_caller_stream
 def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -174,9 +179,10 @@ def broadcast(
         taken.store()
         return array
 
-    return launch(operate, resolve_group(group), async_op)
+    return launch(operate, resolve_group(group), async_op, array)
 
 
+@on_caller_stream
 def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Gather the arrays of all ranks, equal in shape and dtype, on every rank.
 
@@ -195,9 +201,10 @@ def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool 
     def operate(members: Group) -> Any:
         return _all_gathered(taken, members)
 
-    return launch(operate, resolve_group(group), async_op)
+    return launch(operate, resolve_group(group), async_op, array)
 
 
+@on_caller_stream
 def grouped_all_gather(
     arrays: Sequence[Any], *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -210,7 +217,7 @@ def grouped_all_gather(
     def operate(members: Group) -> Any:
         return [_all_gathered(entry, members) for entry in taken]
 
-    return launch(operate, resolve_group(group), async_op)
+    return launch(operate, resolve_group(group), async_op, next(iter(arrays), None))
 
 
 def _all_gathered(taken: Taken, members: Group) -> Any:
@@ -227,6 +234,7 @@ def _gather_buffer(taken: Taken, members: Group) -> Any:
     return whole
 
 
+@on_caller_stream
 def reduce_scatter(
     array: Any, op: str = "sum", *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -248,9 +256,10 @@ def reduce_scatter(
         part = collectives.reduce_scatter(taken.flat.copy(), comm=members, op=op)
         return part.reshape(shape[0] // members.size, *shape[1:])
 
-    return launch(operate, resolved, async_op)
+    return launch(operate, resolved, async_op, array)
 
 
+@on_caller_stream
 def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Distribute P equal blocks of the root's `array` along the first axis.
 
@@ -298,6 +307,7 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
     return shape, np.dtype(dtype)
 
 
+@on_caller_stream
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
     members, taken = resolve_group(group).group(), Taken(array, "gather", writable=False)
@@ -306,6 +316,7 @@ def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> A
     return whole.reshape(members.size, *taken.view.shape) if members.rank == root else None
 
 
+@on_caller_stream
 def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Split `array` into P blocks along the first axis, and send block d to rank d.
 
@@ -325,16 +336,18 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
         collectives.all_to_all(taken.flat, received, comm=members)
         return received.reshape(shape)
 
-    return launch(operate, resolved, async_op)
+    return launch(operate, resolved, async_op, array)
 
 
 @with_former_arguments
+@on_caller_stream
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
     flat = Taken(array, "send", writable=False).flat
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
+@on_caller_stream
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
     """Receive into `array` from rank `source`, and return it. Size and dtype must match the
     sender's.

@@ -90,6 +90,7 @@ class Stream:
     """A stream of the device that was current when it was made; `Stream.null` is of any."""
 
     null: Any = None
+    owner: Any = None
 
     def __init__(
         self, null: bool = False, non_blocking: bool = False, ptds: bool = False, priority: Any = 0
@@ -101,6 +102,13 @@ class Stream:
             queue = device.create_queue(not non_blocking)
             self.ptr, self.device_id = queue.pointer, queue.device
 
+    @classmethod
+    def from_external(cls, owner: Any) -> Stream:
+        """Return a view of another library's stream, which implements the CUDA stream protocol."""
+        view = cls(null=True)
+        view.ptr, view.owner = owner.__cuda_stream__()[1], owner
+        return view
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Stream) and self.ptr == other.ptr
 
@@ -108,7 +116,7 @@ class Stream:
         return self.ptr
 
     def __del__(self) -> None:
-        if self.ptr:
+        if self.ptr and self.owner is None:
             queue_of(self).dropped = True
 
     def _use(self) -> Any:

@@ -1,0 +1,63 @@
+"""Registers the "mpidl" backend of `torch.distributed`, through the entry point `torch.backends`.
+
+PyTorch calls `register` at the end of `import torch` in every program. This module therefore
+imports the backend only when a program selects it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from typing import Any
+
+BACKEND = "mpidl"
+_IMPLEMENTATION = "mpidl.torch.processes"
+
+
+def register() -> None:
+    """Register the backend, and extend the two functions of PyTorch that cannot reach it.
+
+    `init_process_group` needs torchrun's variables before it calls a backend, and
+    `monitored_barrier` accepts only the backend named "gloo". Calls for other backends are passed
+    on unchanged.
+    """
+    c10d: Any = import_module("torch.distributed")
+    if not c10d.is_available() or hasattr(c10d.Backend, BACKEND.upper()):
+        return
+    defaults = dict(c10d.Backend.default_device_backend_map)
+    c10d.Backend.register_backend(
+        BACKEND, _create_group, extended_api=True, devices=["cpu", "cuda", "xpu"]
+    )
+    for device in set(c10d.Backend.default_device_backend_map) - set(defaults):
+        del c10d.Backend.default_device_backend_map[device]  # never become a default backend
+    for module in (c10d, c10d.distributed_c10d):
+        module.init_process_group = _with_mpi_rendezvous(module.init_process_group)
+        module.monitored_barrier = _with_monitored_barrier(module.monitored_barrier, c10d)
+
+
+def _create_group(options: Any, backend_options: Any = None) -> Any:
+    return import_module(_IMPLEMENTATION).create_group(options)
+
+
+def _with_mpi_rendezvous(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def init_process_group(backend: Any = None, *args: Any, **options: Any) -> Any:
+        if not isinstance(backend, str) or backend.lower() != BACKEND:
+            return original(backend, *args, **options)
+        return import_module(_IMPLEMENTATION).initialize_by_name(*args, **options)
+
+    return init_process_group
+
+
+def _with_monitored_barrier(original: Callable[..., Any], c10d: Any) -> Callable[..., Any]:
+    @wraps(original)
+    def monitored_barrier(
+        group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
+    ) -> Any:
+        chosen = c10d.group.WORLD if group is None else group
+        if isinstance(chosen, c10d.ProcessGroup) and type(chosen).__module__.startswith("mpidl."):
+            return chosen.monitored_barrier(timeout, wait_all_ranks)
+        return original(group, timeout, wait_all_ranks)
+
+    return monitored_barrier

@@ -1,0 +1,236 @@
+"""Point-to-point messages of a process group, which are independent of its collectives.
+
+A message is a header with the user's tag, the dtype and the length, followed by the payload. The
+receiver matches headers with its receives, so it detects a wrong dtype or length before it touches
+the tensor.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpidl.collectives.schedule import segments
+from mpidl.comm import mpi, transport
+from mpidl.comm.protected import clone, is_protected
+from mpidl.torch.backend.tensors import ProcessGroupError, TensorBuffer
+from mpidl.torch.backend.work import Work
+
+HEADER_TAG, PAYLOAD_TAGS = 0, 32_000  # payloads cycle through the tags from 1
+HEADER = np.dtype([("tag", "i8"), ("payload_tag", "i8"), ("nbytes", "i8"), ("dtype", "S32")])
+SPINS = 200  # polls of a waiting thread before it sleeps
+NAP, BACKGROUND_NAP = 5e-5, 1e-3  # seconds between polls of a waiting and the background thread
+
+
+class _Header(NamedTuple):
+    source: int
+    tag: int
+    payload_tag: int
+    nbytes: int
+    dtype: bytes
+
+
+@dataclass(eq=False)
+class _Transfer:
+    """A send or receive that has not completed.
+
+    Attributes:
+        peer: The other rank, or None for a receive from any rank.
+        dtype: Name of the tensor's dtype.
+        requests: The MPI requests, once they are posted.
+        arrays: Memory other than the buffer that the requests use.
+        error: The error to raise when the requests have completed.
+    """
+
+    work: Work
+    buffer: TensorBuffer
+    peer: int | None
+    tag: int
+    dtype: bytes
+    is_receive: bool
+    requests: list[Any] = field(default_factory=list)
+    arrays: list[Any] = field(default_factory=list)
+    error: Exception | None = None
+
+
+class Mailbox:
+    """Sends and receives tensors. Construction is collective.
+
+    Waiting threads poll MPI. A background thread also polls while transfers are incomplete, so that
+    a send completes while its receiver computes. One lock protects the state and the communicator.
+
+    Args:
+        comm: Communicator of the group; it is cloned.
+        threads: Whether a background thread may call MPI.
+
+    Attributes:
+        timeout: Seconds after which a wait fails, or None.
+    """
+
+    def __init__(self, comm: Any, *, threads: bool) -> None:
+        self.timeout: float | None = None
+        self._comm = clone(comm)
+        self._requests = self._comm.requests if is_protected(comm) else mpi.load().Request
+        self._threads = threads
+        self._lock = threading.Lock()
+        self._sent: Counter[int] = Counter()
+        self._headers: list[_Header] = []  # arrived before their receive
+        self._unmatched: list[_Transfer] = []
+        self._posted: list[_Transfer] = []
+        self._thread: threading.Thread | None = None
+        self._wanted = threading.Event()
+        self._closed = False
+
+    def send(self, tensor: Any, peer: int, tag: int) -> Work:
+        """Start sending a tensor."""
+        buffer, dtype = TensorBuffer(tensor, host=True), str(tensor.dtype).encode()
+        transfer = _Transfer(Work(self, [tensor]), buffer, peer, tag, dtype, False)
+        with self._lock:
+            self._sent[peer] += 1
+            payload_tag = 1 + self._sent[peer] % PAYLOAD_TAGS
+            header = np.array([(tag, payload_tag, buffer.array.size, dtype)], HEADER).view(np.uint8)
+            transfer.arrays.append(header)
+            transfer.requests.append(self._comm.Isend(header, peer, HEADER_TAG))
+            self._post(transfer, self._comm.Isend, buffer.array, peer, payload_tag)
+        return self._started(transfer)
+
+    def receive(self, tensor: Any, peer: int | None, tag: int) -> Work:
+        """Start receiving a tensor from `peer`, or from any rank if `peer` is None."""
+        buffer, dtype = TensorBuffer(tensor, load=False, host=True), str(tensor.dtype).encode()
+        transfer = _Transfer(Work(self, [tensor]), buffer, peer, tag, dtype, True)
+        with self._lock:
+            header = next((header for header in self._headers if _matches(transfer, header)), None)
+            if header is None:
+                self._unmatched.append(transfer)
+            else:
+                self._headers.remove(header)
+                self._accept(transfer, header)
+        return self._started(transfer)
+
+    def _started(self, transfer: _Transfer) -> Work:
+        self._poll()
+        if self._threads and not transfer.work.finished:
+            with self._lock:
+                if self._thread is None:
+                    self._thread = threading.Thread(
+                        target=self._serve, name="mpidl-mailbox", daemon=True
+                    )
+                    self._thread.start()
+            self._wanted.set()
+        return transfer.work
+
+    def _post(
+        self, transfer: _Transfer, post: Callable[..., Any], array: Any, peer: int, tag: int
+    ) -> None:
+        for start, stop in segments((0, array.size), transport.MOST) if array.size else ():
+            transfer.requests.append(post(array[start:stop], peer, tag))
+        self._posted.append(transfer)
+
+    def _accept(self, transfer: _Transfer, header: _Header) -> None:
+        """Receive a payload into the tensor, or discard it if it does not fit the tensor."""
+        array = transfer.buffer.array
+        transfer.work.source = header.source
+        if (header.nbytes, header.dtype) != (array.size, transfer.dtype):
+            transfer.error = ProcessGroupError(
+                f"rank {header.source} sent {header.nbytes} bytes of {header.dtype.decode()}, but "
+                f"recv expects {array.size} bytes of {transfer.dtype.decode()}",
+                remedy="send and receive tensors of the same size and dtype",
+            )
+            array = np.empty(header.nbytes, np.uint8)
+            transfer.arrays.append(array)
+        self._post(transfer, self._comm.Irecv, array, header.source, header.payload_tag)
+
+    def _read_headers(self) -> None:
+        MPI = mpi.load()
+        status, raw = MPI.Status(), np.empty(HEADER.itemsize, np.uint8)
+        while self._unmatched and self._comm.Iprobe(MPI.ANY_SOURCE, HEADER_TAG, status):
+            self._comm.Recv(raw, status.Get_source(), HEADER_TAG)
+            header = _Header(status.Get_source(), *raw.view(HEADER)[0].item())
+            transfer = next((entry for entry in self._unmatched if _matches(entry, header)), None)
+            if transfer is None:
+                self._headers.append(header)
+            else:
+                self._unmatched.remove(transfer)
+                self._accept(transfer, header)
+
+    def _poll(self) -> None:
+        """Advance all transfers. An MPI error fails all of them."""
+        with self._lock:
+            try:
+                self._read_headers()
+                done = [entry for entry in self._posted if self._requests.Testall(entry.requests)]
+                self._posted = [entry for entry in self._posted if entry not in done]
+                for transfer in done:
+                    if transfer.is_receive and transfer.error is None:
+                        transfer.buffer.store()
+            except Exception as error:
+                done, self._posted, self._unmatched = self._posted + self._unmatched, [], []
+                for transfer in done:
+                    transfer.error = error
+        for transfer in done:  # outside the lock, because callbacks may send
+            transfer.work.finish(transfer.error)
+
+    def _serve(self) -> None:
+        while not self._closed:
+            self._wanted.wait()
+            self._wanted.clear()
+            while (self._posted or self._unmatched) and not self._closed:
+                time.sleep(BACKGROUND_NAP)
+                self._poll()
+
+    def wait(self, work: Work, timeout: float | None) -> None:
+        """Poll until `work` has finished. A receive that is unmatched after the timeout fails."""
+        limit = timeout or self.timeout
+        start, polls = time.monotonic(), 0
+        while not work.finished:
+            self._poll()
+            if limit and not work.finished and time.monotonic() - start > limit:
+                self._expire(work, limit)
+                return
+            polls += 1
+            if polls > SPINS:
+                time.sleep(NAP)
+
+    def _expire(self, work: Work, limit: float) -> None:
+        with self._lock:
+            transfers = [entry for entry in self._unmatched + self._posted if entry.work is work]
+            is_cancelled = bool(transfers) and transfers[0] in self._unmatched
+            if is_cancelled:
+                self._unmatched.remove(transfers[0])
+        if not transfers:  # another thread is completing it
+            self.wait(work, limit)
+            return
+        what = "recv from" if transfers[0].is_receive else "send to"
+        peer = "any rank" if transfers[0].peer is None else f"rank {transfers[0].peer}"
+        error = ProcessGroupError(
+            f"{what} {peer} with tag {transfers[0].tag} timed out after {limit:g} s",
+            remedy="check that the peer makes the matching call, or set a longer timeout",
+        )
+        if is_cancelled:
+            work.finish(error)
+        raise error
+
+    def close(self) -> None:
+        """End the thread, and free the communicator unless a transfer still uses it."""
+        self._closed = True
+        self._wanted.set()
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._thread.join()
+        self._poll()
+        for transfer in self._unmatched:
+            transfer.work.finish(ProcessGroupError("the process group was destroyed during recv"))
+        self._unmatched = []
+        if self._posted:
+            mpi.before_finalize(self._poll)  # keeps the buffers alive while MPI can access them
+        else:
+            self._comm.Free()
+
+
+def _matches(receive: _Transfer, header: _Header) -> bool:
+    return receive.tag == header.tag and receive.peer in (None, header.source)

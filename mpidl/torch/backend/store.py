@@ -1,0 +1,102 @@
+"""The key-value store of `torch.distributed`, which only other backends and libraries use."""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as c10d
+
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError
+
+LOOPBACK = "127.0.0.1"
+
+
+class LazyStore(c10d.Store):  # type: ignore[misc]
+    """A client of rank 0's `TCPStore` that connects on first use. MPI itself needs no store.
+
+    Args:
+        address: Host and port of the server.
+        problem: Why there is no server, or "".
+        server: The server, on rank 0.
+    """
+
+    def __init__(self, address: tuple[str, int], problem: str = "", server: Any = None) -> None:
+        super().__init__()
+        self._address, self._problem, self._server = address, problem, server
+        self._client: Any = None
+
+    def _connect(self) -> Any:
+        if self._problem:
+            raise ConfigError(
+                f"there is no store, which other backends need to connect: {self._problem}",
+                where="torch.distributed",
+                remedy="create all groups without backend=...",
+            )
+        if self._client is None:
+            self._client = c10d.TCPStore(*self._address, timeout=c10d.default_pg_timeout)
+        return self._client
+
+    def clone(self) -> LazyStore:
+        return self
+
+    def set(self, key: str, value: Any) -> None:
+        self._connect().set(key, value)
+
+    def get(self, key: str) -> Any:
+        return self._connect().get(key)
+
+    def add(self, key: str, amount: int) -> Any:
+        return self._connect().add(key, amount)
+
+    def wait(self, keys: list[str], *timeout: timedelta) -> None:
+        self._connect().wait(keys, *timeout)
+
+    def check(self, keys: list[str]) -> Any:
+        return self._connect().check(keys)
+
+    def compare_set(self, key: str, expected: Any, desired: Any) -> Any:
+        return self._connect().compare_set(key, expected, desired)
+
+    def delete_key(self, key: str) -> Any:
+        return self._connect().delete_key(key)
+
+    def num_keys(self) -> Any:
+        return self._connect().num_keys()
+
+
+def open_store(context: Context) -> tuple[LazyStore, str, int]:
+    """Start the store's server on rank 0. Collective.
+
+    The server accepts connections from other hosts only if the job has several nodes. It is not
+    started if messages are encrypted, because neither the store nor other backends encrypt theirs.
+
+    Returns:
+        The store, the host of rank 0, and another free port on that host.
+    """
+    host, port, free_port, problem, server = LOOPBACK, 0, 0, "", None
+    if context.is_root:
+        host, interface = (LOOPBACK, LOOPBACK) if context.nodes == 1 else (socket.gethostname(), "")
+        try:
+            with socket.create_server((interface, 0)) as unused:
+                free_port = unused.getsockname()[1]
+                if context.channel == "off":
+                    server = _serve(interface)
+                    port = server.port
+                else:
+                    problem = "messages are encrypted"
+        except (OSError, RuntimeError) as error:
+            problem = str(error)
+    shared = host, port, free_port, problem
+    host, port, free_port, problem = context.bcast_object(shared, tuple[str, int, int, str])
+    return LazyStore((host, port), problem, server), host, free_port
+
+
+def _serve(interface: str) -> Any:
+    listener = socket.create_server((interface, 0))
+    port = listener.getsockname()[1]
+    return c10d.TCPStore(
+        LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )

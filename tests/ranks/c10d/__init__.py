@@ -1,0 +1,1 @@
+"""Tests of the "mpidl" backend of `torch.distributed`."""
