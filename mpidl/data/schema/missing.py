@@ -24,6 +24,12 @@ MARKS = (
     *(99.0, 999.0, 9999.0, 99999.0, 999999.0, 99.9, 999.9),
 )
 _SINGLE = np.array(MARKS, np.float32)
+_EITHER = {*MARKS, *_SINGLE.tolist(), 9.96921e36}
+
+
+def may_be_mark(low: float, high: float) -> bool:
+    """Return whether the minimum or maximum of some numbers is a common sentinel value."""
+    return low in _EITHER or high in _EITHER
 
 
 def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:

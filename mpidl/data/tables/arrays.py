@@ -7,6 +7,7 @@ table.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -62,6 +63,7 @@ def places_in(strings: Any, known: Sequence[str]) -> NDArray[np.int64]:
     return np.where(missing, -1, to_numpy(indices)).astype(np.int64)
 
 
+@lru_cache(16, typed=True)
 def one(value: str | float | None) -> Any:
     """Convert a string, a float or None to an Arrow scalar."""
     if value is None:

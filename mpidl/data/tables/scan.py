@@ -3,23 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
+from pyarrow import compute
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.sources.source import gather_ranks, together
-from mpidl.data.tables.arrays import matches
+from mpidl.data.tables.arrays import matches, one
 from mpidl.data.tables.columns.dates import is_text
 from mpidl.data.tables.columns.encoding import Encoder
 from mpidl.data.tables.columns.kinds import DecimalMarks, find_marks, is_clock, is_id
-from mpidl.data.tables.columns.profile import COMMA, GROUPED, PLAIN, Profile, is_gap, merge
+from mpidl.data.tables.columns.profile import (
+    COMMA,
+    GROUPED,
+    PLAIN,
+    Profile,
+    describe_cells,
+    is_gap,
+    merge,
+)
 from mpidl.data.tables.source import TableFile
 
 SAMPLE = 1000  # rows from which the parse type of each column is chosen
@@ -147,9 +156,15 @@ def scan_columns(
     strings = batches = 0
     for start, batch in file.pieces(names, types):
         scan.rows += batch.num_rows
-        for column in wanted:
-            cells = batch.column(column.name)
-            scan.profiles[column.name].add(cells, shifted(file.place, start), column.gaps)
+        columns = [_spell_booleans(cells) for cells in batch.columns]
+        profiles, place = list(scan.profiles.values()), cache(shifted(file.place, start))
+        texts = [index for index, cells in enumerate(columns) if is_text(cells.type)]
+        distinct = describe_cells([columns[n] for n in texts], [profiles[n] for n in texts])
+        for column, cells, profile in zip(wanted, columns, profiles, strict=True):
+            if is_text(cells.type):
+                profile.add_texts(cells, next(distinct), place, column.gaps)
+            else:
+                profile.add_typed(cells, place, column.gaps)
             if not keep or column.name not in kept:
                 continue
             if is_text(cells.type) and not arrow.types.is_dictionary(cells.type):
@@ -162,6 +177,11 @@ def scan_columns(
         if batches % JOINED == 0:
             _join_last(kept.values())
     return scan, kept
+
+
+def _spell_booleans(cells: Any) -> Any:
+    is_boolean = arrow.types.is_boolean(cells.type)
+    return compute.if_else(cells, one("True"), one("False")) if is_boolean else cells
 
 
 def _join_last(columns: Iterable[list[Any]]) -> None:
@@ -182,7 +202,8 @@ def encode_kept(
         encoded.append(encoder.encode(cells, shifted(refuse, start)))
         start += len(cells)
         del cells
-    arrow.default_memory_pool().release_unused()  # which would keep all columns twice
+    if start > SAMPLE:
+        arrow.default_memory_pool().release_unused()  # which would keep all columns twice
     return joined(encoded)
 
 

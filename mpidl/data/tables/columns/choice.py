@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 from msgspec import structs
@@ -29,7 +30,7 @@ class ColumnRoles(NamedTuple):
     """
 
     labels: tuple[str, ...]
-    features: tuple[str, ...]
+    features: Collection[str]
     learned: Mapping[str, tuple[str, ...]]
     said: Mapping[str, ColumnPlan]
     optional: bool
@@ -46,7 +47,11 @@ class ColumnRoles(NamedTuple):
         """Return whether a column must be read."""
         if not self.learned:
             return self.of(name).kind != "drop"
-        return name in (*self.labels, *self.features, *self.series) or is_id(name, self.of(name))
+        return (
+            name in (*self.labels, *self.series)
+            or name in self.features
+            or is_id(name, self.of(name))
+        )
 
 
 def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRoles:
@@ -88,7 +93,7 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     said |= _trained_kinds(said, labels, features, roles)
     optional = bool(roles.known) and not roles.labels
     series = () if plan.series is None else (*plan.series.by, *plan.series.order)
-    return ColumnRoles(labels, features, learned, said, optional, series)
+    return ColumnRoles(labels, dict.fromkeys(features).keys(), learned, said, optional, series)
 
 
 def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles) -> tuple[str, ...]:
@@ -124,13 +129,10 @@ def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[
         DataError: Some of these columns are missing.
     """
     learned: dict[str, tuple[str, ...]] = {}
-    lacking = []
+    lacking, present = [], set(names)
     for known in roles.known:
-        name = (
-            known
-            if known in names
-            else next((name for name in names if known.startswith(f"{name}=")), None)
-        )
+        prefixes = accumulate(known.split("="), "{}={}".format)
+        name = known if known in present else next((n for n in prefixes if n in present), None)
         if name is None:
             lacking.append(known)
         else:
@@ -151,8 +153,9 @@ def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[
 
 def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
     """Reject reading options for columns that do not exist."""
+    present = set(names)
     for name in roles.plan.columns:
-        if name not in names:
+        if name not in present:
             known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
             raise DataError(
                 f"has no column {name!r}, which --read or --missing-value refers to; its columns "

@@ -122,11 +122,14 @@ _DIRECTIVES |= {"b": _MONTH, "B": _MONTH, "a": r"\pL+", "A": r"\pL+", "V": r"(?P
 _DIRECTIVES |= {"z": _OFFSET, "Z": _OFFSET, "f": r"(?P<F>\d+)", "p": r"(?P<p>[AaPp])\.?[Mm]\.?"}
 
 
+_TEXT_TYPES = {kind.id for kind in (arrow.string(), arrow.large_string(), arrow.string_view())}
+
+
 def is_text(kind: Any) -> bool:
     """Return whether an Arrow type holds strings, possibly dictionary-encoded."""
     if arrow.types.is_dictionary(kind):
         kind = kind.value_type
-    return kind in (arrow.string(), arrow.large_string(), arrow.string_view())
+    return kind.id in _TEXT_TYPES
 
 
 class Dates(NamedTuple):

@@ -52,7 +52,7 @@ def find_marks(columns: Iterable[tuple[Profile, ColumnPlan]], separator: str) ->
 
 def _proven(profile: Profile) -> set[str]:
     """Return the decimal marks without which some cell of a numeric column is not a number."""
-    point, comma = profile.pointed or profile.points.get("point"), profile.points.get("comma")
+    point, comma = profile.pointed or "point" in profile.points, "comma" in profile.points
     return set() if profile.words else {form for form, n in ((POINT, point), (COMMA, comma)) if n}
 
 
@@ -152,7 +152,7 @@ def _are_codes(profile: Profile) -> bool:
     words = [text for text, number in zip(strings, is_number, strict=True) if not number]
     if len(words) < 2 or 10 * (profile.words + profile.dates) < profile.cells:
         return False
-    has_decimals = not profile.whole or any(profile.points.values())
+    has_decimals = not profile.whole or bool(profile.points)
     are_measured = has_decimals or is_number.sum() > 2 * len(words)
     return not all(map(_NO_CODE.fullmatch, words)) and (len(words) > FEW or not are_measured)
 
@@ -293,12 +293,12 @@ def form_of_numbers(column: Column) -> str | None:
 def _possible_forms(column: Column) -> set[str]:
     """Return the number formats that agree with the user, the column's cells and the table."""
     profile, said, (point, comma, separator) = column.profile, column.said, column.marks
-    has_commas = profile.points.get("comma?")
+    has_commas = "comma?" in profile.points
     if said.form in (POINT, COMMA) and not said.why:
         return {said.form}
     if proven := _proven(profile):
         return proven
-    if not (has_commas or profile.grouped or profile.points.get("point?")):
+    if not (has_commas or profile.grouped or "point?" in profile.points):
         return {POINT}
     if said.form in (POINT, COMMA) and (profile.written or not point):  # as in the training data
         return {said.form}

@@ -151,7 +151,7 @@ class Planner(NamedTuple):
     ) -> tuple[str, ...]:
         """Return the named feature columns, or else all suitable columns."""
         if self.choice.features:
-            return self.choice.features
+            return tuple(self.choice.features)
         features = tuple(
             name
             for name, plan in columns.items()

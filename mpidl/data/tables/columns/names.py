@@ -28,9 +28,10 @@ def match_names(
         known: The unit of each known column; "" if unknown.
         said: The user's renames, which take precedence.
     """
-    renames = {name: said[name] for name in names if name in said and said[name] not in names}
+    present = set(names)
+    renames = {name: said[name] for name in names if name in said and said[name] not in present}
     free = _by_plain(name for name in names if name not in known and name not in renames)
-    wanted = _by_plain(n for n in known if n not in names and n not in renames.values())
+    wanted = _by_plain(n for n in known if n not in present and n not in renames.values())
     for plain, targets in wanted.items():
         if len(targets) == len(free.get(plain, ())) == 1:
             name, target = free[plain][0], targets[0]

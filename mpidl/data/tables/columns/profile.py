@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial, reduce
-from typing import Any, Literal, NamedTuple
+from functools import cache, partial, reduce
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -15,14 +16,14 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.schema.missing import are_marks
+from mpidl.data.schema.missing import are_marks, may_be_mark
 from mpidl.data.sources.source import MISSING
 from mpidl.data.tables.arrays import matches, one, places_in, to_arrow, to_numpy, to_texts
-from mpidl.data.tables.columns.dates import find_dates, is_text
+from mpidl.data.tables.columns.dates import find_dates
 
 # Values of `ColumnPlan.form` for a decimal point and a decimal comma
 POINT, COMMA = "1,234.5", "1.234,5"
-Mark = Literal["point", "comma", "point?", "comma?"]
+MARKS = ("point", "comma", "point?", "comma?")  # the last two are ambiguous, as in 1,234
 # Includes the non-breaking spaces that separate thousands, since \s matches only ASCII
 SPACE = "\\s\u00a0\u2007\u2009\u202f"
 _CODES = "USD EUR GBP JPY CHF CNY INR AUD CAD SEK NOK DKK PLN CZK BRL KRW TRY ZAR MXN SGD NZD HKD"
@@ -48,13 +49,13 @@ class NumberFormats(NamedTuple):
 
     Attributes:
         is_number: Mask of the cells that hold a number.
-        marks: Number of cells by decimal mark. "comma?" (1,234) and "point?" (1.234) are ambiguous.
-        units: Number of cells by unit; "" for no unit. See also `TIMES`.
+        marks: Each cell's decimal mark as an index into `MARKS`; -1 for none.
+        units: Each cell's unit as an Arrow string; "" for none. See also `TIMES`.
     """
 
     is_number: Any
-    marks: Mapping[Mark, int]
-    units: Mapping[str, int]
+    marks: NDArray[np.int64]
+    units: Any
 
 
 def describe_numbers(cells: Any) -> NumberFormats:
@@ -62,21 +63,12 @@ def describe_numbers(cells: Any) -> NumberFormats:
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
     point, comma = (matches(digits, _VALID[form]) for form in (POINT, COMMA))
-    is_number = point | comma
-    separator = matches(digits, r"[.,]")
-    with_comma = matches(digits, ",")
+    has_point, has_comma = (matches(digits, mark) for mark in (r"\.", ","))
     # A number with an exponent has no thousands separator
-    both = point & comma & separator & ~matches(compute.struct_field(parts, "exponent"), ".")
-    is_comma = comma & (~point | with_comma)
-    marks: dict[Mark, Any] = {
-        "point": point & ~is_comma & separator & ~both,
-        "comma": is_comma & separator & ~both,
-        "comma?": both & with_comma,
-        "point?": both & ~with_comma,
-    }
-    counted = compute.value_counts(_units(parts).filter(to_arrow(is_number)))
-    units = {str(entry["values"]): int(entry["counts"]) for entry in counted.to_pylist()}
-    return NumberFormats(is_number, {mark: int(mask.sum()) for mark, mask in marks.items()}, units)
+    both = point & comma & ~matches(compute.struct_field(parts, "exponent"), ".")
+    is_comma = comma & (has_comma | ~point)
+    marks = np.where(both, 2 + has_comma, is_comma)
+    return NumberFormats(point | comma, np.where(has_point | has_comma, marks, -1), _units(parts))
 
 
 def to_numbers(cells: Any, form: str | None = None, unit: str | None = None) -> Any:
@@ -86,9 +78,11 @@ def to_numbers(cells: Any, form: str | None = None, unit: str | None = None) -> 
         form: `POINT`, `COMMA`, or None for plain numbers.
         unit: The column's unit. If it is K, then 77K is 77 instead of 77,000.
     """
-    if form != COMMA:
-        with suppress(arrow.ArrowInvalid):
+    with suppress(arrow.ArrowInvalid):
+        if form != COMMA:
             return cells.cast(arrow.float64())
+        no_points = compute.replace_substring(cells, ".", "?")
+        return compute.replace_substring(no_points, ",", ".").cast(arrow.float64())
     form = form or POINT
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
@@ -117,6 +111,63 @@ def _units(parts: Any) -> Any:
 PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
 GROUPED = r"^[+-]?[1-9]\d{0,2}\.\d{3}$"
 Place = Callable[[int], str]
+_GAP, _PLAIN, _DATE, _WRITTEN, _WORD = range(5)
+_TYPES = ("gap", "plain", "date", "written", "word")
+
+
+class DistinctCells(NamedTuple):
+    """The distinct strings of a column, in order of appearance, and what each of them holds.
+
+    Attributes:
+        counts: Number of cells with each string.
+        types: Index into `_TYPES`.
+        numbers: Value of a plain number.
+        points: 1 for a plain number with a decimal point, 2 if it matches `GROUPED`, otherwise 0.
+        marks: `NumberFormats.marks` of a formatted number.
+        units: `NumberFormats.units` of a formatted number.
+    """
+
+    strings: Any
+    counts: NDArray[np.int64]
+    lengths: NDArray[np.int64]
+    types: NDArray[np.int64]
+    numbers: NDArray[np.float64]
+    points: NDArray[np.int64]
+    marks: NDArray[np.int64]
+    units: NDArray[np.object_]
+
+
+def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Iterator[DistinctCells]:
+    """Classify the strings of several columns at once, since Arrow compiles a regex per call."""
+    counted = [compute.value_counts(column).flatten() for column in columns]
+    distinct = [values.cast(arrow.string()) for values, _ in counted]
+    strings = compute.fill_null(plain_texts(arrow.concat_arrays(distinct)), one(""))
+    counts = to_numpy(arrow.concat_arrays([cells for _, cells in counted]))
+    types, numbers = np.where(is_gap(strings), _GAP, _WORD), np.zeros(len(strings))
+    points, marks = np.zeros_like(types), np.zeros_like(types)
+    units = np.empty(len(strings), object)
+    are_new = [not p.has_words(cells) for p, cells in zip(profiles, distinct, strict=True)]
+    is_new = np.repeat(are_new, [len(cells) for cells in distinct])
+    for kind in (_PLAIN, _DATE, _WRITTEN):
+        rest = np.flatnonzero(is_new & (types == _WORD))
+        cells = strings.take(to_arrow(rest))
+        if not rest.size:
+            break
+        if kind == _PLAIN:
+            mask = matches(cells, PLAIN)
+            cells = cells.filter(to_arrow(mask))
+            numbers[rest[mask]] = to_numpy(cells.cast(arrow.float64()))
+            points[rest[mask]] = matches(cells, r"\.").astype(int) + matches(cells, GROUPED)
+        elif kind == _DATE:
+            mask = find_dates(cells).is_date
+        else:
+            mask, marks[rest], names = describe_numbers(cells)
+            units[rest[mask]] = names.filter(to_arrow(mask)).to_pylist()
+        types[rest[mask]] = kind
+    lengths = to_numpy(compute.utf8_length(strings))
+    arrays = (strings, counts, lengths, types, numbers, points, marks, units)
+    for low, high in pairwise(accumulate(map(len, distinct), initial=0)):
+        yield DistinctCells(*(array[low:high] for array in arrays))
 
 
 class Profile(msgspec.Struct):
@@ -138,8 +189,8 @@ class Profile(msgspec.Struct):
         strings: Count of each string. Holds at most the `limit` + 1 that sort last, so that
             neither strings nor counts depend on how the rows were partitioned.
         written: Number of cells with formatted numbers, such as $1,200.
-        points: Number of formatted numbers by decimal mark, see `NumberFormats.marks`.
-        units: Number of formatted numbers by unit.
+        points: The decimal marks of formatted numbers, see `MARKS`.
+        units: The units of formatted numbers.
         dates: Number of cells with dates or times.
         day_first: Number of cells like 31/1/2024, whose first number cannot be a month.
         month_first: Number of cells like 1/31/2024.
@@ -163,8 +214,8 @@ class Profile(msgspec.Struct):
     values: list[float] = []
     strings: dict[str, int] = {}
     written: int = 0
-    points: dict[str, int] = {}
-    units: dict[str, int] = {}
+    points: set[str] = set()
+    units: set[str] = set()
     dates: int = 0
     day_first: int = 0
     month_first: int = 0
@@ -193,21 +244,19 @@ class Profile(msgspec.Struct):
         """Return whether every string occurred only once."""
         return max(self.strings.values(), default=0) == 1
 
-    def add(self, column: Any, place: Place, gaps: Sequence[str] = ()) -> None:
-        """Count the cells of an Arrow array.
+    def has_words(self, strings: Any) -> bool:
+        """Return whether the column has only words so far, which include all of `strings`."""
+        is_complete = self.words == self.cells > 0 and len(strings) <= len(self.strings)
+        return is_complete and all(text in self.strings for text in strings.to_pylist())
+
+    def add_typed(self, column: Any, place: Place, gaps: Sequence[str] = ()) -> None:
+        """Count the cells of an Arrow array of numbers or dates.
 
         Args:
-            column: Strings, numbers, booleans or dates.
             place: Returns the location of a row, for messages.
             gaps: Additional cell values that count as missing.
         """
         kind = column.type
-        if arrow.types.is_boolean(kind):
-            column = compute.if_else(column, one("True"), one("False"))
-            kind = column.type
-        if is_text(kind):
-            self._add_texts(column, place, gaps)
-            return
         if column.null_count:
             self._miss("", column.null_count)
             missing = to_numpy(column.is_null())
@@ -225,19 +274,18 @@ class Profile(msgspec.Struct):
             if not arrow.types.is_floating(kind) or arrow.types.is_float16(kind):
                 column = column.cast(arrow.float64(), safe=False)
             numbers = to_numpy(column)
-            self._see("gap", is_missing_number(numbers, gaps), column, place)
             self._see("infinite", np.isinf(numbers), column, place)
-            self._add_numbers(numbers, gaps)
+            if (missing := is_missing_number(numbers, gaps)).any():
+                self._see("gap", missing, column, place)
+                self._miss("", int(missing.sum()))
+                numbers = numbers[~missing]
+            self.plain += len(numbers)
+            self._add_numbers(numbers)
 
     def _miss(self, text: str, cells: int) -> None:
         self.gaps[text] = self.gaps.get(text, 0) + cells
 
-    def _add_numbers(self, numbers: NDArray[np.floating[Any]], gaps: Sequence[str] = ()) -> None:
-        missing = is_missing_number(numbers, gaps)
-        if missing.any():
-            self._miss("", int(missing.sum()))
-            numbers = numbers[~missing]
-        self.plain += len(numbers)
+    def _add_numbers(self, numbers: NDArray[np.floating[Any]]) -> None:
         if not len(numbers):
             return
         if self.counted and len(self.values) <= self.limit:
@@ -246,10 +294,7 @@ class Profile(msgspec.Struct):
         self.whole = self.whole and bool((numbers == np.rint(numbers)).all())
         low, high = float(numbers.min()), float(numbers.max())
         self.stamps = self.stamps and self.whole and are_stamps(numbers, low, high)
-        marked = are_marks(np.array([low, high]))
-        if marked.any():
-            marked = are_marks(numbers)
-        if marked.any():
+        if may_be_mark(low, high) and (marked := are_marks(numbers)).any():
             sentinels, counts = np.unique(numbers[marked], return_counts=True)
             for sentinel, count in zip(sentinels.tolist(), counts.tolist(), strict=True):
                 self.marks[sentinel] = self.marks.get(sentinel, 0) + count
@@ -257,31 +302,44 @@ class Profile(msgspec.Struct):
             low, high = numbers.min(initial=np.inf), numbers.max(initial=-np.inf)
         self.low, self.high = min(self.low, float(low)), max(self.high, float(high))
 
-    def _add_texts(self, column: Any, place: Place, gaps: Sequence[str]) -> None:
-        counted = compute.value_counts(column)
-        strings, counts = counted.field("values"), to_numpy(counted.field("counts"))
-        if arrow.types.is_dictionary(strings.type):
-            strings = strings.dictionary_decode()
-        strings = compute.fill_null(plain_texts(strings), one(""))
-        missing = is_gap(strings, gaps)
-        for index in np.flatnonzero(missing).tolist():
-            text = strings[index].as_py()
-            self._miss("" if text in gaps else text, int(counts[index]))
-            self._see_text(f"gap {text}", np.arange(len(strings)) == index, strings, column, place)
-        self._see_text("gap", missing, strings, column, place)
-        strings, counts = strings.filter(to_arrow(~missing)), counts[~missing]
-        known = self.words == self.cells > 0 and len(strings) <= len(self.strings) <= self.limit
-        known = known and all(text in self.strings for text in strings.to_pylist())
+    def add_texts(
+        self, column: Any, cells: DistinctCells, place: Place, gaps: Sequence[str] = ()
+    ) -> None:
+        """Count the cells of an Arrow array of strings; see `add_typed`."""
+        strings, counts, types = cells.strings, cells.counts, cells.types
+        types = np.where(is_gap(strings, gaps), _GAP, types) if gaps else types
+        see = partial(self._see_text, strings=strings, column=column, place=place)
+        totals = np.bincount(types, counts, len(_TYPES)).astype(np.int64).tolist()
+        for kind in (kind for kind, total in enumerate(totals) if total):
+            mask = types == kind
+            see(_TYPES[kind], int(mask.argmax()))
+            if kind == _GAP:
+                for index in np.flatnonzero(mask).tolist():
+                    text = strings[index].as_py()
+                    self._miss("" if text in gaps else text, int(counts[index]))
+                    see(f"gap {text}", index)
+            elif kind == _PLAIN:
+                self._add_numbers(cells.numbers[mask])
+                self.pointed += int(counts[mask & (cells.points == 1)].sum())
+                grouped = mask & (cells.points == 2)
+                self.grouped += int(counts[grouped].sum())
+                for what, which in (("grouped", grouped), ("infinite", np.isinf(cells.numbers))):
+                    if which.any():
+                        see(what, int(which.argmax()))
+            elif kind == _DATE:
+                dates = find_dates(strings.filter(to_arrow(mask)))
+                self.day_first += dates.day_first
+                self.month_first += dates.month_first
+            elif kind == _WRITTEN:
+                self.points |= {MARKS[m] for m in set(cells.marks[mask].tolist()) if m >= 0}
+                self.units |= set(cells.units[mask].tolist())
+            else:
+                self.length += int(cells.lengths[mask] @ counts[mask])
+        self.plain, self.dates = self.plain + totals[_PLAIN], self.dates + totals[_DATE]
+        self.written, self.words = self.written + totals[_WRITTEN], self.words + totals[_WORD]
+        if totals[_GAP]:
+            strings, counts = strings.filter(to_arrow(types != _GAP)), counts[types != _GAP]
         self._count_texts(strings, counts)
-        rest = (
-            np.ones(len(strings), np.bool_)
-            if known
-            else self._count(strings, counts, column, place)
-        )
-        self.words += int(counts[rest].sum())
-        lengths = to_numpy(compute.utf8_length(strings))
-        self.length += int((lengths * counts)[rest].sum())
-        self._see_text("word", rest, strings, column, place)
 
     def _count_texts(self, strings: Any, counts: NDArray[np.int64]) -> None:
         """Add strings and their counts to `strings`."""
@@ -294,50 +352,13 @@ class Profile(msgspec.Struct):
             self.strings[text] = self.strings.get(text, 0) + count
         self.strings = _keep_last(self.strings, self.limit + 1)
 
-    def _count(
-        self, strings: Any, counts: NDArray[np.int64], column: Any, place: Place
-    ) -> NDArray[np.bool_]:
-        """Count the numbers and dates among distinct strings; return a mask of the rest."""
-        plain = matches(strings, PLAIN)
-        if plain.any():
-            self._see_text("plain", plain, strings, column, place)
-            numbers = to_numpy(strings.filter(to_arrow(plain)).cast(arrow.float64()))
-            before = self.plain
-            infinite = spread(np.isinf(numbers), plain)
-            self._see_text("infinite", infinite, strings, column, place)
-            self._add_numbers(numbers)
-            self.plain = before + int(counts[plain].sum())
-            grouped = matches(strings, GROUPED)
-            self.grouped += int(counts[grouped].sum())
-            self._see_text("grouped", grouped, strings, column, place)
-            self.pointed += int(counts[plain & ~grouped & matches(strings, r"\.")].sum())
-        rest = ~plain
-        if rest.any():
-            dates = find_dates(strings.filter(to_arrow(rest)))
-            mask = spread(dates.is_date, rest)
-            self.dates += int(counts[mask].sum())
-            self.day_first += dates.day_first
-            self.month_first += dates.month_first
-            self._see_text("date", mask, strings, column, place)
-            rest &= ~mask
-        if rest.any():
-            written = describe_numbers(strings.filter(to_arrow(rest)))
-            mask = spread(written.is_number, rest)
-            self.written += int(counts[mask].sum())
-            self.points = dict(Counter(self.points) + Counter(written.marks))
-            self.units = dict(Counter(self.units) + Counter(written.units))
-            self._see_text("written", mask, strings, column, place)
-            rest &= ~mask
-        return rest
-
-    def _see_text(
-        self, what: str, which: NDArray[np.bool_], strings: Any, column: Any, place: Place
-    ) -> None:
-        """Record the first cell that has one of the strings selected by `which`."""
-        if what not in self.first and which.any():
-            text = strings[int(which.argmax())].as_py()
-            plain = plain_texts(column)
-            row = compute.index(compute.fill_null(plain, one("")), one(text)).as_py()
+    def _see_text(self, what: str, index: int, strings: Any, column: Any, place: Place) -> None:
+        """Record the first cell that has the distinct string `index`."""
+        if what not in self.first:
+            text, row = strings[index].as_py(), 0
+            if index:
+                cells = compute.fill_null(plain_texts(column), one(""))
+                row = compute.index(cells, one(text)).as_py()
             self.first[what] = place(row), text
 
     def _see(self, what: str, which: NDArray[np.bool_], column: Any, place: Place) -> None:
@@ -368,7 +389,7 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
         name: getattr(earlier, name) + getattr(other, name)
         for name in (*sums, "grouped", "pointed")
     }
-    counts = ("gaps", "marks", "strings", "points", "units")
+    counts = ("gaps", "marks", "strings")
     merged |= {
         name: dict(Counter(getattr(earlier, name)) + Counter(getattr(other, name)))
         for name in counts
@@ -382,6 +403,8 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
         whole=earlier.whole and other.whole,
         stamps=earlier.stamps and other.stamps,
         values=sorted({*earlier.values, *other.values})[: earlier.limit + 1],
+        points=earlier.points | other.points,
+        units=earlier.units | other.units,
         first={**other.first, **earlier.first},
         **merged,
     )
@@ -408,9 +431,14 @@ def plain_texts(column: Any) -> Any:
     return compute.utf8_normalize(compute.utf8_trim_whitespace(column), "NFC")
 
 
+@cache
+def _missing_words() -> Any:
+    return to_texts(sorted(MISSING))
+
+
 def is_gap(strings: Any, gaps: Sequence[str] = ()) -> NDArray[np.bool_]:
     """Return a mask of the strings that spell a missing value, including `gaps`."""
-    mask = to_numpy(compute.is_in(compute.utf8_lower(strings), to_texts(sorted(MISSING))))
+    mask = to_numpy(compute.is_in(compute.utf8_lower(strings), _missing_words()))
     for gap in gaps:
         pattern = rf"^{re.escape(gap)}$"
         if re.fullmatch(r"-?\d+", gap):  # -999 is also written as -999.0
@@ -425,10 +453,3 @@ def is_missing_number(numbers: NDArray[Any], gaps: Sequence[str] = ()) -> NDArra
     if marks := [float(gap) for gap in gaps if re.fullmatch(PLAIN, gap)]:
         mask = mask | np.isin(numbers.astype(np.float32), np.array(marks, np.float32))
     return mask
-
-
-def spread(mask: NDArray[np.bool_], among: NDArray[np.bool_]) -> NDArray[np.bool_]:
-    """Expand a mask over the elements selected by `among` to a mask over all elements."""
-    whole = np.zeros(len(among), np.bool_)
-    whole[among] = mask
-    return whole

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from threading import Barrier
+from threading import Barrier, Lock
 from typing import Any, TypeVar
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy as np
 from mpidl.comm.objects import pack, unpack
 
 T = TypeVar("T")
+DECODING = Lock()  # msgspec crashes if two threads build the decoder of one type
 
 
 class Rank:
@@ -30,7 +31,9 @@ class Rank:
         return found
 
     def allgather_object(self, value: Any, kind: Any) -> list[Any]:
-        return [unpack(raw, kind) for raw in self._exchange(pack(value))]
+        packed = self._exchange(pack(value))
+        with DECODING:
+            return [unpack(raw, kind) for raw in packed]
 
     def join_arrays(self, arrays: dict[str, Any]) -> None:
         for name, array in arrays.items():
