@@ -311,7 +311,7 @@ def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]])
     names = (*layout.fields.names, *layout.dates)
     with together(table.context, "reading columns once more"):
         again = {name: table.encoder(name, layout) for name in names if name not in kept}
-        for name in [name for name in kept if name in again or name not in names]:
+        for name in kept.keys() - set(names):
             del kept[name]
         encoded |= encode_again(table.file, again, table.refuse)
         for name in [column for column in names if column in kept]:

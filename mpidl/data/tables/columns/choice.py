@@ -38,7 +38,7 @@ class ColumnRoles(NamedTuple):
 
     def of(self, name: str) -> ColumnPlan:
         """Return the known plan of a column."""
-        said = self.said.get(name, ColumnPlan())
+        said = self.said.get(name) or OPEN.column(name)
         if words := self.learned.get(name):
             return structs.replace(said, kind="word", words=words)
         return said

@@ -217,17 +217,18 @@ class Fields(NamedTuple):
             arrays["id"] = columns[self.number]
         return arrays
 
+    @np.errstate(over="ignore")  # infinities, which the writer refuses
     def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
         """Return the feature matrix (n, features), with NaN for missing values."""
         rows = len(columns[self.slots[0].name])
-        vectors = np.empty((rows, len(self.features)), np.float32)
+        last = self.slots[-1]
+        vectors = np.empty((rows, last.start + len(last.names)), np.float32)
         for low in range(0, rows, BLOCK):
             block = vectors[low : low + BLOCK]
             for name, words, start in self.slots:
                 cells = columns[name][low : low + BLOCK]
                 if not words:
-                    with np.errstate(over="ignore"):  # infinities, which the writer refuses
-                        block[:, start] = cells
+                    block[:, start] = cells
                     continue
                 ones = block[:, start : start + len(words)]
                 np.equal(cells[:, None], np.arange(len(words), dtype=cells.dtype), out=ones)

@@ -227,11 +227,11 @@ def _units(
     names: Sequence[str], rows: Sequence[Row], dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
     """Return the number of first `rows` that hold units or a rule, and the units."""
-    table = [[cell.strip() for cell in cells] for _, cells in rows]
+    table = [[cell.strip() for cell in cells] for _, cells in rows[:_BELOW]]
     if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):
         return 1, {}
-    upper = list(takewhile(lambda row: not any(map(dialect.is_number, row)), table[:_BELOW]))
-    data = [row for row in table[len(upper) :] if len(row) == dialect.width]
+    upper = list(takewhile(lambda row: not any(map(dialect.is_number, row)), table))
+    data = [map(str.strip, row) for _, row in rows[len(upper) :] if len(row) == dialect.width]
     columns = list(zip(*data, strict=True)) if upper and len(data) > 1 else []
     numeric = {
         column
