@@ -64,6 +64,7 @@ nav:
       - Commands: reference/commands.md
       - Settings: reference/settings.md
       - Formats: reference/formats.md
+      - Recipes for other formats: reference/recipes.md
       - Tasks, metrics, models, losses: reference/models.md
       - Custom steps: reference/custom-steps.md
       - Custom datasets: reference/datasets.md

@@ -35,6 +35,7 @@ EXTRAS = {
     "onnx": "onnx",
     "tokenizers": "text",
     "tensorboardX": "tensorboard",
+    "tifffile": "tiff",
     "torch": "torch",
     "tqdm": "progress",
     "rich": "progress",

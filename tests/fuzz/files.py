@@ -108,6 +108,27 @@ _raw("NumPy file", "numpy_arrays", ".npz", npz)
 _raw("MATLAB file", "matlab", ".mat", mat)
 _raw("WebDataset", "webdataset", ".tar", lambda: tar(_npy()))
 _raw("text", "text", ".txt", lambda: "one text\n\nanother é\n".encode() * 50)
+_raw("JSONL file", "tabular", ".jsonl", lambda: b'{"a": {"b": 1.5}, "v": [1, 2], "y": "u"}\n' * 3)
+
+
+@target("Hugging Face file", "mpidl.data.formats.huggingface")
+def _huggingface(folder: Path) -> Target:
+    from tests.unit.data.formats.test_columnar import photos
+
+    seed = photos(folder / "a.arrow", 2)[0].read_bytes()
+    return Target([seed], by_file(folder / "b.arrow", read_all))
+
+
+@target("TIFF file", "mpidl.data.sources.tiff")
+def _tiff(folder: Path) -> Target:
+    pytest.importorskip("tifffile").imwrite(folder / "a.tif", np.ones((2, 5, 6), np.uint16))
+    return Target([(folder / "a.tif").read_bytes()], by_file(folder / "b.tif", read_all))
+
+
+@target("NetCDF-3 file", "mpidl.data.formats.netcdf")
+def _netcdf3(folder: Path) -> Target:
+    dataset = pytest.importorskip("xarray").Dataset({"u": (("time", "x"), np.ones((3, 2)))})
+    return Target([bytes(dataset.to_netcdf(engine="scipy"))], by_file(folder / "a.nc", read_all))
 
 
 @target("CSV file", "mpidl.data.tables.text.dialect", "mpidl.data.tables.text.content")

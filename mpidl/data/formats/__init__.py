@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
+from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
 from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
 from mpidl.data.sources.array_files import plain_field
@@ -41,6 +42,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
         "hdf5-table": "mpidl.data.formats.tabular:Hdf5TableImporter",
         "hdf5": "mpidl.data.formats.hdf5:Hdf5Importer",
         "parquet": "mpidl.data.formats.tabular:ParquetImporter",
+        "huggingface": "mpidl.data.formats.images:HuggingFaceImporter",
         "netcdf": "mpidl.data.formats.netcdf:NetcdfImporter",
         "zarr": "mpidl.data.formats.zarr:ZarrImporter",
         "webdataset": "mpidl.data.formats.webdataset:WebDatasetImporter",
@@ -102,6 +104,8 @@ def open_source(
             labels += tuple(name for name in _user_roles(plan, "label") if name not in labels)
         roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
         _check_roles(roles, where)
+        if not format and (other := _format_by_content(importer, paths[0], roles)):
+            importer, given = _choose_importer(paths, other, options)
         source = None
         if not importer.COLLECTIVE:
             source = importer.open(paths, roles, given)
@@ -185,6 +189,15 @@ def _choose_importer(
     return importer, _read_options(name, options)
 
 
+def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:
+    """Return the format of a Parquet, Arrow or JSONL file that holds images or text, else None."""
+    if importer is not IMPORTERS["parquet"]:
+        return None
+    from mpidl.data.formats.huggingface import choose_format
+
+    return choose_format(path, roles)
+
+
 def _several_formats(
     paths: Sequence[Path], first: type[Importer], given: Section
 ) -> list[tuple[type[TableImporter], Section]]:
@@ -237,6 +250,8 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
     """
     accepting = []
     for name, importer in IMPORTERS.items():
+        if name == "idx" and not accepting:  # IDX accepts every .gz file and every bare name
+            _reject_unsupported(path)
         if importer.accepts(path):
             accepting.append(name)
             if set(options) <= IMPORTERS.options(name).keys().keys():
@@ -247,8 +262,17 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
         f"files {path.suffix} are in no known format",
         file=path,
         option="--format",
-        remedy=f"choose one of {', '.join(IMPORTERS)} with --format, or convert the file",
+        remedy=f"choose one of {', '.join(IMPORTERS)} with --format, or read the file with its "
+        f"own library in a custom dataset, as in {RECIPES_PAGE}",
     )
+
+
+def _reject_unsupported(path: Path) -> None:
+    """Reject a file that has a recipe, or that is a compressed archive."""
+    reject_recipe_format(path)
+    if path.name.lower().endswith((".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")):
+        remedy = "extract it with tar -xf; decompress a WebDataset archive to a .tar file"
+        raise DataError("is a compressed archive", file=path, remedy=remedy)
 
 
 def describe_formats() -> str:

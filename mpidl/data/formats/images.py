@@ -1,4 +1,4 @@
-"""Imports image folders: one subfolder per class, or images with segmentation masks."""
+"""Importers of images: class folders, images with masks, TIFF stacks, and Hugging Face files."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.comm.context import Context
+from mpidl.data.formats.recipes import reject_recipe_format
+from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.sources.image_decoding import (
     IMAGE_SUFFIXES,
@@ -23,6 +26,7 @@ from mpidl.data.sources.image_decoding import (
     is_hidden,
 )
 from mpidl.data.sources.source import Importer, Roles, Source
+from mpidl.data.sources.tiff import Raster, read_tiff
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
@@ -30,6 +34,8 @@ from mpidl.files import reading
 # If all subfolders have such names, they are splits, or images and masks, instead of classes
 _PARTS = {"train", "training", "test", "testing", "val", "valid", "validation"}
 _MASKED = {"image", "images", "img", "imgs", "mask", "masks"}
+_TIFF = (".tif", ".tiff")
+_PAGES = "pages"  # key in `Field.reference` if each page of a TIFF stack is a sample
 
 
 class FolderOptions(ImageOptions, frozen=True):
@@ -37,7 +43,8 @@ class FolderOptions(ImageOptions, frozen=True):
 
     Attributes:
         masks: Folder with a segmentation mask for each image, whose pixel values are class indices.
-            The masks become the label instead of the folder names.
+            The masks become the label instead of the folder names. For a TIFF stack: the stack of
+            its masks.
     """
 
     masks: str | None = None
@@ -51,7 +58,7 @@ class ImagesImporter(Importer):
     folder, or be listed as paths.
     """
 
-    INPUT = "a folder that has a folder of images for each class (needs Pillow)"
+    INPUT = "a folder that has a folder of images for each class, or TIFF stacks (needs Pillow)"
     SEVERAL_FILES = True
 
     Options = FolderOptions
@@ -63,7 +70,10 @@ class ImagesImporter(Importer):
     @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: FolderOptions) -> Source:
         load_extra("PIL.Image", "reading images")
-        reader = ImageReader(options, roles.known.get("image"))
+        reader = ImageReader.for_roles(options, roles)
+        are_tiffs = all(path.is_file() and path.suffix.lower() in _TIFF for path in paths)
+        if are_tiffs and (not roles.known or _PAGES in roles.known.get("image", {})):
+            return _stacked(paths, options.masks, reader)
         if roles.known and not any(path.is_dir() for path in paths):
             return _source([(path, 0) for path in paths], list(map(str, paths)), reader)
         folder = paths[0]
@@ -105,6 +115,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
     if trained and not labeled:
         files = [(path, 0) for path in find_images(folder, left_out)]
     if not files:
+        reject_recipe_format(folder)
         raise DataError(
             "holds no class folders with images",
             file=folder,
@@ -114,7 +125,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
         _check_classes(classes, folder)
     keys = [str(path.relative_to(folder)) for path, _ in files]
     source = _source(files, keys, reader, classes if labeled else None)
-    return replace(source, notes=left_out.notes())
+    return replace(source, notes=(*left_out.notes(), *source.notes))
 
 
 def _name_files(folder: Path) -> str:
@@ -167,15 +178,68 @@ def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
             remedy="move the masks into a folder of their own",
         )
     if not images:
+        reject_recipe_format(folder)
         raise DataError("holds no images", file=folder, remedy="name the folder of images")
     keys = [str(path.relative_to(folder)) for path in images]
     source = _source([(path, 0) for path in images], keys, reader)
-    labels = Masks(masks, images, reader)
+    labels = Masks.in_folder(masks, images, reader)
 
     def read(start: int, stop: int) -> Arrays:
         return {**source.read(start, stop), "mask": labels.read(start, stop)}
 
-    return source.with_metadata({"mask": {"role": "label"}}, read=read, notes=left_out.notes())
+    notes = (*left_out.notes(), *source.notes)
+    return source.with_metadata({"mask": {"role": "label"}}, read=read, notes=notes)
+
+
+def _stacked(paths: Sequence[Path], masks: str | None, reader: ImageReader) -> Source:
+    """Return the pages of TIFF stacks as samples. The stacks are held in memory."""
+    pages = [page for path in paths for page in _read_pages(path)]
+    first = reader.from_raster(pages[0][1], pages[0][0])
+    labels = _stacked_masks(Path(masks), pages, reader) if masks else None
+
+    def read(start: int, stop: int) -> Arrays:
+        images = np.empty((stop - start, *first.shape), first.dtype)
+        for row, (path, page) in enumerate(pages[start:stop]):
+            images[row] = reader.from_raster(page, path)
+        return {"image": images, "mask": labels.read(start, stop)} if labels else {"image": images}
+
+    note = "each page is a sample; for one sample per file, arrange the files as folder/class/x.tif"
+    source = Source(
+        len(pages),
+        read,
+        {"mask": {"role": "label"}} if labels else {},
+        notes=(note,),
+        keys=[str(path) for path, _ in pages],
+    )
+    reference = {**reader.reference, _PAGES: "samples"}
+    return reader.describe(source).with_metadata({"image": {"reference": reference}})
+
+
+def _read_pages(path: Path) -> list[tuple[Path, Raster]]:
+    """Return the pages of a TIFF file, each with a name such as stack.tif:7."""
+    raster = read_tiff(path)
+    pages = [(Path(f"{path}:{index}"), raster.page(index)) for index in range(raster.pages)]
+    return pages or [(path, raster)]
+
+
+def _stacked_masks(path: Path, pages: Sequence[tuple[Path, Raster]], reader: ImageReader) -> Masks:
+    """Return the pages of the TIFF stack at `path` as the masks of `pages`."""
+    masks = _read_pages(path) if path.is_file() else []
+    wanted, actual = ([page.pixels.shape[-2:] for _, page in each] for each in (pages, masks))
+    if actual != wanted:
+        raise DataError(
+            f"must be a TIFF stack of {len(pages)} masks of {wanted[0]} pixels, but has "
+            f"{len(masks)}" + "".join(f" of {size}" for size in actual[:1]),
+            file=path,
+            option="--masks",
+            remedy="name a stack with one mask for each page",
+        )
+
+    def load(index: int) -> tuple[Path, NDArray[Any]]:
+        name, page = masks[index]
+        return name, reader.fit_mask(page.channels_last(), name)
+
+    return Masks(len(masks), load)
 
 
 def _source(
@@ -197,8 +261,43 @@ def _source(
         return labels[start:stop] if name == "label" else read(start, stop)[name]
 
     labels = np.array([number for _, number in files], np.int64)
-    known: dict[str, FieldMetadata] = {"image": {"reference": reader.reference}}
     if not classes:
-        return Source(len(files), read, known, keys=keys)
-    known["label"] = {"class_names": classes}
-    return Source(len(files), read, known, keys=keys, column=column)
+        return reader.describe(Source(len(files), read, keys=keys))
+    known: dict[str, FieldMetadata] = {"label": {"class_names": classes}}
+    return reader.describe(Source(len(files), read, known, keys=keys, column=column))
+
+
+class RecordOptions(ImageOptions, frozen=True):
+    """How to read image and text columns.
+
+    Attributes:
+        text: Comma-separated names of the columns that hold free text (default: "text", if there
+            are no images).
+    """
+
+    text: str | None = None
+
+
+class HuggingFaceImporter(Importer):
+    """Imports each image or text column as a field, and one label column."""
+
+    INPUT = "Parquet, Arrow or JSONL files with columns of images or text, and a label"
+    SUFFIXES = ParquetImporter.SUFFIXES
+    SEVERAL_FILES = COLLECTIVE = HEEDS_ROLES = True
+    Options = RecordOptions
+
+    @classmethod
+    def accepts(cls, path: Path) -> bool:
+        return ParquetImporter.accepts(path)
+
+    @classmethod
+    def open(
+        cls,
+        paths: Sequence[Path],
+        roles: Roles,
+        options: RecordOptions,
+        context: Context | None = None,
+    ) -> Source:
+        from mpidl.data.formats.huggingface import open_records  # imports pyarrow
+
+        return open_records(paths, roles, options, options.text, context)

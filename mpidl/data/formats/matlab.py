@@ -7,6 +7,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +25,21 @@ from mpidl.files import reading
 
 _REMEDY = "save it again in MATLAB: save('FILE.mat', 'x', 'y', '-v7.3')"
 _BLOCK = 512  # size of the header before the HDF5 data in version 7.3 files
+_LONGEST = 1 << 20  # characters of a string in a cell array
+_Contents = dict[str, NDArray[Any] | str]  # variable -> its array, or its kind if it is unusable
+_COMPLEX, _SPARSE, _CELL = "complex arrays", "sparse arrays", "cell arrays of non-strings"
+_STRUCT, _OBJECT, _EMPTY, _SINGLE = "structs", "objects", "empty arrays", "single values"
+_CONVERT = {
+    _COMPLEX: "save real(x) and imag(x)",
+    _SPARSE: "save full(x)",
+    _CELL: "save cell2mat(x)",
+    _STRUCT: "save the fields: save('FILE.mat', '-struct', 'x')",
+    _OBJECT: "save table2array(x) of a table, or cellstr(x) of strings and categories",
+}
 
 
 class MatlabImporter(Importer):
-    """Loads the arrays of one file into memory, skipping structs and non-string cell arrays."""
+    """Loads the arrays of one file into memory, with a note on each array that it skips."""
 
     INPUT = "one .mat file of MATLAB (versions up to 7 need scipy)"
     SUFFIXES = (".mat",)
@@ -38,7 +50,8 @@ class MatlabImporter(Importer):
         (path,) = paths
         with reading(path), open(path, "rb") as file:
             head = file.read(_BLOCK + len(SIGNATURE))
-        arrays = _read_v73(path) if head[_BLOCK:] == SIGNATURE else _read_v7(path)
+        contents = _read_v73(path) if head[_BLOCK:] == SIGNATURE else _read_v7(path)
+        arrays, skipped = _usable(contents, roles, path)
         labels = {plain_field(name) for name in roles.labels} or LABEL_NAMES
         said = {name for name, plan in roles.plan.arrays.items() if plan.axes}
 
@@ -47,20 +60,85 @@ class MatlabImporter(Importer):
                 return split
             return _samples_first(split, labels, str(path))
 
-        return source_of_arrays(arrays, str(path), roles, options.part, turn)
+        try:
+            source = source_of_arrays(arrays, str(path), roles, options.part, turn)
+        except DataError as error:
+            raise error.replace(what="; ".join([error.what, *skipped])) from error
+        return replace(source, notes=(*skipped, *source.notes))
 
 
-def _read_v73(path: Path) -> Arrays:
+def _usable(contents: _Contents, roles: Roles, path: Path) -> tuple[Arrays, list[str]]:
+    """Return the arrays that can hold samples, and a note for each kind of the other variables.
+
+    Raises:
+        DataError: The user names a variable that cannot be read.
+    """
+    arrays = {name: value for name, value in contents.items() if not isinstance(value, str)}
+    kinds = {name: value for name, value in contents.items() if isinstance(value, str)}
+    # A single value is a parameter, such as a sampling rate, or the label of the only sample.
+    needed = {*roles.labels, *roles.features, *roles.known}
+    has_one_sample = all(len(array) == 1 for array in arrays.values())
+    for name, array in arrays.items():
+        is_label = has_one_sample and name.lower() in LABEL_NAMES
+        if array.size == 1 and name not in needed and not is_label:
+            kinds[name] = _SINGLE
+    names: dict[str, list[str]] = {}
+    for name, kind in kinds.items():
+        if name in (*roles.labels, *roles.features):
+            what = f"{name!r} cannot be read, because {kind} are not supported"
+            raise DataError(what, file=path, column=name, remedy=_CONVERT.get(kind, _REMEDY))
+        if roles.plan.array(name).kind != "drop":
+            names.setdefault(kind, []).append(name)
+    notes = [
+        f"skipped {kind}: {', '.join(each)}" + (f" ({_CONVERT[kind]})" if kind in _CONVERT else "")
+        for kind, each in names.items()
+    ]
+    return {name: array for name, array in arrays.items() if name not in kinds}, notes
+
+
+def _read_v73(path: Path) -> _Contents:
     """Read a version 7.3 file, which is HDF5 with reversed axes."""
-    arrays = {}
     with reading(path), open_file(path) as file:
-        for name in file:
-            if isinstance(file.get(name, getlink=True), h5py.HardLink):
-                item = file[name]
-                if isinstance(item, h5py.Dataset) and kind_of(item.id) == "numbers":
-                    array = np.asarray(trusted_dataset(file, name, path)[()]).T
-                    arrays[name] = _decode_chars(array) if _class_of(item) == "char" else array
-    return arrays
+        names = [name for name in file if not name.startswith("#")]  # "#refs#" holds the cells
+        return {name: _read_variable(file, name, path) for name in names}
+
+
+def _read_variable(file: Any, name: str, path: Path) -> NDArray[Any] | str:
+    """Return a variable of a version 7.3 file, or its kind if it cannot be read."""
+    if not isinstance(file.get(name, getlink=True), h5py.HardLink):
+        return _OBJECT
+    item = file[name]
+    if "MATLAB_sparse" in item.attrs:
+        return _SPARSE
+    if _class_of(item) == "struct":
+        return _STRUCT
+    if not isinstance(item, h5py.Dataset) or "MATLAB_object_decode" in item.attrs:
+        return _OBJECT
+    if "MATLAB_empty" in item.attrs:  # the dataset holds the shape
+        return _EMPTY
+    if _class_of(item) == "cell":
+        return _read_cells(file, item, path)
+    if kind_of(item.id) != "numbers":
+        return _COMPLEX if item.dtype.names == ("real", "imag") else _OBJECT
+    array = np.asarray(trusted_dataset(file, name, path)[()]).T
+    return _decode_chars(np.atleast_2d(array)) if _class_of(item) == "char" else array
+
+
+def _read_cells(file: Any, item: Any, path: Path) -> NDArray[Any] | str:
+    """Return a version 7.3 cell array of strings as a string array, else its kind."""
+    is_stored = not item.external and not item.is_virtual and item.size <= path.stat().st_size
+    if h5py.check_ref_dtype(item.dtype) is not h5py.Reference or not is_stored:
+        return _CELL
+    strings = []
+    for reference in np.asarray(item[()]).T.reshape(-1):
+        cell = file[reference]
+        if _class_of(cell) != "char" or not isinstance(cell, h5py.Dataset):
+            return _CELL
+        if cell.external or cell.is_virtual or cell.size > _LONGEST or cell.dtype.kind != "u":
+            return _CELL
+        codes = [] if "MATLAB_empty" in cell.attrs else np.ravel(cell[()].T).tolist()
+        strings.append("".join(map(chr, codes)))
+    return np.array(strings)
 
 
 def _class_of(item: Any) -> str:
@@ -72,7 +150,7 @@ def _decode_chars(codes: NDArray[Any]) -> NDArray[Any]:
     return np.array(["".join(map(chr, row)).rstrip() for row in codes.tolist()])
 
 
-def _read_v7(path: Path) -> Arrays:
+def _read_v7(path: Path) -> _Contents:
     """Read a file of version 7 or earlier with SciPy."""
     io = load_extra("scipy.io", "reading MATLAB files of versions up to 7")
     _probe_in_subprocess(path)
@@ -82,12 +160,20 @@ def _read_v7(path: Path) -> Arrays:
             contents = io.loadmat(path, chars_as_strings=True)
     except Exception as error:  # whatever a damaged file leads to
         raise unusable(error, path, _REMEDY) from error
-    arrays = {
-        name: _cell_strings(array)
-        for name, array in contents.items()
-        if isinstance(array, np.ndarray)
-    }
-    return {name: array for name, array in arrays.items() if array.dtype.kind in "biufSU"}
+    # SciPy adds entries such as "__header__".
+    return {name: _classify(value) for name, value in contents.items() if name[:2] != "__"}
+
+
+def _classify(value: Any) -> NDArray[Any] | str:
+    """Return a variable that SciPy has read as an array, or its kind if it is not usable."""
+    if not isinstance(value, np.ndarray):
+        return _SPARSE if hasattr(value, "toarray") else _OBJECT
+    if type(value) is not np.ndarray:
+        return _OBJECT
+    array = _cell_strings(value)
+    if array.dtype.kind in "biufSU":
+        return array if array.size else _EMPTY
+    return {"c": _COMPLEX, "O": _CELL}.get(array.dtype.kind, _STRUCT)
 
 
 def _probe_in_subprocess(path: Path) -> None:

@@ -1,18 +1,21 @@
-"""Imports and concatenates NetCDF-4 files, applying CF scale, offset and fill attributes."""
+"""Imports and concatenates NetCDF files, applying CF scale, offset and fill attributes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.packing import UNWRITTEN
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.source import Importer, Roles, Source, concatenated
+from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
 from mpidl.data.sources.variables import (
     ChosenVariables,
     VariableOptions,
@@ -23,23 +26,40 @@ from mpidl.data.sources.variables import (
     reference_of,
     series_of,
 )
-from mpidl.data.storage.hdf5 import LOCKING, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import LOCKING, h5py, open_file, trusted_dataset
+from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import COPY, read_error, reading
+
+_CLASSIC, _CDF5 = (b"CDF\x01", b"CDF\x02"), b"CDF\x05"  # signatures of the formats before NetCDF-4
 
 
 class NetcdfImporter(Importer):
     """Imports the variables that have the sample dimension; missing values become NaN."""
 
-    INPUT = "NetCDF-4 files, joined along the dimension of their samples (needs the netcdf extra)"
-    SUFFIXES = (".nc", ".nc4")
+    INPUT = (
+        "NetCDF-3 and NetCDF-4 files, joined along their sample dimension (needs the netcdf extra)"
+    )
+    SUFFIXES = (".nc", ".nc4", ".nc3", ".cdf")
     SEVERAL_FILES = True
 
     Options = VariableOptions
 
     @classmethod
+    def accepts(cls, path: Path) -> bool:
+        """Accept NetCDF-3 files without a suffix too, as WRF writes them."""
+        return super().accepts(path) or (not path.suffix and is_classic(path))
+
+    @classmethod
     def open(cls, paths: Sequence[Path], roles: Roles, options: VariableOptions) -> Source:
-        return join_datasets(paths, [_open(path) for path in paths], roles, options)
+        root = _open(paths[0])
+        choice = choose_in_groups(_list_groups(paths[0]), root, roles, options, paths[0])
+        opened = [
+            merge_groups(root if index == 0 else _open(path), choice.names, partial(_open, path))
+            for index, path in enumerate(paths)
+        ]
+        source = join_datasets(paths, opened, choice.roles, choice.options)
+        return replace(source, notes=(*choice.notes, *source.notes))
 
 
 def join_datasets(
@@ -71,17 +91,66 @@ def _describe(dataset: Any, name: str, chosen: ChosenVariables) -> FieldMetadata
     }
 
 
-def _open(path: Path) -> Any:
+def is_classic(path: Path) -> bool:
+    """Return whether a path is a NetCDF-3 file."""
+    return path.is_file() and _signature(path) in _CLASSIC
+
+
+def _signature(path: Path) -> bytes:
+    with reading(path), open(path, "rb") as file:
+        return file.read(len(_CDF5))
+
+
+def _list_groups(path: Path) -> list[str]:
+    """Return the paths of the data variables that are in groups, such as "PRODUCT/u"."""
+    names: list[str] = []
+
+    def add(name: str, item: Any) -> None:
+        if "/" in name and isinstance(item, h5py.Dataset) and not item.is_scale:
+            names.append(name)
+
+    if not is_classic(path):
+        with reading(path, COPY), open_file(path) as file:
+            file.visititems(add)
+    return names
+
+
+def _open_classic(path: Path) -> Any:
+    """Open a NetCDF-3 file with SciPy, which maps it into memory."""
+    xarray = load_extra("xarray", "reading NetCDF")
+    load_extra("scipy.io", "reading NetCDF-3")
+    try:
+        opened = xarray.open_dataset(
+            path, engine="scipy", mask_and_scale=False, decode_times=False, cache=False
+        )
+    except Exception as error:  # SciPy does not validate the header
+        raise unusable(error, path, f"the file may be truncated: {COPY}") from error
+    for variable in opened.variables.values():  # the NetCDF library prefills these files
+        variable.encoding["unwritten"] = UNWRITTEN.get(variable.dtype.str[1:])
+    return opened
+
+
+def _open(path: Path, group: str = "") -> Any:
+    """Open one group of a file as an undecoded xarray dataset; by default the root group."""
+    signature = _signature(path)
+    if signature in _CLASSIC and not group:
+        return _open_classic(path)
+    if signature == _CDF5:
+        what = "is in the 64-bit data format (CDF-5), which cannot be read"
+        raise DataError(what, file=path, remedy="convert it: nccopy -k nc4 OLD NEW")
     xarray = load_extra("xarray", "reading NetCDF")
     load_extra("h5netcdf", "reading NetCDF")
     unwritten = {}
     with reading(path, COPY), open_file(path) as file:
-        for name in file:
-            if file.get(name, getclass=True, getlink=True).__name__ != "HardLink" or hasattr(
-                file[name], "dtype"
-            ):
+        if group and not isinstance(file.get(group, getlink=True), h5py.HardLink):
+            what = f"has no group {group!r}, which the first file has"
+            raise DataError(what, file=path, remedy="shard only files with the same variables")
+        members = file[group or "/"]
+        for name in members:
+            is_link = not isinstance(members.get(name, getlink=True), h5py.HardLink)
+            if is_link or hasattr(members[name], "dtype"):
                 # no data in other files, and no links to them
-                dataset = trusted_dataset(file, name, path)
+                dataset = trusted_dataset(file, f"{group}/{name}".lstrip("/"), path)
                 if dataset.dtype.kind in "iu":
                     unwritten[name] = dataset.fillvalue
     try:
@@ -89,6 +158,7 @@ def _open(path: Path) -> Any:
         opened = xarray.open_dataset(
             path,
             engine="h5netcdf",
+            group=group or None,
             mask_and_scale=False,
             decode_times=False,
             cache=False,

@@ -7,15 +7,22 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, structs
 
 from mpidl.comm.context import Context
-from mpidl.data.schema.plan import LinePlan, ReadingPlan
+from mpidl.data.schema.plan import ColumnPlan, LinePlan, ReadingPlan
 from mpidl.data.sources.hdf5_discovery import list_variables
-from mpidl.data.sources.source import Roles, together
+from mpidl.data.sources.source import Roles, Source, together
 from mpidl.data.storage.hdf5 import SIGNATURE
+from mpidl.data.tables.folders import (
+    ARROW_SUFFIXES,
+    JSON_SUFFIXES,
+    is_table_folder,
+    list_table_files,
+    partition_columns,
+)
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
@@ -148,9 +155,28 @@ class ParquetImporter(TableImporter):
     Each list column becomes a separate field.
     """
 
-    INPUT = "Parquet, Arrow or Feather tables with the same columns"
-    SUFFIXES = (".parquet", ".arrow", ".feather")
+    INPUT = "Parquet, Arrow, Feather or JSONL tables, or a partitioned Parquet folder"
+    SUFFIXES = (*ARROW_SUFFIXES, *JSON_SUFFIXES)
     SEVERAL_FILES = True
+
+    @classmethod
+    def accepts(cls, path: Path) -> bool:
+        return super().accepts(path) or is_table_folder(path)
+
+    @classmethod
+    def open(
+        cls, paths: Sequence[Path], roles: Roles, options: Any, context: Context | None = None
+    ) -> Source:
+        with together(context, "listing the files"):
+            files, keys = list_table_files(paths), partition_columns(paths)
+        # Naming the partition columns keeps them if the files must be read one by one.
+        plan = roles.plan.with_words(ReadingPlan(dict.fromkeys(keys, ColumnPlan())))
+        source = super().open(files, replace(roles, plan=plan), options, context)
+        notes = [f"folder names provide the column(s) {', '.join(keys)}"] if keys else []
+        columns = () if roles.known else (source.plan or plan).columns.items()
+        texts = [name for name, column in columns if column.kind == "text"]
+        notes += [f"to train on the free text in {name!r}, add --text {name}" for name in texts[:1]]
+        return replace(source, notes=(*notes, *source.notes))
 
     @classmethod
     def table(
@@ -158,7 +184,8 @@ class ParquetImporter(TableImporter):
     ) -> TableFile:
         from mpidl.data.tables.arrow_file import ArrowTable
 
-        return ArrowTable(paths, (0, 1) if context is None else (context.rank, context.size))
+        share = (0, 1) if context is None else (context.rank, context.size)
+        return ArrowTable(paths, share, {*roles.plan.columns, *roles.labels, *roles.features})
 
 
 class TableOptions(Section, frozen=True):

@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
+from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.source import Importer, Roles, Source, together
@@ -29,6 +31,8 @@ from mpidl.options import Section
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+    from mpidl.data.formats.huggingface import ColumnStream
 
 # Bytes per tokenizer call, extended to a line end; the tokenizer needs 170 times as much memory
 PIECE = 1 << 20
@@ -71,13 +75,13 @@ def _shorter(path: Path) -> DataError:
 
 
 def encode_texts(
-    paths: Sequence[Path],
+    paths: Sequence[Path] | ColumnStream,
     tokenizer: Any,
     dtype: type[np.generic],
     every: int,
     context: Context | None,
 ) -> tuple[NDArray[Any], NDArray[np.int64]]:
-    """Tokenize files. Collective if `context` is given.
+    """Tokenize files, or the rows of a text column. Collective if `context` is given.
 
     The ranks of a node split the work, and keep the tokens in shared memory if there is room.
 
@@ -98,7 +102,8 @@ def encode_texts(
         tokens: list[NDArray[Any]] = [np.empty(0, dtype)]
         ends: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
         with together(context, "tokenizing text"):
-            for path, at, first, raw in _pieces(paths, rank, size):
+            cut: Any = _pieces if isinstance(paths, Sequence) else _column_pieces
+            for path, at, first, raw in cut(paths, rank, size):
                 ids, stops = _encode(tokenizer, _decode(raw, at, path))
                 tokens.append(ids.astype(dtype))
                 ends.append(stops)
@@ -168,6 +173,16 @@ def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path,
         before += nbytes
 
 
+def _column_pieces(
+    stream: ColumnStream, rank: int, size: int
+) -> Iterator[tuple[Path, int, int, bytes]]:
+    """Yield this rank's chunks of whole rows, like `_pieces`."""
+    rows = np.searchsorted(stream.offsets, np.arange(0, len(stream), PIECE))
+    chunks = list(pairwise(np.unique([*stream.offsets[rows], len(stream)]).tolist()))
+    for low, high in chunks[len(chunks) * rank // size : len(chunks) * (rank + 1) // size]:
+        yield Path(stream.name), low, low, stream.read(low, high).tobytes()
+
+
 def _find_cut(file: BinaryIO, place: int) -> int:
     """Return the offset after the first line that ends at or after `place`."""
     file.seek(place)
@@ -224,7 +239,7 @@ class TextImporter(Importer):
     the last full window are dropped.
     """
 
-    INPUT = "text files, as bytes or tokenized by a Hugging Face tokenizer (needs tokenizers)"
+    INPUT = "text files or a text column, as bytes or tokenized (needs tokenizers)"
     SUFFIXES = (".txt",)
     SEVERAL_FILES = True
     COLLECTIVE = True
@@ -237,10 +252,18 @@ class TextImporter(Importer):
                 trained model's).
             tokenizer: A Hugging Face tokenizer.json, or a model name on the Hugging Face hub
                 (default: each byte is a token).
+            text: The column of a Parquet, Arrow or JSONL file that holds the text (default:
+                "text").
         """
 
         window: Annotated[int, Meta(ge=1, le=1 << 20)] | None = None
         tokenizer: str | None = None
+        text: str | None = None
+
+    @classmethod
+    def accepts(cls, path: Path) -> bool:
+        """Accept columnar files too; `detect_format` prefers a table unless options need text."""
+        return super().accepts(path) or ParquetImporter.accepts(path)
 
     @classmethod
     def open(
@@ -253,14 +276,23 @@ class TextImporter(Importer):
         known, where = roles.known.get("tokens", {}), str(paths[0])
         window = options.window or int(known.get("window", WINDOW))
         with together(context, "opening text files"):
-            tokenizer, vocabulary = cls._prepare(paths, options)
-            if tokenizer is None:
-                stream = ByteStream(paths)
+            is_column = bool(options.text) or ParquetImporter.accepts(paths[0])
+            tokenizer, vocabulary = cls._prepare(() if is_column else paths, options)
+            stream: ByteStream | ColumnStream = ByteStream(() if is_column else paths)
+        notes: tuple[str, ...] = ()
+        if is_column:
+            from mpidl.data.formats import huggingface
+
+            stream = huggingface.ColumnStream.open(paths, options.text, context)
+            notes = (f"only column {stream.name!r} is read, with a newline after each row",)
         if tokenizer is None:
-            return _windows(len(stream), stream.read, None, window, vocabulary, where)
+            source = _windows(len(stream), stream.read, None, window, vocabulary, where)
+            return replace(source, notes=(*notes, *source.notes))
         dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32
-        tokens, borders = encode_texts(paths, tokenizer, dtype, window, context)
+        texts = paths if isinstance(stream, ByteStream) else stream
+        tokens, borders = encode_texts(texts, tokenizer, dtype, window, context)
         source = _windows(len(tokens), lambda a, b: tokens[a:b], borders, window, vocabulary, where)
+        source = replace(source, notes=(*notes, *source.notes))
         reference: Reference = {"tokenizer": name_vocabulary(tokenizer), "window": window}
         return source.with_metadata({"tokens": {"reference": reference}})
 

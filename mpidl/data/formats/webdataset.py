@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES, ImageOptions, ImageReader
 from mpidl.data.sources.source import MALFORMED, Importer, Roles, Source, unusable
 from mpidl.errors import DataError
@@ -43,7 +43,7 @@ class WebDatasetImporter(Importer):
             raise bare.error("has no class (.cls or .json)")
         if not samples:
             raise DataError("holds no samples", file=paths[0], remedy=_REMEDY)
-        images = ImageReader(options, roles.known.get("image"))
+        images = ImageReader.for_roles(options, roles)
         first = _array(samples[0], images)
         labels = None if bare else _Labels(samples, roles.label or "label")
 
@@ -62,18 +62,18 @@ class WebDatasetImporter(Importer):
             return arrays if labels is None else {**arrays, "label": labels.read(start, stop)}
 
         keys = [sample.key for sample in samples]
-        known: dict[str, FieldMetadata] = {"image": {"reference": images.reference}}
         if labels is None:
-            return Source(len(samples), read, known, keys=keys)
-        return Source(
+            return images.describe(Source(len(samples), read, keys=keys))
+        source = Source(
             len(samples),
             read,
-            {**known, "label": {"role": "label"}},
+            {"label": {"role": "label"}},
             keys=keys,
             column=lambda name, start, stop: (
                 labels.read(start, stop) if name == "label" else read(start, stop)[name]
             ),
         )
+        return images.describe(source)
 
 
 @dataclass(frozen=True)

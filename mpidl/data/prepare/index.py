@@ -15,8 +15,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
-from mpidl.data.formats import with_named_roles
+from mpidl.data.formats import detect_format, with_named_roles
 from mpidl.data.formats.hdf5_samples import Hdf5Samples, SamplePer
+from mpidl.data.formats.netcdf import is_classic
 from mpidl.data.prepare.fields import (
     Tally,
     absent_classes,
@@ -122,6 +123,7 @@ def index_files(
     )
     try:
         context.on_root(lambda: _check_options(options), "reading the options")
+        context.on_root(lambda: _check_format(paths[0]), "looking into the files")
         if options.sample_per in ("file", "group"):
             plan = _plan_groups(paths, options.sample_per, options, context)
         else:
@@ -178,6 +180,20 @@ def _check_options(options: IndexOptions) -> None:
             where="--missing mean",
             option="--missing",
             remedy="remove --no-statistics; --sample 0.01 estimates them quickly",
+        )
+
+
+def _check_format(path: Path) -> None:
+    """Point to `mpidl shard` for a format that it reads, but that cannot be read in place."""
+    try:
+        name = "NetCDF-3" if is_classic(path) else detect_format(path)
+    except MpidlError:
+        return  # HDF5 files may have any suffix; other errors are reported when they are opened
+    if name in ("NetCDF-3", "parquet", "zarr", "npz", "npy", "webdataset") or path.suffix == ".csv":
+        raise DataError(
+            f"has the format {name}, but only HDF5 and NetCDF-4 files can be read in place",
+            file=path,
+            remedy="convert it with 'mpidl shard'",
         )
 
 

@@ -87,7 +87,7 @@ def refuse_other(
         there: The field in the dataset named `origin`.
     """
     ours, theirs = _attributes(here), _attributes(there)
-    for key in ours.keys() & theirs.keys():
+    for key in (ours.keys() & theirs.keys()) - {"tiff"}:  # "tiff" only selects the decoder
         if ours[key] != theirs[key]:
             raise DataError(
                 f"{key} of {name!r}: {ours[key]!r} here, but {theirs[key]!r} in {origin}",

@@ -15,6 +15,7 @@ from mpidl.data.sources.axes import read_axes, sample_axis
 from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, source_from_arrays
 from mpidl.errors import DataError
 from mpidl.options import Section
+from mpidl.usercode.python_state import list_names
 
 PARTS = {
     "train": ("train", "training", "tr", "trn"),
@@ -119,7 +120,6 @@ CLASS_NAMES = (
     "list_classes",
     "labels_names",
 )
-_SHOWN = 8
 
 
 def source_of_arrays(
@@ -152,7 +152,7 @@ def source_of_arrays(
     samples, left = _divide(kept)
     left += [name for name in before if name not in turned]
     if left:
-        notes.append(f"skipped arrays without a value for each sample: {', '.join(left[:_SHOWN])}")
+        notes.append(f"skipped arrays without a value for each sample: {list_names(left)}")
     source = source_from_arrays(samples or kept, where)
     fields = {name: plans[name] for name in samples if name in plans}
     source = replace(source, notes=tuple(notes), parts=tuple(parts))

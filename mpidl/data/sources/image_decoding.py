@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -16,14 +17,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Reference
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
+from mpidl.data.sources import tiff
+from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import ConfigError, DataError, errno_of, unreadable
 from mpidl.extras import load_extra
+from mpidl.files import reading
+from mpidl.log import logger
 from mpidl.options import Section
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm", ".webp"}
 _LARGEST = 1 << 14  # limit for --size
 _GRAY = {"1", "L", "LA", "P"}  # modes of Pillow; P only without a palette
 _TRANSPARENT = {"LA", "PA", "RGBA"}
+_LUMA = (0.299, 0.587, 0.114)  # weights of red, green and blue in gray (ITU-R BT.601, as in Pillow)
+_ON_WHITE = "the alpha channel is dropped, and transparent areas become white"
+_NARROWED = (
+    "TIFF files are read as in the release that prepared the training data, which loses bits, "
+    "bands or nodata values here; shard and train again to keep them"
+)
 
 
 class ImageOptions(Section, frozen=True):
@@ -32,7 +44,8 @@ class ImageOptions(Section, frozen=True):
     Attributes:
         size: Height and width, as 224 or 480x640. Images are resized to cover this size and
             center-cropped (default: no resizing; all images must have the same size).
-        colors: Convert all images to gray or RGB (default: like the first image).
+        colors: Convert all images to gray or RGB (default: like the first image; a TIFF file keeps
+            all of its bands).
     """
 
     size: str | None = None
@@ -40,20 +53,34 @@ class ImageOptions(Section, frozen=True):
 
 
 class ImageReader:
-    """Reads images as (height, width) gray or (height, width, 3) RGB arrays, all like the first.
+    """Reads images as (height, width) or (height, width, channels) arrays, all like the first.
 
-    The dtype is uint8, except that deeper gray images keep theirs: uint16, int32 or float32. EXIF
-    orientation is applied. Once RGB is chosen, gray images are converted to it.
+    Pillow decodes images as uint8, except for deeper gray images. tifffile decodes the TIFF files
+    that Pillow would narrow; their bands and pages become channels. The orientation tag is applied.
+    Once RGB is chosen, gray images are converted to it.
 
     Args:
         known: The `reference` of a trained model's images; supplies defaults for `options`.
+        legacy: Prefer Pillow for all TIFF files, as releases before 0.4.0 did.
     """
 
-    def __init__(self, options: ImageOptions, known: Reference | None = None) -> None:
+    def __init__(
+        self, options: ImageOptions, known: Reference | None = None, *, legacy: bool = False
+    ) -> None:
         known = known or {}
         self._size = _parse_size(options.size or str(known.get("image_size", "")))
         self._colors = options.colors or known.get("colors")
+        self._converts = bool(options.colors) or known.get("tiff") == "converted"
+        self._legacy = legacy or ("colors" in known and "tiff" not in known)
         self._first: NDArray[Any] | None = None
+        self._has_bands = False  # whether the first image is a TIFF file with several channels
+        self._notes: dict[str, str] = {}  # note -> the first file that it applies to
+        self._described = False
+
+    @classmethod
+    def for_roles(cls, options: ImageOptions, roles: Roles, name: str = "image") -> ImageReader:
+        """Return a reader that reads the field `name` like a model's training data, if any."""
+        return cls(options, roles.known.get(name), legacy=roles.training.unplanned)
 
     @cached_property
     def _pillow(self) -> Any:
@@ -72,22 +99,103 @@ class ImageReader:
             "colors": self._colors or "gray",  # RGB is noted when the first image is read
             "dtype": self._first.dtype,
             "image_size": self._size and "{}x{}".format(*self._size),
+            # "converted" allows dropping bands, because the user chose the colors.
+            "tiff": not self._legacy and ("converted" if self._converts else "exact"),
         }
         return {name: str(value) for name, value in settings.items() if value}
+
+    def describe(self, source: Source, name: str = "image") -> Source:
+        """Add the reference, axes and notes of the images so far to the field `name` of a source.
+
+        Notes on images that are read later are logged.
+        """
+        self._described = True
+        if self._has_bands:  # their number could be mistaken for a width
+            axes = ArrayPlan(("sample", "y", "x", "channel"), why="the tags of the TIFF files")
+            plan = (source.plan or OPEN).with_words(ReadingPlan(arrays={name: axes}))
+            source = replace(source, plan=plan)
+        notes = (*source.notes, *(f"{path}: {note}" for note, path in self._notes.items()))
+        return source.with_metadata({name: {"reference": self.reference}}, notes=notes)
+
+    def _note(self, note: str, path: Path) -> None:
+        if note not in self._notes and self._described:
+            logger.notice(f"{path}: {note}")
+        self._notes.setdefault(note, str(path))
 
     def read(self, path: Path, file: BinaryIO | None = None) -> NDArray[Any]:
         """Decode the image at `path`, or from `file` with `path` as its name in messages.
 
         Raises:
-            DataError: The image is unreadable, has several frames, or differs from the first.
+            DataError: The image is unreadable, is an animation, or differs from the first.
         """
-        with self.opened(path, file) as image:
-            array = self._convert(image)
+        if self.needs_tifffile(path, file):
+            return self.from_raster(tiff.read_tiff(path, file), path)
+        try:
+            with self.opened(path, file) as image:
+                notes = _note_losses(image)
+                array = self._convert(image)
+        except DataError:
+            if not _is_tiff(path, file):
+                raise
+            return self.from_raster(tiff.read_tiff(path, file), path)  # it has more codecs
+        for note in notes:
+            self._note(note, path)
+        return self._like_first(array, path)
+
+    def _like_first(self, array: NDArray[Any], path: Path) -> NDArray[Any]:
         if self._first is None:
             self._first = array
-            if array.ndim == 3:
+            if array.ndim == 3 and not self._has_bands:
                 self._colors = "rgb"
         return _check_like_first(array, self._first, path)
+
+    def needs_tifffile(self, path: Path, file: BinaryIO | None = None) -> bool:
+        """Return whether a file is a TIFF that Pillow cannot open, or would narrow."""
+        if not _is_tiff(path, file):
+            return False
+        try:
+            with warnings.catch_warnings(action="ignore"), self._pillow.open(file or path) as image:
+                return bool(image.is_animated if self._legacy else not tiff.is_plain_tiff(image))
+        except Exception:  # tifffile reads the file, or reports the damage
+            return True
+
+    def from_raster(self, raster: tiff.Raster, path: Path) -> NDArray[Any]:
+        """Convert the pixels of a TIFF file to the colors and size of the other images."""
+        for note in raster.notes:
+            self._note(note, path)
+        pixels = raster.channels_last()
+        is_color = raster.is_rgb and raster.axes == "S"
+        if pixels.ndim == 2:
+            pixels = np.stack([pixels] * 3, axis=-1) if self._colors == "rgb" else pixels
+        elif self._converts and self._colors != "bands":
+            pixels = self._to_colors(raster, path)
+        elif not is_color or pixels.shape[-1] != 3:
+            self._note(f"{raster.describe()} become the channels of one image", path)
+            if self._first is None:
+                self._colors = "bands"
+        if self._first is None:
+            self._has_bands = self._colors == "bands"
+        return self._like_first(self._resized(pixels), path)
+
+    def _to_colors(self, raster: tiff.Raster, path: Path) -> NDArray[Any]:
+        """Reduce the bands of a color TIFF to RGB or gray, in its own dtype."""
+        pixels = raster.channels_last()
+        if not raster.is_rgb or raster.axes != "S":
+            raise DataError(
+                f"has {raster.describe()}, which cannot be converted to {self._colors}",
+                file=path,
+                option="--colors",
+                remedy="omit --colors to keep them as channels",
+            )
+        colors = pixels[..., :3].astype(np.float64)
+        if raster.alpha:
+            white = np.iinfo(pixels.dtype).max if pixels.dtype.kind in "iu" else 1.0
+            opacity = pixels[..., 3:4] / white
+            colors = colors * (opacity if raster.alpha == 2 else 1) + white * (1 - opacity)
+            self._note(_ON_WHITE, path)
+        if pixels.shape[-1] > 3 + bool(raster.alpha):
+            self._note(f"only red, green and blue are kept of {raster.describe()}", path)
+        return _rounded(colors @ _LUMA if self._colors == "gray" else colors, pixels.dtype)
 
     @contextmanager
     def opened(self, path: Path, file: BinaryIO | None = None) -> Iterator[Any]:
@@ -136,13 +244,56 @@ class ImageReader:
     def _convert_deep(self, image: Any) -> NDArray[Any]:
         deep = np.asarray(image)
         deep = deep.astype(deep.dtype.newbyteorder("="))
-        if self._size:
-            scaled = np.asarray(self.fit(self._pillow.fromarray(deep.astype(np.float32))))
-            if deep.dtype.kind != "f":
-                limits = np.iinfo(deep.dtype)
-                scaled = np.clip(np.rint(scaled), limits.min, limits.max)
-            deep = scaled.astype(deep.dtype)
+        deep = self._resized(deep)
         return np.stack([deep] * 3, axis=-1) if self._colors == "rgb" else deep
+
+    def _resized(self, pixels: NDArray[Any]) -> NDArray[Any]:
+        """Resize and center-crop each channel of an array, interpolating in float32."""
+        if not self._size or pixels.shape[:2] == self._size:
+            return pixels
+        if pixels.ndim == 3:
+            return np.stack([self._resized(plane) for plane in np.moveaxis(pixels, -1, 0)], -1)
+        scaled = self.fit(self._pillow.fromarray(pixels.astype(np.float32)))
+        return _rounded(np.asarray(scaled), pixels.dtype)
+
+    def read_mask(self, path: Path, file: BinaryIO | None = None) -> NDArray[Any]:
+        """Decode a segmentation mask at its stored size; see `fit_mask`."""
+        if self.needs_tifffile(path, file):
+            return tiff.read_tiff(path, file).channels_last()
+        with self.opened(path, file) as image:
+            if image.format == "JPEG":
+                raise _error(path, "is a JPEG file, which does not keep exact values", _THRESHOLD)
+            return np.asarray(image)
+
+    def fit_mask(self, mask: NDArray[Any], path: Path) -> NDArray[Any]:
+        """Return a mask as uint8 or uint16 class indices, resized and cropped like the images."""
+        if mask.ndim == 3 and mask.shape[-1] <= 4:
+            colors = mask[..., : 1 if mask.shape[-1] == 2 else 3]  # without transparency
+            if (colors == colors[..., :1]).all():
+                mask = colors[..., 0]  # gray, saved as RGB
+        if mask.ndim != 2 or mask.dtype.kind not in "bui" or mask.min() < 0 or mask.max() >> 16:
+            raise _error(path, "holds colors or continuous values, but must hold class indices")
+        dtype = np.uint8 if mask.dtype.itemsize == 1 else np.uint16
+        if self._size:
+            mask = np.asarray(self.fit(self._pillow.fromarray(mask.astype(dtype)), between=False))
+        return mask.astype(dtype)
+
+    def check_mask(
+        self, mask: NDArray[Any], where: Path, image: Path, file: BinaryIO | None = None
+    ) -> None:
+        """Check that the mask from `where` has the size of its upright, unresized image."""
+        transposed = False
+        if self.needs_tifffile(image, file):
+            size = tiff.read_tiff(image, file).pixels.shape[:-3:-1]
+        else:
+            with self.opened(image, file) as photo:
+                # The size of a TIFF image already reflects its orientation.
+                orientation = photo.getexif().get(tiff.ORIENTATION, 1)
+                transposed = photo.format != "TIFF" and orientation >= _TRANSPOSED
+                size = photo.size[::-1] if transposed else photo.size
+        if mask.shape[1::-1] != size:
+            remedy = _TURN if transposed and mask.shape[:2] == size else _SCALE
+            raise _error(where, f"has {mask.shape[1::-1]} pixels, its image {size}", remedy)
 
     def fit(self, image: Any, *, between: bool = True) -> Any:
         """Resize and center-crop a Pillow image: bilinear if `between`, else nearest neighbor."""
@@ -152,6 +303,37 @@ class ImageReader:
         return self._ops.fit(
             image, self._size[::-1], method.BILINEAR if between else method.NEAREST
         )
+
+
+def _is_tiff(path: Path, file: BinaryIO | None) -> bool:
+    with reading(path), nullcontext(file) if file else open(path, "rb") as stream:
+        stream.seek(0)
+        return stream.read(4) in tiff.SIGNATURES
+
+
+def _note_losses(image: Any) -> list[str]:
+    """Return notes on what is lost of an opened Pillow image, before it is decoded."""
+    if image.format == "TIFF":
+        nodata = image.tag_v2.get(tiff.NODATA)
+        if not tiff.is_plain_tiff(image):
+            return [_NARROWED]
+        return [] if nodata is None else [tiff.note_nodata(str(nodata))]
+    notes = [_ON_WHITE] if image.mode in _TRANSPARENT or "transparency" in image.info else []
+    # The decoder's arguments hold the raw mode of a PNG file, and the maximum of a PPM file.
+    arguments = image.tile[0][3] if image.tile else ""
+    is_deep = ";16" in str(arguments) if image.format == "PNG" else False
+    is_deep |= image.format == "PPM" and isinstance(arguments, tuple) and arguments[-1] > 255
+    if is_deep and not image.mode.startswith("I"):
+        notes.append("colors of 16 bits are reduced to 8 bits; TIFF files keep all bits")
+    return notes
+
+
+def _rounded(values: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Cast floats to `dtype`, rounding and clipping them if it is an integer type."""
+    if dtype.kind != "f":
+        limits = np.iinfo(dtype)
+        values = np.clip(np.rint(values.astype(np.float64)), limits.min, limits.max)
+    return values.astype(dtype)
 
 
 @dataclass
@@ -193,7 +375,7 @@ def find_images(folder: Path, left_out: SkippedFiles) -> list[Path]:
         DataError: A folder cannot be read.
     """
     images = []
-    for path in sorted(_files(folder)):
+    for path in sorted(walk_files(folder)):
         if any(map(is_hidden, path.relative_to(folder).parts)):
             if path.suffix.lower() in IMAGE_SUFFIXES:
                 left_out.hidden.append(str(path.relative_to(folder.parent)))
@@ -204,7 +386,9 @@ def find_images(folder: Path, left_out: SkippedFiles) -> list[Path]:
     return images
 
 
-def _files(folder: Path) -> Iterator[Path]:
+def walk_files(folder: Path) -> Iterator[Path]:
+    """Yield all files below a folder, following links that do not form a cycle."""
+
     def refuse(error: OSError) -> None:
         raise unreadable(errno_of(error), str(error.filename)) or error
 
@@ -246,7 +430,10 @@ def _check_like_first(image: NDArray[Any], first: NDArray[Any], path: Path) -> N
     elif image.dtype != first.dtype:
         remedy = "save all of them with the same number of bits"
     elif image.shape != first.shape:
-        remedy = "convert all of them with --colors gray or --colors rgb"
+        remedy = (
+            "convert all of them with --colors gray or --colors rgb, or give all of them the same "
+            "bands and pages"
+        )
     else:
         return image
     raise DataError(
@@ -258,7 +445,7 @@ def _check_like_first(image: NDArray[Any], first: NDArray[Any], path: Path) -> N
 
 _WHITE = (255, 65535)  # of 8 bits and of 16
 _SAMPLED_MASKS = 32  # masks that are sampled to detect black-and-white masks
-_ORIENTATION, _TRANSPOSED = 0x0112, 5  # EXIF tag, and its first value that swaps the sides
+_TRANSPOSED = 5  # the first EXIF orientation that swaps the sides
 _SAVE = "save masks as PNG files, gray or with a palette, whose values are numbers of classes"
 _SCALE = "resize the mask to its image with nearest-neighbor interpolation"
 _TURN = "rotate the mask to match the photo after its EXIF orientation is applied"
@@ -269,26 +456,24 @@ _THRESHOLD = (
 
 
 class Masks:
-    """Segmentation masks, matched to images by name: a.jpg has the mask a.png or a_mask.png.
-
-    Pure black-and-white masks become the classes 0 and 1.
+    """The segmentation masks of a dataset. Pure black-and-white masks become the classes 0 and 1.
 
     Args:
-        folder: Folder that is searched recursively for masks.
-        reader: The reader of the images; masks get the same resizing and cropping.
+        count: Number of masks.
+        load: Returns the name and the class indices of a mask, from `ImageReader.fit_mask`.
 
     Raises:
-        DataError: An image has no mask, or a sampled mask is unreadable.
+        DataError: A sampled mask is unreadable.
     """
 
-    def __init__(self, folder: Path, images: Sequence[Path], reader: ImageReader) -> None:
-        self._reader = reader
-        self._pairs = _pairs(folder, images)
+    def __init__(self, count: int, load: Callable[[int], tuple[Path, NDArray[Any]]]) -> None:
+        self._load = load
         self._white = 0  # the value of white if the masks are black and white, else 0
-        step = -(-len(images) // _SAMPLED_MASKS)
-        sampled = [np.unique(self._read(*pair)) for pair in self._pairs[::step]]
+        step = -(-count // _SAMPLED_MASKS)
+        sampled = [np.unique(load(index)[1]) for index in range(0, count, step)]
+        self._shape = load(0)[1].shape
         if not any(map(np.any, sampled)):  # all sampled masks are empty: find one that is not
-            others = (np.unique(self._read(*pair)) for pair in self._pairs)
+            others = (np.unique(load(index)[1]) for index in range(count))
             sampled.append(next(filter(np.any, others), sampled[0]))
         values = set(np.concatenate(sampled).tolist()) - {0}
         self._dtype = np.result_type(*sampled)
@@ -296,35 +481,31 @@ class Masks:
             (self._white,) = values
             self._dtype = np.dtype(np.uint8)
 
+    @classmethod
+    def in_folder(cls, folder: Path, images: Sequence[Path], reader: ImageReader) -> Masks:
+        """Match the masks below a folder by name: a.jpg has the mask a.png or a_mask.png."""
+        pairs = _pairs(folder, images)
+
+        def load(index: int) -> tuple[Path, NDArray[Any]]:
+            image, path = pairs[index]
+            mask = reader.read_mask(path)
+            reader.check_mask(mask, path, image)
+            return path, reader.fit_mask(mask, path)
+
+        return cls(len(pairs), load)
+
     def read(self, start: int, stop: int) -> NDArray[Any]:
         """Return the masks of the images [start, stop) as (n, height, width) uint8 or uint16."""
-        masks = [self._read(*pair) for pair in self._pairs[start:stop]]
-        for (_, path), mask in zip(self._pairs[start:stop], masks, strict=True):
-            if mask.max() > np.iinfo(self._dtype).max:
-                raise _error(
-                    path,
-                    f"has the value {mask.max()}, others have 8 bits, and all masks must have the "
-                    "same bit depth",
-                )
-        return np.array(masks, self._dtype)
+        masks = [self._classes(*self._load(index)) for index in range(start, stop)]
+        return np.array(masks, self._dtype).reshape(len(masks), *self._shape)
 
-    def _read(self, image: Path, path: Path) -> NDArray[Any]:
-        with self._reader.opened(image) as photo, self._reader.opened(path) as file:
-            transposed = photo.getexif().get(_ORIENTATION, 1) >= _TRANSPOSED
-            size = photo.size[::-1] if transposed else photo.size
-            if file.size != size:
-                remedy = _TURN if transposed and file.size == photo.size else _SCALE
-                raise _error(path, f"has {file.size} pixels, its image {size}", remedy)
-            if file.format == "JPEG":
-                raise _error(path, "is a JPEG file, which does not keep exact values", _THRESHOLD)
-            mask: NDArray[Any] = np.asarray(self._reader.fit(file, between=False))
-        if mask.ndim == 3:
-            colors = mask[..., : 1 if mask.shape[-1] == 2 else 3]  # without transparency
-            if (colors == colors[..., :1]).all():
-                mask = colors[..., 0]  # gray, saved as RGB
-        if mask.ndim != 2 or mask.dtype.kind not in "bui" or mask.min() < 0 or mask.max() >> 16:
-            raise _error(path, "holds colors or continuous values, but must hold class indices")
-        mask = mask.astype(np.uint8 if mask.dtype.itemsize == 1 else np.uint16)
+    def _classes(self, path: Path, mask: NDArray[Any]) -> NDArray[Any]:
+        if not self._white and mask.max() > np.iinfo(self._dtype).max:
+            raise _error(
+                path,
+                f"has the value {mask.max()}, others have 8 bits, and all masks must have the "
+                "same bit depth",
+            )
         if not self._white:
             return mask
         if other := set(np.unique(mask).tolist()) - {0, self._white}:

@@ -96,7 +96,7 @@ EXAMPLES: dict[str, Callable[[Path, np.ndarray, np.ndarray], list[Path]]] = {
 }
 
 
-OTHERS = ("parquet", "hdf5-table", "netcdf", "zarr", "webdataset", "text")
+OTHERS = ("parquet", "huggingface", "hdf5-table", "netcdf", "zarr", "webdataset", "text")
 
 
 def test_each_format_has_an_example() -> None:
@@ -274,12 +274,12 @@ def test_deep_images_keep_their_values(tmp_path: Path, dtype: str) -> None:
     assert "bits" in caught.value.remedy
 
 
-def test_a_stack_is_not_one_image(tmp_path: Path) -> None:
+def test_an_animation_is_not_one_image(tmp_path: Path) -> None:
     image = pytest.importorskip("PIL.Image")
     (tmp_path / "scans/a").mkdir(parents=True)
     frames = [image.fromarray(np.full((2, 2), value, np.uint8)) for value in range(5)]
-    frames[0].save(tmp_path / "scans/a/0.tif", save_all=True, append_images=frames[1:])
-    with raises(DataError, match="5 images", file=tmp_path / "scans/a/0.tif"):
+    frames[0].save(tmp_path / "scans/a/0.gif", save_all=True, append_images=frames[1:])
+    with raises(DataError, match="5 images", file=tmp_path / "scans/a/0.gif"):
         open_source([tmp_path / "scans"])
 
 

@@ -238,6 +238,6 @@ def test_images_to_predict_are_made_as_those_of_the_training(tmp_path: Path) -> 
 def test_gray_images_of_the_training_make_colored_ones_gray(tmp_path: Path) -> None:
     folder = _save(tmp_path, a=np.zeros((4, 4), np.uint8), b=np.full((4, 4, 3), 7, np.uint8))
     trained = open_source([folder / "a" / "a.png"], known={"image": {}}).fields["image"].reference
-    assert trained == {"colors": "gray", "dtype": "uint8"}  # so that deeper ones are refused
+    assert trained == {"colors": "gray", "dtype": "uint8", "tiff": "exact"}
     source = open_source([folder / "b" / "a.png"], known={"image": trained})
     assert (source.read(0, 1)["image"] == 7).all() and source.read(0, 1)["image"].shape == (1, 4, 4)

@@ -1,0 +1,429 @@
+"""Imports image and text columns of Parquet, Arrow and JSONL files, as Hugging Face stores them.
+
+The `datasets` library stores an image as a struct of its encoded bytes and its path. It describes
+the columns, including class names, as JSON in the schema metadata.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as arrow
+from numpy.typing import NDArray
+
+from mpidl.comm.context import Context
+from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
+from mpidl.data.schema.ragged import Ragged, join_samples
+from mpidl.data.sources.image_decoding import ImageOptions, ImageReader, Masks
+from mpidl.data.sources.labels import number_words, without_missing
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    Roles,
+    Source,
+    gather_ranks,
+    name_files,
+    together,
+)
+from mpidl.data.tables.arrays import to_numpy
+from mpidl.data.tables.arrow_file import ArrowTable
+from mpidl.data.tables.columns.kinds import is_id
+from mpidl.data.tables.stored import is_array, lists_to_array
+from mpidl.errors import DataError
+from mpidl.usercode.python_state import list_names
+
+TEXT_COLUMN = "text"  # the usual name in Hugging Face datasets
+_WHY = "it is read by the format huggingface"  # marks the reading plans of this format
+_IMAGE = re.compile(rb"\x89PNG|\xff\xd8\xff|GIF8|BM|II[*+]\0|MM\0[*+]|RIFF....WEBP", re.DOTALL)
+
+
+class _Feature(msgspec.Struct):
+    """The description of a column in the metadata of the `datasets` library."""
+
+    kind: str = msgspec.field(name="_type", default="")
+    names: tuple[str, ...] = ()
+
+
+def _described(schema: Any) -> dict[str, _Feature]:
+    """Return the descriptions of the columns, if the schema has any."""
+    features = {}
+    with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        listed = msgspec.json.decode((schema.metadata or {})[b"huggingface"])["info"]["features"]
+        for name, entry in listed.items():
+            with suppress(msgspec.ValidationError):  # nested columns have other descriptions
+                features[name] = msgspec.convert(entry, _Feature)
+    return features
+
+
+def _is_string(kind: Any) -> bool:
+    kind = kind.value_type if arrow.types.is_dictionary(kind) else kind
+    return kind in (arrow.string(), arrow.large_string(), arrow.string_view())
+
+
+def _holds_bytes(kind: Any) -> bool:
+    if arrow.types.is_struct(kind) and kind.get_field_index("bytes") >= 0:
+        kind = kind.field("bytes").type
+    return kind in (arrow.binary(), arrow.large_binary())
+
+
+def _encoded(cell: Any) -> bytes:
+    return (cell["bytes"] if isinstance(cell, dict) else cell) or b""
+
+
+def _image_columns(table: ArrowTable, roles: Roles) -> list[str]:
+    """Return the columns that are declared as images, or whose first cell is an image file."""
+    described, images = _described(table.schema), []
+    for column in table.schema:
+        name = column.name
+        if table.total and _holds_bytes(column.type) and roles.plan.column(name).kind != "drop":
+            first = _encoded(table.read([name], 0, 1)[0].column(0)[0].as_py())
+            if described.get(name, _Feature()).kind == "Image" or _IMAGE.match(first):
+                images.append(name)
+    return images
+
+
+def choose_format(path: Path, roles: Roles) -> str | None:
+    """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
+    if "tokenizer" in roles.known.get("tokens", {}):
+        return "text"
+    columns = roles.plan.columns
+    if any(plan.why for plan in columns.values()):  # read the file like the training data
+        return "huggingface" if any(plan.why == _WHY for plan in columns.values()) else None
+    table = ArrowTable([path], peek=True)
+    images = _image_columns(table, roles)
+    if any(name in roles.features or not roles.features for name in images):
+        return "huggingface"
+    names = [n for n in table.names if not is_id(n, roles.plan.column(n))]
+    names = [n for n in names if roles.plan.column(n).kind != "drop"]
+    labels = _label_columns(table, roles)
+    features = list(roles.features) or [name for name in names if name not in labels]
+    if features != [TEXT_COLUMN] or TEXT_COLUMN not in table.names:
+        return None
+    if not _is_string(table.schema.field(TEXT_COLUMN).type) or roles.plan.column(TEXT_COLUMN).kind:
+        return None
+    return "huggingface" if labels else "text"
+
+
+def _label_columns(table: ArrowTable, roles: Roles) -> list[str]:
+    """Return the columns that the user names as labels, else those that look like a label."""
+    plan, described = roles.plan, _described(table.schema)
+    free = [name for name in table.names if name not in roles.features]
+    labels = (
+        list(roles.labels)
+        or [name for name in free if plan.column(name).role == "label"]
+        or [name for name in free if name.lower() in LABEL_NAMES]
+        or [name for name in free if described.get(name, _Feature()).kind == "ClassLabel"]
+    )
+    return [name for name in labels if plan.column(name).kind != "drop"]
+
+
+def open_records(
+    paths: Sequence[Path],
+    roles: Roles,
+    options: ImageOptions,
+    text: str | None,
+    context: Context | None,
+) -> Source:
+    """Return the rows of columnar files as samples of images and text. Collective.
+
+    Args:
+        text: Comma-separated names of the text columns.
+    """
+    where = name_files(paths)
+    with together(context, f"opening {where}"):
+        share = (0, 1) if context is None else (context.rank, context.size)
+        table = ArrowTable(paths, share, {*roles.plan.columns, *roles.labels, *roles.features})
+        records = _Records(table, roles, options, text, where)
+    sizes = {
+        field: _measure_texts(table, name, where, context)[0][:, None]
+        for field, name in records.columns.items()
+        if name in records.text_columns
+    }
+    with together(context, f"opening {where}"):
+        return records.source(sizes)
+
+
+class _Records:
+    """Reads the rows of a table as samples of images, texts and numbers.
+
+    Attributes:
+        columns: Name of each feature field -> its column. A single image column is "image".
+        label: The label column; "" if there is none.
+    """
+
+    def __init__(
+        self, table: ArrowTable, roles: Roles, options: ImageOptions, text: str | None, where: str
+    ) -> None:
+        self._table, self._roles, self._where = table, roles, where
+        if not table.total:
+            raise DataError("has no rows", file=where, remedy="check the file")
+        self._images = _image_columns(table, roles)
+        self.label = self._choose_label()
+        features = self._choose_features(text)
+        self.text_columns = [name for name in features if _is_string(table.schema.field(name).type)]
+        images = [name for name in features if name in self._images]
+        self.columns = {"image" if [name] == images else name: name for name in features}
+        self._readers = {
+            name: ImageReader.for_roles(options, roles, field)
+            for field, name in self.columns.items()
+            if name in images
+        }
+        self._names = [*features, *([self.label] if self.label in self._images else [])]
+        self._masks: Masks | None = None
+        self._labels: NDArray[Any] | None = None
+
+    def _error(self, what: str, remedy: str, column: str = "", option: str = "") -> DataError:
+        return DataError(what, file=self._where, column=column, option=option, remedy=remedy)
+
+    def _require(self, names: Sequence[str], option: str) -> None:
+        for name in names:
+            if name not in self._table.names:
+                what = f"has no column {name!r}; its columns are {list_names(self._table.names)}"
+                raise self._error(what, f"name one of these with {option}", name, option)
+
+    def _choose_label(self) -> str:
+        labels = _label_columns(self._table, self._roles)
+        self._require(labels, "--label")
+        if len(labels) > 1:
+            what = f"expected one label column, got {', '.join(map(repr, labels))}"
+            raise self._error(what, "choose one with --label", option="--label")
+        return next(iter(labels), "")
+
+    def _choose_features(self, text: str | None) -> list[str]:
+        table, roles = self._table, self._roles
+        strings = [name.strip() for name in (text or "").split(",") if name.strip()]
+        self._require(texts, "--text")
+        self._require(roles.features, "--feature")
+        self._require([] if roles.known else list(roles.plan.columns), "--read")
+        trained = [n for n, plan in roles.plan.columns.items() if plan.role == "feature"]
+        named = list(roles.features) or [name for name in trained if name in table.names]
+        images = [name for name in self._images if name != self.label]
+        if not named and len(images) > 1:
+            what = f"has several columns of images: {', '.join(map(repr, images))}"
+            remedy = "name the inputs with --feature, and a segmentation mask with --label"
+            raise self._error(what, remedy, option="--feature")
+        features = list(dict.fromkeys([*(named or images), *strings]))
+        if not features and TEXT_COLUMN in table.names:
+            return [TEXT_COLUMN]
+        if not features:
+            what = f"has no column of images or text, only {list_names(table.names)}"
+            raise self._error(what, "name a column of strings with --text", option="--text")
+        return features
+
+    def _cells(self, name: str, start: int, stop: int) -> list[Any]:
+        """Return a column of `_names` in batches. Reading all of them keeps the file position."""
+        return [batch.column(name) for batch in self._table.read(self._names, start, stop)]
+
+    def _files(self, name: str, start: int, stop: int) -> list[tuple[Path, io.BytesIO]]:
+        """Return the encoded images of a column, each with a name for messages."""
+        cells = [cell for batch in self._cells(name, start, stop) for cell in batch.to_pylist()]
+        for row, cell in enumerate(cells, start):
+            if not _encoded(cell):
+                remedy = "embed the images with save_to_disk of the datasets library"
+                raise self._error(f"row {row} has no image data in column {name!r}", remedy, name)
+        return [
+            (Path(f"{self._where}, row {row} of {name!r}"), io.BytesIO(_encoded(cell)))
+            for row, cell in enumerate(cells, start)
+        ]
+
+    def _feature(self, name: str, start: int, stop: int) -> Any:
+        if start >= stop:
+            return self._feature(name, 0, 1)[:0]
+        if name in self._readers:
+            read = self._readers[name].read
+            return np.stack([read(*file) for file in self._files(name, start, stop)])
+        batches = self._cells(name, start, stop)
+        if name in self.text_columns:
+            return join_samples([_text_bytes(cells) for cells in batches])
+        return join_samples([self._numbers(cells, name) for cells in batches])
+
+    def _numbers(self, cells: Any, name: str) -> NDArray[Any]:
+        if is_array(cells.type):
+            return lists_to_array(cells, name, self._where)
+        if cells.null_count:
+            raise self._error(f"a row has no value in column {name!r}", "remove that row", name)
+        return lists_to_array(arrow.FixedSizeListArray.from_arrays(cells, 1), name, self._where)[
+            :, 0
+        ]
+
+    def _mask(self, row: int) -> tuple[Path, NDArray[Any]]:
+        name, reader = next(iter(self._readers.items()))
+        ((path, file),) = self._files(self.label, row, row + 1)
+        mask = reader.read_mask(path, file)
+        reader.check_mask(mask, path, *self._files(name, row, row + 1)[0])
+        return path, reader.fit_mask(mask, path)
+
+    def _values(self, name: str) -> NDArray[Any]:
+        """Return a whole column of numbers or strings; raise `KeyError` if there is none."""
+        if name not in self._table.names:
+            raise KeyError(name)
+        batches = [piece.batch.column(0) for piece in self._table.whole().pieces([name])]
+        if _is_string(batches[0].type):
+            return np.array([cell for cells in batches for cell in cells.to_pylist()], object)
+        return np.concatenate([self._numbers(cells, name) for cells in batches])
+
+    def _groups(self, name: str) -> NDArray[Any]:
+        values = self._values(name)
+        is_text = values.dtype.kind == "O"
+        return np.unique(values.astype(str), return_inverse=True)[1] if is_text else values
+
+    def _load_label(self) -> dict[str, FieldMetadata]:
+        """Load the label column and return its metadata; a trained model needs no valid label."""
+        if self.label in self._images and self._readers:
+            self._masks = Masks(self._table.total, self._mask)
+            return {"mask": {"role": "label"}}
+        names = _described(self._table.schema).get(self.label, _Feature()).names
+        try:
+            labels = self._values(self.label)
+            is_class = bool(names) and labels.dtype.kind in "iu"
+            if is_class and (bad := (labels < 0) | (labels >= len(names))).any():
+                what = f"row {bad.argmax()} has no class ({labels[bad][0]}) in {self.label!r}"
+                remedy = f"for unlabeled data, add --read {self.label}=drop"
+                raise self._error(what, remedy, self.label)
+        except DataError:
+            if self._roles.labels or not self._roles.known:
+                raise
+            return {}
+        self._labels = labels
+        return {"label": {"role": "label", "class_names": names if is_class else None}}
+
+    def _field(self, field: str, start: int, stop: int) -> Any:
+        if field in self.columns:
+            return self._feature(self.columns[field], start, stop)
+        if self._masks is not None:
+            return self._masks.read(start, stop)
+        assert self._labels is not None
+        return self._labels[start:stop]
+
+    def _keys(self) -> tuple[str, Sequence[str]]:
+        """Return the id column, and its cells if a trained model reads the file."""
+        table, plan = self._table, self._roles.plan
+        free = (n for n in table.names if n not in (*self._names, self.label))
+        name = next((n for n in free if is_id(n, plan.column(n))), "")
+        if not name or not self._roles.known:
+            return name, ()
+        cells = (piece.batch.column(0).to_pylist() for piece in table.whole().pieces([name]))
+        return name, ["" if cell is None else str(cell) for part in cells for cell in part]
+
+    def source(self, sizes: dict[str, NDArray[np.int64]]) -> Source:
+        """Return the samples, given the byte lengths of the text fields."""
+        metadata = {field: FieldMetadata(role="feature") for field in self.columns}
+        metadata |= {field: {"role": "feature", "encoded": "text"} for field in sizes}
+        metadata |= self._load_label() if self.label else {}
+        key, keys = self._keys()
+        plans = {name: ColumnPlan(role="feature", why=_WHY) for name in self.columns.values()}
+        plans |= {self.label: ColumnPlan(role="label", why=_WHY)} if self.label else {}
+        plans |= {key: ColumnPlan("id", "other", why=_WHY)} if key else {}
+        unused = [n for n in self._table.names if n not in plans]
+        unused = [n for n in unused if self._roles.plan.column(n).kind != "drop"]
+        note = f"skipped columns: {list_names(unused)} (--feature, --text or --label reads one)"
+
+        def read(start: int, stop: int) -> Arrays:
+            return {field: self._field(field, start, stop) for field in metadata}
+
+        source = Source(
+            self._table.total,
+            read,
+            metadata,
+            notes=(note,) if unused and not self._roles.known else (),
+            keys=keys,
+            column=self._field,
+            plan=ReadingPlan(plans, missing=self._roles.plan.missing),
+            values=self._groups,
+            sizes=sizes,
+        )
+        source.read(0, 1)
+        for field, name in self.columns.items():
+            if name in self._readers:
+                source = self._readers[name].describe(source, field)
+        return number_words(without_missing(source, self._roles.plan), self._where)
+
+
+def _text_bytes(cells: Any) -> Ragged:
+    """Return the UTF-8 bytes of an Arrow array of strings without nulls."""
+    if arrow.types.is_dictionary(cells.type):
+        cells = cells.dictionary_decode()
+    cells = cells.cast(arrow.large_string())
+    _, offsets, data = cells.buffers()
+    edges = np.frombuffer(offsets, np.int64, len(cells) + 1, 8 * cells.offset)
+    values = np.frombuffer(data or b"", np.uint8)[edges[0] : edges[-1]]
+    return Ragged(values, np.diff(edges)[:, None])
+
+
+def _measure_texts(
+    table: ArrowTable, name: str, where: str, context: Context | None
+) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
+    """Return each row's length in bytes, and whether it lacks a final newline. Collective.
+
+    Raises:
+        DataError: The column does not hold a string in every row.
+    """
+    lengths, are_open = [np.empty(0, np.int64)], [np.empty(0, np.bool_)]
+    with together(context, f"reading the lengths of {name!r}"):
+        for start, batch in table.pieces([name]):
+            cells = batch.column(0)
+            if cells.null_count or not _is_string(cells.type):
+                row = start + int(to_numpy(cells.is_null()).argmax())
+                what = f"{table.place(row)} has no string in column {name!r}"
+                remedy = "write a string in every row, or name another column with --text"
+                raise DataError(what, file=where, column=name, remedy=remedy)
+            strings = _text_bytes(cells)
+            last = np.append(strings.values, np.uint8(0))[strings.offsets[1:] - 1]
+            lengths.append(strings.lengths)
+            are_open.append((last != ord("\n")) | (strings.lengths == 0))
+    parts = [
+        gather_ranks(context, np.concatenate(each), np.ndarray) for each in (lengths, are_open)
+    ]
+    return np.concatenate(parts[0]), np.concatenate(parts[1])
+
+
+@dataclass(frozen=True)
+class ColumnStream:
+    """The rows of a text column as one stream of bytes, in which every row ends with a newline.
+
+    Attributes:
+        offsets: Position of each row in the stream, and the length of the stream.
+        are_open: Whether a newline is added after each row.
+    """
+
+    table: ArrowTable
+    name: str
+    offsets: NDArray[np.int64]
+    are_open: NDArray[np.bool_]
+
+    @classmethod
+    def open(cls, paths: Sequence[Path], text: str | None, context: Context | None) -> ColumnStream:
+        """Open the column `text`; by default "text", or the only string column. Collective."""
+        where = name_files(paths)
+        with together(context, f"opening {where}"):
+            schema = ArrowTable(paths[:1], peek=True).schema
+            strings = [column.name for column in schema if _is_string(column.type)]
+            name = text or (strings[0] if len(strings) == 1 else TEXT_COLUMN)
+            if name not in strings:
+                what = f"has no column {name!r} of strings, only {list_names(strings) or 'others'}"
+                remedy = "name one column of strings with --text"
+                raise DataError(what, file=where, column=name, option="--text", remedy=remedy)
+            share = (0, 1) if context is None else (context.rank, context.size)
+            table = ArrowTable(paths, share, text=name)
+        lengths, are_open = _measure_texts(table, name, where, context)
+        return cls(table, name, np.concatenate([[0], np.cumsum(lengths + are_open)]), are_open)
+
+    def __len__(self) -> int:
+        return int(self.offsets[-1])
+
+    def read(self, low: int, high: int) -> NDArray[np.uint8]:
+        """Return the bytes [low, high)."""
+        start = int(np.searchsorted(self.offsets, low, "right")) - 1
+        stop = int(np.searchsorted(self.offsets, high))
+        batches = self.table.read([self.name], start, stop)
+        strings = join_samples([_text_bytes(batch.column(0)) for batch in batches])
+        data = np.insert(strings.values, strings.offsets[1:][self.are_open[start:stop]], ord("\n"))
+        return data[low - self.offsets[start] : high - self.offsets[start]]

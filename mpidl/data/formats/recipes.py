@@ -1,0 +1,68 @@
+"""Recognizes the formats that are read by a recipe in the manual instead of an importer."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from mpidl.errors import DataError
+
+RECIPES_PAGE = "docs/reference/recipes.md"
+_EXAMINED = 100  # entries of a folder that are examined
+
+
+class Recipe(NamedTuple):
+    """A format whose usual library reads it in a custom dataset.
+
+    Attributes:
+        name: Name of the format, and the heading of its recipe.
+        package: The library on PyPI.
+        signature: Bytes that identify a file of this format, if any.
+        offset: Position of the signature in the file.
+    """
+
+    name: str
+    package: str
+    suffixes: tuple[str, ...]
+    signature: bytes = b""
+    offset: int = 0
+
+
+RECIPES = (
+    Recipe("GRIB", "eccodes", (".grib", ".grib1", ".grib2", ".grb", ".grb1", ".grb2"), b"GRIB"),
+    Recipe("NIfTI", "nibabel", (".nii",), b"n+1\0", 344),
+    Recipe("DICOM", "pydicom", (".dcm", ".dicom"), b"DICM", 128),
+    Recipe("FITS", "astropy", (".fits", ".fit", ".fts"), b"SIMPLE  ="),
+    Recipe("WAV", "soundfile", (".wav", ".wave", ".flac"), b"WAVEfmt ", 8),
+    Recipe("h5ad", "anndata", (".h5ad",)),
+    Recipe("FASTA", "biopython", (".fasta", ".fa", ".fna", ".faa", ".ffn", ".fas")),
+    Recipe("extxyz", "ase", (".extxyz", ".xyz")),
+)
+
+
+def find_recipe(path: Path) -> Recipe | None:
+    """Return the recipe for a file, by its suffix or else by its signature."""
+    name, head = path.name.lower(), b""
+    for packed in (".gz", ".bz2", ".xz", ".fz"):
+        name = name.removesuffix(packed)
+    with suppress(OSError), open(path, "rb") as file:
+        head = file.read(512)
+    by_suffix = (recipe for recipe in RECIPES if name.endswith(recipe.suffixes))
+    signed = (r for r in RECIPES if r.signature and head.startswith(r.signature, r.offset))
+    return next(by_suffix, None) or next(signed, None)
+
+
+def reject_recipe_format(path: Path) -> None:
+    """Raise a `DataError` that names the recipe for a file, or for the first files of a folder."""
+    files = islice(path.rglob("*"), _EXAMINED) if path.is_dir() else [path]
+    for file in filter(Path.is_file, files):
+        if recipe := find_recipe(file):
+            raise DataError(
+                f"is in the {recipe.name} format, which is read through a custom dataset",
+                file=file,
+                remedy=f"pip install {recipe.package}, copy the recipe of about ten lines from "
+                f"{RECIPES_PAGE}#{recipe.name.lower()} into data.py, and name it as the input: "
+                "mpidl shard data.py:NAME --arg path=PATH",
+            )

@@ -1,0 +1,194 @@
+"""The recipes of the manual, run with the real libraries on files that these libraries write."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.data.formats import open_source
+from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, Recipe
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.errors import DataError
+from tests.paths import ROOT
+from tests.raising import raises
+
+PAGE = (ROOT / RECIPES_PAGE).read_text()
+SECTIONS = {section.split()[0]: section for section in PAGE.split("\n## ")}
+VALUES = np.random.default_rng(0).integers(0, 100, (4, 6, 5))
+LABELS = np.array([0, 0, 1, 1])
+Written = tuple[Path, list[str], dict[str, Any]]  # the input, further --arg values, the fields
+
+
+def class_files(folder: Path, suffix: str) -> list[Path]:
+    for name in "ab":
+        (folder / name).mkdir()
+    return [folder / "ab"[label] / f"{n}{suffix}" for n, label in enumerate(LABELS)]
+
+
+_GRIB = """
+import sys, eccodes, numpy
+values = numpy.load(sys.argv[1])
+with open(sys.argv[2], "wb") as file:
+    for day in (2, 0, 3, 1):
+        for level in (500, 850):
+            message = eccodes.codes_grib_new_from_samples("regular_ll_pl_grib2")
+            keys = {"Ni": 5, "Nj": 6, "level": level, "dataDate": 20240101 + day}
+            eccodes.codes_set_key_vals(message, keys)
+            eccodes.codes_set_values(message, values[day].ravel() + float(level))
+            eccodes.codes_write(message, file)
+"""
+
+
+def write_grib(folder: Path) -> Written:
+    np.save(folder / "values.npy", VALUES)
+    path = folder / "a.grib"
+    subprocess.run([sys.executable, "-c", _GRIB, folder / "values.npy", path], check=True)
+    fields = VALUES[..., None] + 850
+    return path, ["shortName=t", "level=850"], {"x": fields[:-1], "y": fields[1:]}
+
+
+def write_nifti(folder: Path) -> Written:
+    import nibabel
+
+    volumes = np.stack([VALUES, 2 * VALUES], axis=-1).astype(np.int16)
+    for path, volume in zip(class_files(folder, ".nii.gz"), volumes, strict=True):
+        nibabel.save(nibabel.Nifti1Image(volume[::-1], np.diag([-1.0, 1, 1, 1])), path)
+    return folder, [], {"x": volumes, "y": LABELS}
+
+
+def write_dicom(folder: Path) -> Written:
+    import pydicom
+
+    for path, pixels in zip(class_files(folder, ".dcm"), VALUES, strict=True):
+        scan = pydicom.Dataset()
+        scan.SOPClassUID = pydicom.uid.CTImageStorage
+        scan.set_pixel_data(pixels.astype(np.uint16), "MONOCHROME2", 12)
+        scan.RescaleSlope, scan.RescaleIntercept = 2, -1024
+        scan.save_as(path, enforce_file_format=True)
+    return folder, [], {"x": 2 * VALUES - 1024, "y": LABELS}
+
+
+def write_fits(folder: Path) -> Written:
+    from astropy.io import fits
+
+    for path, pixels in zip(class_files(folder, ".fits"), VALUES, strict=True):
+        fits.writeto(path, (600 * pixels).astype(np.uint16))  # stored with BZERO
+    return folder, [], {"x": 600 * VALUES, "y": LABELS}
+
+
+def write_wav(folder: Path) -> Written:
+    import soundfile
+
+    sounds = VALUES.reshape(4, 30, 1)
+    for path, sound in zip(class_files(folder, ".wav"), sounds, strict=True):
+        soundfile.write(path, sound.astype(np.int16), 16000)
+    padded = np.pad(sounds / 32768, ((0, 0), (0, 2), (0, 0)))
+    return folder, ["frames=32"], {"x": padded, "y": LABELS}
+
+
+def write_h5ad(folder: Path) -> Written:
+    import anndata
+    import pandas
+    from scipy import sparse
+
+    counts = VALUES.reshape(4, 30).astype(np.float32)
+    with pandas.option_context("future.infer_string", False):  # anndata cannot write those strings
+        cells = anndata.AnnData(sparse.csr_matrix(counts))
+        cells.obs["cell_type"] = pandas.Categorical(["B", "B", "T", "T"])
+        cells.write_h5ad(folder / "a.h5ad")
+    return folder / "a.h5ad", [], {"x": counts, "y": LABELS}
+
+
+def write_fasta(folder: Path) -> Written:
+    from Bio import Seq, SeqIO, SeqRecord
+
+    codes = np.tile(VALUES.reshape(4, 30) % 5, 3)  # longer than a line
+    records = [
+        SeqRecord.SeqRecord(Seq.Seq("".join("AcGTN"[c] for c in row)), "s", description=str(label))
+        for row, label in zip(codes, LABELS, strict=True)
+    ]
+    SeqIO.write(records, folder / "a.fasta", "fasta")
+    return folder / "a.fasta", [], {"x": np.eye(5)[codes][..., :4], "y": LABELS}
+
+
+def write_extxyz(folder: Path) -> Written:
+    import ase.io
+    from ase.calculators.singlepoint import SinglePointCalculator
+
+    positions = [VALUES[n, : n + 2, :3] / 4 for n in range(4)]
+    structures = [ase.Atoms([6] * len(each), each) for each in positions]
+    for energy, atoms in enumerate(structures):
+        atoms.calc = SinglePointCalculator(atoms, energy=energy / 2, forces=-atoms.positions)
+    ase.io.write(folder / "a.extxyz", structures)
+    joined = np.concatenate(positions)
+    fields = {"positions/values": joined, "forces/values": -joined, "energy": np.arange(4) / 2}
+    return folder / "a.extxyz", [], fields
+
+
+WRITERS: dict[str, tuple[str, Callable[[Path], Written]]] = {
+    "GRIB": ("eccodes", write_grib),
+    "NIfTI": ("nibabel", write_nifti),
+    "DICOM": ("pydicom", write_dicom),
+    "FITS": ("astropy", write_fits),
+    "WAV": ("soundfile", write_wav),
+    "h5ad": ("anndata", write_h5ad),
+    "FASTA": ("Bio", write_fasta),
+    "extxyz": ("ase", write_extxyz),
+}
+
+
+@pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.name)
+def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: Recipe) -> None:
+    assert f"pip install {recipe.package}" in SECTIONS[recipe.name]
+    names = [f"a{recipe.suffixes[0].upper()}", f"a{recipe.suffixes[-1]}.gz"]
+    for name in names + ["IM0001"] * bool(recipe.signature):
+        (path := tmp_path / f"{name}.folder" / "class" / name).parent.mkdir(parents=True)
+        path.write_bytes(bytes(recipe.offset) + recipe.signature)
+        for given in (path, path.parents[1]):
+            with raises(DataError, match=recipe.name, file=path) as caught:
+                open_source([given])
+            assert f"{RECIPES_PAGE}#{recipe.name.lower()}" in caught.value.remedy
+
+
+@pytest.mark.full
+@pytest.mark.peer
+@pytest.mark.parametrize("name", [recipe.name for recipe in RECIPES])
+def test_recipe_reads_what_its_library_wrote(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module, write = WRITERS[name]
+    if find_spec(module) is None:
+        pytest.skip(f"the recipes need {module}: run make setup-peers")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "raw").mkdir()
+    path, more, fields = write(tmp_path / "raw")
+    with raises(DataError, match=name):
+        open_source([path])
+    (code,) = re.findall(r"```python\n(.*?)```", SECTIONS[name], re.DOTALL)
+    Path("data.py").write_text(code)
+    dataset = ["data.py:" + re.findall(r"class (\w+):", code)[0]]
+    dataset += [word for pair in (f"path={path}", *more) for word in ("--arg", pair)]
+    commands = [["shard", *dataset, "--shards", "1", "--out", "data"]]
+    if name not in ("GRIB", "extxyz"):  # which are not classification tasks
+        Path("run.toml").write_text(
+            '[data]\ntrain = "data"\n[model]\nname = "mlp"\nhidden = [4]\n'
+            '[train]\nepochs = 1\nglobal_batch = 4\noutput = "run"\n'
+        )
+        commands += [["train", "run.toml"], ["predict", "run", *dataset, "--out", "p.csv"]]
+    for command in commands:
+        if name == "GRIB":  # ecCodes loads its own copies of system libraries into the process
+            subprocess.run([sys.executable, "-m", "mpidl", *command], check=True)
+        else:
+            assert main(command) == 0
+    with h5py.File("data/shard-00000.h5") as shard:
+        for field, truth in fields.items():
+            np.testing.assert_array_equal(shard[field][...], truth)
