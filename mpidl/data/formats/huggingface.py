@@ -152,7 +152,7 @@ def open_records(
 
 
 class _Records:
-    """Reads the rows of a table as samples of images, texts and numbers.
+    """Reads the rows of a table as samples of images, strings and numbers.
 
     Attributes:
         columns: Name of each feature field -> its column. A single image column is "image".
@@ -200,7 +200,7 @@ class _Records:
     def _choose_features(self, text: str | None) -> list[str]:
         table, roles = self._table, self._roles
         strings = [name.strip() for name in (text or "").split(",") if name.strip()]
-        self._require(texts, "--text")
+        self._require(strings, "--text")
         self._require(roles.features, "--feature")
         self._require([] if roles.known else list(roles.plan.columns), "--read")
         trained = [n for n, plan in roles.plan.columns.items() if plan.role == "feature"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -119,6 +120,8 @@ def _open_classic(path: Path) -> Any:
     """Open a NetCDF-3 file with SciPy, which maps it into memory."""
     xarray = load_extra("xarray", "reading NetCDF")
     load_extra("scipy.io", "reading NetCDF-3")
+    # SciPy warns if a file is collected before its variables; xarray returns copies of them.
+    warnings.filterwarnings("ignore", "Cannot close a netcdf_file opened with mmap=True")
     try:
         opened = xarray.open_dataset(
             path, engine="scipy", mask_and_scale=False, decode_times=False, cache=False

@@ -13,7 +13,7 @@ RECIPES_PAGE = "docs/reference/recipes.md"
 _EXAMINED = 100  # entries of a folder that are examined
 
 
-class Recipe(NamedTuple):
+class FormatRecipe(NamedTuple):
     """A format whose usual library reads it in a custom dataset.
 
     Attributes:
@@ -31,18 +31,20 @@ class Recipe(NamedTuple):
 
 
 RECIPES = (
-    Recipe("GRIB", "eccodes", (".grib", ".grib1", ".grib2", ".grb", ".grb1", ".grb2"), b"GRIB"),
-    Recipe("NIfTI", "nibabel", (".nii",), b"n+1\0", 344),
-    Recipe("DICOM", "pydicom", (".dcm", ".dicom"), b"DICM", 128),
-    Recipe("FITS", "astropy", (".fits", ".fit", ".fts"), b"SIMPLE  ="),
-    Recipe("WAV", "soundfile", (".wav", ".wave", ".flac"), b"WAVEfmt ", 8),
-    Recipe("h5ad", "anndata", (".h5ad",)),
-    Recipe("FASTA", "biopython", (".fasta", ".fa", ".fna", ".faa", ".ffn", ".fas")),
-    Recipe("extxyz", "ase", (".extxyz", ".xyz")),
+    FormatRecipe(
+        "GRIB", "eccodes", (".grib", ".grib1", ".grib2", ".grb", ".grb1", ".grb2"), b"GRIB"
+    ),
+    FormatRecipe("NIfTI", "nibabel", (".nii",), b"n+1\0", 344),
+    FormatRecipe("DICOM", "pydicom", (".dcm", ".dicom"), b"DICM", 128),
+    FormatRecipe("FITS", "astropy", (".fits", ".fit", ".fts"), b"SIMPLE  ="),
+    FormatRecipe("WAV", "soundfile", (".wav", ".wave", ".flac"), b"WAVEfmt ", 8),
+    FormatRecipe("h5ad", "anndata", (".h5ad",)),
+    FormatRecipe("FASTA", "biopython", (".fasta", ".fa", ".fna", ".faa", ".ffn", ".fas")),
+    FormatRecipe("extxyz", "ase", (".extxyz", ".xyz")),
 )
 
 
-def find_recipe(path: Path) -> Recipe | None:
+def find_recipe(path: Path) -> FormatRecipe | None:
     """Return the recipe for a file, by its suffix or else by its signature."""
     name, head = path.name.lower(), b""
     for packed in (".gz", ".bz2", ".xz", ".fz"):

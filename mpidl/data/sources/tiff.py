@@ -145,8 +145,6 @@ def _strict_logging() -> Iterator[None]:
 
 def _decode(tiff: Any, path: Path) -> Raster:
     """Decode the largest image series, stacked with all other series of its shape and dtype."""
-    if not all(series.keyframe.tags for series in tiff.series):
-        raise ValueError("a page has no tags")
     main = max(tiff.series, key=lambda series: series.keyframe.size)
     equal = [s for s in tiff.series if (s.shape, s.dtype) == (main.shape, main.dtype)]
     _check_series(main, len(equal), path)

@@ -15,7 +15,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data.formats import open_source
-from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, Recipe
+from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, FormatRecipe
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.paths import ROOT
@@ -147,7 +147,7 @@ WRITERS: dict[str, tuple[str, Callable[[Path], Written]]] = {
 
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.name)
-def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: Recipe) -> None:
+def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatRecipe) -> None:
     assert f"pip install {recipe.package}" in SECTIONS[recipe.name]
     names = [f"a{recipe.suffixes[0].upper()}", f"a{recipe.suffixes[-1]}.gz"]
     for name in names + ["IM0001"] * bool(recipe.signature):
