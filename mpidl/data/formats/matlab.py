@@ -29,6 +29,7 @@ _LONGEST = 1 << 20  # characters of a string in a cell array
 _Contents = dict[str, NDArray[Any] | str]  # variable -> its array, or its kind if it is unusable
 _COMPLEX, _SPARSE, _CELL = "complex arrays", "sparse arrays", "cell arrays of non-strings"
 _STRUCT, _OBJECT, _EMPTY, _SINGLE = "structs", "objects", "empty arrays", "single values"
+_CHARS = "character arrays that are not matrices"
 _CONVERT = {
     _COMPLEX: "save real(x) and imag(x)",
     _SPARSE: "save full(x)",
@@ -121,7 +122,9 @@ def _read_variable(file: Any, name: str, path: Path) -> NDArray[Any] | str:
     if kind_of(item.id) != "numbers":
         return _COMPLEX if item.dtype.names == ("real", "imag") else _OBJECT
     array = np.asarray(trusted_dataset(file, name, path)[()]).T
-    return _decode_chars(np.atleast_2d(array)) if _class_of(item) == "char" else array
+    if _class_of(item) != "char":
+        return array
+    return _decode_chars(array) if array.ndim == 2 and array.dtype.kind == "u" else _CHARS
 
 
 def _read_cells(file: Any, item: Any, path: Path) -> NDArray[Any] | str:

@@ -145,6 +145,8 @@ def _strict_logging() -> Iterator[None]:
 
 def _decode(tiff: Any, path: Path) -> Raster:
     """Decode the largest image series, stacked with all other series of its shape and dtype."""
+    if not tiff.pages[-1].shape:
+        raise ValueError("its last page has no tags")
     main = max(tiff.series, key=lambda series: series.keyframe.size)
     equal = [s for s in tiff.series if (s.shape, s.dtype) == (main.shape, main.dtype)]
     _check_series(main, len(equal), path)

@@ -207,7 +207,7 @@ def test_a_file_whose_second_page_is_damaged_is_named(tmp_path: Path) -> None:
     raw = path.read_bytes()
     start = int.from_bytes(raw[4:8], "little")
     end = start + 2 + 12 * int.from_bytes(raw[start : start + 2], "little")  # of its tags
-    path.write_bytes(raw[:end] + len(raw).to_bytes(4, "little") + raw[end + 4 :] + b"\x09")
+    path.write_bytes(raw[:end] + len(raw).to_bytes(4, "little") + raw[end + 4 :] + bytes(6))
     with raises(DataError, match="image", file=path):
         open_source([tmp_path])
 
