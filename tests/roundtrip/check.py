@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import traceback
+from collections import Counter
 from contextlib import ExitStack
 from datetime import datetime
 from functools import cache
@@ -159,10 +160,11 @@ def _compare_times(source: Source, truth: Truth) -> str:
         steps = order_steps(source, "the table")
         order = np.arange(len(rows)) if steps.rows is None else steps.rows
         times = () if steps.times is None else steps.times
-        if difference := _difference("order", order, rows) or _difference(
-            "time", times, seconds[rows]
-        ):
-            return difference
+        stops = np.cumsum([*Counter(keys).values()])
+        difference = _difference("order", order, rows) or _difference("ends", steps.stops, stops)
+        if difference or source.plan.columns[column.name].form is None:
+            return difference  # 1/2/2024 may remain undecided if the samples do not depend on it
+        return _difference("time", times, seconds[rows])
     return ""
 
 

@@ -25,7 +25,7 @@ from mpidl.errors import DataError, nearest
 CLOCKS = {"time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame"}
 # Names that may denote a time or a measured duration; such a column is a time only if it is sorted
 _TIMED = re.compile(
-    r"((?i:time|zeit|temps|elapsed|timestamp|date|[bhm]?jd)|t)[ _/]*"
+    r"((?i:time|zeit|temps|elapsed|timestamp|[bhm]?jd)|t)[ _/]*"
     r"([\[(].*|(?i:[mµun]?s|sec|seconds|min|minutes|h|hours|d|days|utc|unix))?"
 )
 DAY = 86400.0

@@ -14,13 +14,13 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import FieldMetadata
-from mpidl.data.schema.plan import ColumnPlan, SeriesPlan
-from mpidl.data.schema.plan_options import FORMS, write_option
+from mpidl.data.schema.plan import SeriesPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
-from mpidl.data.tables.columns.dates import dates_to_seconds, is_text, prefer_swapped
+from mpidl.data.tables.columns.dates import dates_to_seconds, form_of, is_text, prefer_swapped, swap
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
 from mpidl.data.tables.columns.layout import Planner, TableLayout, not_a_time
@@ -102,7 +102,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
-        layout = _settle_dates(table, planner, planner.plan(arrays), arrays)
+        layout = _settle_dates(table, planner, planner.plan(arrays))
     keys = _keys(table, layout, kept)
     if layout.key and layout.fields.number and len(widths := set(map(len, keys))) == 1:
         form = "0" * widths.pop()  # restores the leading zeros of a dataset's integer ids
@@ -148,43 +148,35 @@ def _as_known(file: TableFile, roles: Roles) -> TableFile:
     )
 
 
-def _settle_dates(
-    table: Table, planner: Planner, layout: TableLayout, arrays: Sequence[str]
-) -> TableLayout:
+def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableLayout:
     """Resolve the day/month order of ambiguous date columns of a time series.
 
     Raises:
         DataError: The order cannot be inferred, and it affects the order of the steps.
     """
-    said, notes = dict(planner.choice.said), []
     for name in layout.dates:
-        plan, known = layout.columns[name], said.get(name, ColumnPlan())
+        plan, profile, known = layout.columns[name], planner.profiles[name], planner.choice.of(name)
         is_known = known.form == plan.form or (known.form or "")[:2] in ("%d", "%m")
-        if is_known or not is_doubtful_date(plan, planner.profiles[name]):
+        if is_known or not is_doubtful_date(plan, profile):
             continue
-        swapped = prefer_swapped(dates_to_seconds(_read_whole(table, [name])[name], plan.form))
-        words = [write_option("--read", name, word) for word in ("day", "month")]
-        if swapped is None:
-            text = planner.profiles[name].first["date"][1]
+        times = dates_to_seconds(_read_whole(table, [name])[name])  # with the month first
+        place, cell = profile.first["date"]
+        day, month = (write_option("--read", name, word) for word in ("day", "month"))
+        if (is_day_first := prefer_swapped(times)) is None:
             raise DataError(
-                f"the column {name!r} has dates such as {text!r}, and it is unclear whether the "
-                "day or the month comes first",
+                f"{place} has {cell!r} in column {name!r}, and it is unclear "
+                "whether the day or the month comes first",
                 file=table.where,
                 column=name,
-                remedy=f"add {words[0]} or {words[1]}",
+                remedy=f"add {day} or {month}",
             )
-        if swapped:
-            day_first = (plan.form or "").find("%m") < (plan.form or "").find("%d")
-            said[name] = structs.replace(known, form=FORMS["day" if day_first else "month"])
-            first = "day" if day_first else "month"
-            notes.append(
-                f"column {name!r}: the {first} comes first, as steps are even then "
-                f"({words[day_first]} overrides this)"
-            )
-    if not notes:
-        return layout
-    again = planner._replace(choice=planner.choice._replace(said=said)).plan(arrays)
-    return again._replace(notes=(*again.notes, *notes))
+        if is_day_first:
+            layout.columns[name] = structs.replace(plan, form=form_of(cell, day_first=True))
+            note = f"column {name!r}: the day comes first, as steps are even then (or {month})"
+            layout = layout._replace(notes=(*layout.notes, note))
+        elif not prefer_swapped(swap(times)) and (times != swap(times)).any():  # either order fits
+            layout.columns[name] = structs.replace(plan, form=None)
+    return layout
 
 
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:

@@ -173,9 +173,8 @@ def _date_form(column: Column) -> str | None:
 
 def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
     """Return whether no cell shows if the day or the month comes first."""
-    form = plan.form or ""
-    numbers = "%d/%m/%" in form or "%m/%d/%" in form or "%m-%d-%" in form
-    return numbers and not (profile.day_first or profile.month_first)
+    is_month_first = (plan.form or "").startswith(("%m/%d/", "%m-%d-"))
+    return is_month_first and not (profile.day_first or profile.month_first)
 
 
 # --- numbers ---

@@ -23,7 +23,6 @@ from mpidl.data.tables.columns.kinds import (
     DecimalMarks,
     decide,
     gaps_of,
-    is_doubtful_date,
     may_be_days,
 )
 from mpidl.data.tables.columns.profile import COMMA, Profile
@@ -289,13 +288,6 @@ class Planner(NamedTuple):
             return (
                 f"the model does not know some categories, such as {new[0]!r}: they are encoded "
                 "as all zeros"
-            )
-        if plan.kind == "date" and is_doubtful_date(plan, profile) and not known.form:
-            first = "month" if "%m/%d" in (plan.form or "") else "day"
-            other = {"month": "day", "day": "month"}[first]
-            return (
-                f"ignored, as its cells are dates such as {profile.first['date'][1]!r}, with the "
-                f"{first} first (--read NAME={other}: with the {other})"
             )
         if plan.role == "other" and known.kind is None and not self.choice.features:
             word = _feature_word(profile)

@@ -61,3 +61,15 @@ def test_what_nothing_tells_is_refused(tmp_path: Path) -> None:
         open_source([path], "n", plan=SERIES)
     assert "--read date=day" in caught.value.remedy and "--read date=month" in caught.value.remedy
     assert open_source([path]).samples == 3
+
+
+def test_an_order_that_did_not_matter_is_not_applied_to_new_files(tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("date,x,n\n" + "".join(f"06/09/2011 0{n}:00,0.5,{n}.5\n" for n in range(5)))
+    plan = open_source([path], "n", plan=SERIES).plan
+    plan = plan.with_words(read_words(["date=time"]))
+    path.write_text(
+        "date,x\n" + "".join(f"0{n // 2}/09/2011 0{n % 2}:00,0.5\n" for n in range(2, 8))
+    )
+    times = open_source([path], known={"x": {}}, plan=plan).values("date")
+    assert times[2] - times[0] == DAY

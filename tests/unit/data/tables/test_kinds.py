@@ -131,7 +131,6 @@ def test_dates_are_known_for_series(table: Any) -> None:
 
 def test_day_or_month_first(table: Any) -> None:
     source = table(["01/02/2024", "02/02/2024"])
-    assert any("--read x=day" in note for note in source.notes)
     assert np.diff(source.values("x")[:2]) == 31 * 86400
     said = table(["01/02/2024", "02/02/2024"], plan=read_words(["x=day"]))
     assert np.diff(said.values("x")[:2]) == 86400
