@@ -130,6 +130,8 @@ def read_labels(data: Any) -> NDArray[Any]:
     array = to_numeric_array(data, "y")
     if array.ndim == 2 and array.shape[1] == 1:
         array = array[:, 0]
+    if array.dtype.kind == "m":
+        array = array / np.timedelta64(1, "s")
     if array.dtype.kind == "T":
         array = array.astype(np.str_)
     if array.dtype.kind == "O":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +28,7 @@ from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.custom import is_pair
 from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.storage import temporary_file
@@ -217,9 +219,11 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
     """Open a raw file as `mpidl shard` does."""
     real = wish.task == "regression"
-    source = open_source(
-        [path], label, missing=wish.missing, real_labels=real, known=wish.known or {}
-    )
+    read = partial(open_source, [path], label, missing=wish.missing, known=wish.known or {})
+    source = read(real_labels=real)
+    column = source.labels.get(LABEL) if source.plan and source.plan.columns else None
+    if wish.task == "classification" and column and column.dtype == "float64":
+        source = read(plan=ReadingPlan(labels="class"))  # integers were taken for measurements
     kinds = [np.dtype(label.dtype).kind for label in source.labels.values()]
     return source, Coding(real="f" in kinds)
 

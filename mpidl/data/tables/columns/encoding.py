@@ -60,16 +60,16 @@ class Encoder(NamedTuple):
         """
         if self.plan.kind == "date":
             return self.encode(column, refuse)
-        if not is_key and not self.plan.words:
+        if self.plan.kind == "number" and not (is_key or self.plan.words):
             with suppress(DataError, arrow.ArrowException):
-                numbers = self._real(column, refuse).astype(np.float64)
-                if not (np.abs(numbers) >= _EXACT).any():
-                    return numbers
-                return to_numpy(column.cast(arrow.int64()))
+                return _widest(column, self._real(column, refuse))
         coded = spell(column).dictionary_encode()
         codes = to_numpy(coded.indices).astype(np.int64)
         if self.plan.words:  # numbered in alphabetical order, as the categories are
             return np.asarray(to_numpy(compute.rank(coded.dictionary)).astype(np.int64)[codes] - 1)
+        with suppress(arrow.ArrowException):
+            numbers = _widest(coded.dictionary, to_numpy(coded.dictionary.cast(arrow.float64())))
+            return numbers[codes] if len(np.unique(numbers)) == len(numbers) else codes
         return codes
 
     def _real(self, column: Any, refuse: Refuse) -> NDArray[Any]:
@@ -108,6 +108,12 @@ class Encoder(NamedTuple):
                 row = int(large.argmax())
                 raise refuse(row, str(column[row].as_py())) from error
         return numbers.astype(np.int64)
+
+
+def _widest(column: Any, numbers: NDArray[Any]) -> NDArray[Any]:
+    """Return a column's `numbers` as float64, or its cells as int64 if float64 may round them."""
+    is_large = (np.abs(numbers) >= _EXACT).any()
+    return to_numpy(column.cast(arrow.int64())) if is_large else numbers.astype(np.float64)
 
 
 def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[Any]:

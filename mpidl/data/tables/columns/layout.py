@@ -98,8 +98,6 @@ class Planner(NamedTuple):
             if name not in plans:
                 plans[name] = self._decide(name, arrays)
         plans = {name: plans[name] for name in self.names}
-        for name in self.roles.plan.series.order if self.roles.plan.series else ():
-            self._check_time(name, plans.get(name))
         features = self._features(plans, labels)
         scalars = [name for name in features if name not in arrays]
         for name in scalars:
@@ -129,21 +127,18 @@ class Planner(NamedTuple):
         if name in self.choice.learned and not profile.cells and self.roles.missing:
             return structs.replace(said, kind=said.kind or "number", why="it has no values")
         series = self.roles.plan.series
-        if series and name in series.order and profile.stamps and profile.plain == profile.cells:
+        is_time = series is not None and name in series.order
+        if is_time and profile.stamps and profile.plain == profile.cells:
             said = structs.replace(said, kind=said.kind or "date")
         plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
-        if is_label and plan.kind == "class" and said.kind is None and self._is_measured(name):
-            why = f"it has {len(profile.values):,} different integers"
-            plan = structs.replace(plan, kind="number", why=why)
+        if is_time and plan.kind != "date" and profile.words:  # text does not sort as time does
+            raise not_a_time(*profile.first["word"], name, self.where)
+        count, is_guess = len(profile.values), is_label and not (said.kind or plan.words)
+        is_many = count > FEW if series else count > MOST and not _TARGET.fullmatch(name)
+        if is_guess and plan.kind == "class" and is_many and not _CLASSES.search(name):
+            plan = structs.replace(plan, kind="number", why=f"it has {count:,} different integers")
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit)
-
-    def _is_measured(self, name: str) -> bool:
-        """Return whether a label has too many integers for classes, unless its name says so."""
-        count = len(self.profiles[name].values) * (self.profiles[name].plain > 0)
-        if self.roles.plan.series is None and (count <= MOST or _TARGET.fullmatch(name)):
-            return False
-        return count > FEW and not _CLASSES.search(name)
 
     def _features(
         self, columns: Mapping[str, ColumnPlan], labels: Mapping[str, ColumnPlan]
@@ -196,11 +191,6 @@ class Planner(NamedTuple):
                 column=name,
                 remedy=remedy,
             )
-
-    def _check_time(self, name: str, plan: ColumnPlan | None) -> None:
-        """Reject a time column of strings, whose alphabetical order need not be that of time."""
-        if plan and plan.kind != "date" and name in self.profiles and self.profiles[name].words:
-            raise not_a_time(*self.profiles[name].first["word"], name, self.where)
 
     def _check_label(self, name: str, plan: ColumnPlan) -> None:
         """Reject missing labels, unless the label is continuous and missing values are allowed."""

@@ -62,6 +62,12 @@ def test_keys_identify_series_and_groups_exactly(tmp_path, keys):
     assert steps_of([path, other], "ship=series").stops.tolist() == [8, 16, 24]
 
 
+@pytest.mark.parametrize("ids", [["007", "7", "07"], ["1.1", "1.10", "11e-1"], ["1A", "1B", "1"]])
+def test_ids_that_equal_the_same_number_are_different_groups(tmp_path, ids):
+    path = write(tmp_path / "a.csv", site_id=ids * 2, x=levels(6), y=levels(6))
+    assert np.bincount(read_groups(open_source([path]), "site_id")).tolist() == [2, 2, 2]
+
+
 def test_series_that_a_model_does_not_know_stay_separate(tmp_path):
     path = write(tmp_path / "a.csv", site=[*"aabb"], x=levels(4), y=levels(4))
     source = open_source([path], plan=read_words(["site=series"]))
