@@ -191,7 +191,11 @@ def _choose_importer(
 
 def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:
     """Return the format of a Parquet, Arrow or JSONL file that holds images or text, else None."""
-    if importer is not IMPORTERS["parquet"]:
+    if importer not in (IMPORTERS["parquet"], IMPORTERS["huggingface"]):
+        return None
+    if "tokenizer" in roles.known.get("tokens", {}):
+        return "text"
+    if importer is IMPORTERS["huggingface"]:
         return None
     from mpidl.data.formats.huggingface import choose_format
 

@@ -92,8 +92,6 @@ def _image_columns(table: ArrowTable, roles: Roles) -> list[str]:
 
 def choose_format(path: Path, roles: Roles) -> str | None:
     """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
-    if "tokenizer" in roles.known.get("tokens", {}):
-        return "text"
     columns = roles.plan.columns
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if any(plan.why == _WHY for plan in columns.values()) else None

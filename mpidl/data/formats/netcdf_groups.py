@@ -44,6 +44,9 @@ def choose_in_groups(
     Raises:
         DataError: A name fits variables of several groups.
     """
+    dropped = [name.strip("/") for name, plan in roles.plan.arrays.items() if plan.kind == "drop"]
+    gone = {path for name in dropped for path in _match(name, paths, root)}
+    paths = [path for path in paths if path not in gone]
     if not paths:
         return GroupChoice({}, roles, options)
     listed = [name.strip() for name in (options.variables or "").split(",") if name.strip()]

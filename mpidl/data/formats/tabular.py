@@ -167,6 +167,8 @@ class ParquetImporter(TableImporter):
     def open(
         cls, paths: Sequence[Path], roles: Roles, options: Any, context: Context | None = None
     ) -> Source:
+        from mpidl.data.tables.columns.kinds import is_id
+
         with together(context, "listing the files"):
             files, keys = list_table_files(paths), partition_columns(paths)
         # Naming the partition columns keeps them if the files must be read one by one.
@@ -174,9 +176,10 @@ class ParquetImporter(TableImporter):
         source = super().open(files, replace(roles, plan=plan), options, context)
         notes = [f"folder names provide the column(s) {', '.join(keys)}"] if keys else []
         columns = () if roles.known else (source.plan or plan).columns.items()
-        texts = [name for name, column in columns if column.kind == "text"]
-        notes += [f"to train on the free text in {name!r}, add --text {name}" for name in texts[:1]]
-        return replace(source, notes=(*notes, *source.notes))
+        prose = [name for name, column in columns if column.kind in ("text", "id")]
+        prose = [name for name in prose if not is_id(name, roles.plan.column(name))]
+        notes += [f"if {name!r} is free text to train on, add --text {name}" for name in prose[:1]]
+        return replace(source, notes=(*source.notes, *notes))
 
     @classmethod
     def table(

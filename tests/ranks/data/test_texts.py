@@ -53,3 +53,24 @@ def test_bytes_that_are_no_text_are_refused_on_all_ranks(context: Context, tmp_p
     context.comm.Barrier()
     with pytest.raises(DataError, match="at byte 5"):
         open_source([folder / "a.txt"], tokenizer=str(folder / "t.json"), context=context)
+
+
+@pytest.mark.ranks(2, 3)
+def test_text_columns_are_read_as_on_one_rank(
+    context: Context, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokenizers: Any = pytest.importorskip("tokenizers")
+    folder = Path(context.comm.bcast(str(tmp_path)))
+    path, tokenizer = folder / "a.jsonl", str(folder / "t.json")
+    if context.is_root:  # two rows, so that a third rank has none
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, "be": 1}, unk_token="?"))
+        words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+        words.save(tokenizer)
+        path.write_text('{"text": "to be or not to be", "y": 0}\n{"text": "be é be", "y": 1}\n')
+    context.comm.Barrier()
+    monkeypatch.setattr(text_tokens, "PIECE", 8)
+    for given in ({}, {"window": 2}, {"window": 2, "tokenizer": tokenizer}):
+        alone, shared = open_source([path], **given), open_source([path], **given, context=context)
+        assert shared.fields == alone.fields and shared.samples == alone.samples
+        for name, array in alone.read(0, alone.samples).items():
+            np.testing.assert_equal(list(shared.read(0, shared.samples)[name]), list(array))

@@ -158,7 +158,7 @@ class Planner(NamedTuple):
                 "has no other column that can be a feature" if labels else "has no features",
                 file=self.where,
                 remedy="add columns with numbers, or specify a column's type, as in --read "
-                "NAME=word",
+                "NAME=word; for free text in Parquet, Arrow or JSONL files, add --text NAME",
             )
         return features
 

@@ -129,7 +129,7 @@ def test_partition_columns_are_read(tmp_path: Path, given: str) -> None:
     rows = zip(truth["x"], truth["year"], truth["site"], strict=True)
     wanted = [[x, year, site == "a/b", site == "c d"] for x, year, site in rows]
     assert sorted(source.read(0, 24)["features"].tolist()) == wanted
-    assert "year, site" in source.notes[0]
+    assert "year, site" in source.notes[-1]
 
 
 def test_a_folder_above_one_file_is_no_partition(tmp_path: Path) -> None:
@@ -219,7 +219,8 @@ def test_a_corpus_equals_the_text_file_of_its_rows(
     for start in range(wanted.samples - 1):
         np.testing.assert_equal(actual.read(start, start + 2), wanted.read(start, start + 2))
     known = {"tokens": wanted.fields["tokens"].reference}
-    assert open_source([path], known=known).fields["tokens"].shape == (4,)
+    for named in ({}, {"text": "text"}):
+        assert open_source([path], known=known, **named).fields["tokens"].shape == (4,)
 
 
 def test_images_from_shard_to_predict(tmp_path: Path) -> None:
@@ -254,3 +255,12 @@ def test_index_points_to_shard(tmp_path: Path, capsys: pytest.CaptureFixture[str
     path = write(tmp_path / "a.parquet", {"x": [1.0]})
     assert main(["index", str(path), "--out", str(tmp_path / "data")]) == 1
     assert "mpidl shard" in capsys.readouterr().err
+
+
+def test_skipped_text_columns_point_to_their_option(tmp_path: Path) -> None:
+    columns = {"sentence": [f"a {n}" for n in range(12)], "label": [0, 1] * 6}
+    with pytest.raises(DataError) as caught:
+        open_source([write(tmp_path / "a.parquet", columns)])
+    assert "--text" in caught.value.remedy
+    source = open_source([write(tmp_path / "a.parquet", columns | {"idx": range(12)})])
+    assert "--text sentence" in source.notes[-1]

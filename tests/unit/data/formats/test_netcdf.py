@@ -10,6 +10,7 @@ import pytest
 
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import TrainingData
+from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError
 from tests.raising import raises
 
@@ -54,6 +55,7 @@ def test_variables_of_nested_groups_inherit_coordinates(tmp_path: Path) -> None:
     }
     path = grouped(tmp_path / "a.nc", groups)
     np.testing.assert_equal(open_source([path]).read(0, 4), {"u": U, "v": 2 * U})
+    assert list(open_source([path], plan=read_words(["PRODUCT/SUPPORT=drop"])).fields) == ["u"]
     for name in ("v", "PRODUCT/SUPPORT/v", "/PRODUCT/SUPPORT/v"):
         source = open_source([path, path], "PRODUCT/u", features=[name])
         np.testing.assert_equal(source.read(4, 8), {"v": 2 * U, "u": U})
