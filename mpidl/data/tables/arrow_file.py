@@ -242,6 +242,7 @@ def _open_parquet(path: Path) -> ArrowFile:
 
 
 def _of_batches(path: Path, schema: Any, get_batch: Callable[[int], Any], count: int) -> ArrowFile:
+    _ = schema.names, list(map(str, schema.types))  # raises for names that are not UTF-8
     rows = [get_batch(group).num_rows for group in range(count)]
 
     def batches(group: int, names: list[str]) -> Iterator[Any]:
