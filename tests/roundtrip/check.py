@@ -61,7 +61,9 @@ def round_trip(seed: int, folder: Path, context=None) -> Outcome:
     with ExitStack() as stack:
         for name, limit in SMALL_LIMITS.items() if has_small_limits else ():
             stack.enter_context(mock.patch(name, limit))
-        return Outcome(*_answer_errors(read, dialect), dialect)
+        outcome = Outcome(*_answer_errors(read, dialect), dialect)
+    with together(context, "finishing"):  # before rank 0 overwrites the file
+        return outcome
 
 
 def _answer_errors(read, dialect: Dialect) -> tuple[str, str]:

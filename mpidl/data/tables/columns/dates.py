@@ -40,14 +40,13 @@ def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
     sorted_now, sorted_then = _is_sorted(times), _is_sorted(other)
     if sorted_now != sorted_then:
         return sorted_then
-    now, then = _unevenness(times), _unevenness(other)
+    (step, now), (other_step, then) = _spacing(times), _spacing(other)
     if max(now, then) >= CLEAR * min(now, then):
         return then < now
     if not np.array_equal(np.argsort(times, kind="stable"), np.argsort(other, kind="stable")):
         return None
     # Dates that repeat, as with hourly rows, are more likely days than months
-    repeated = len(np.unique(times)) < len(times)
-    return repeated and _usual_step(other) < _usual_step(times)
+    return len(np.unique(times)) < len(times) and other_step < step
 
 
 def _is_sorted(times: NDArray[Any]) -> bool:
@@ -55,15 +54,11 @@ def _is_sorted(times: NDArray[Any]) -> bool:
     return bool((steps >= 0).all() or (steps <= 0).all())
 
 
-def _unevenness(times: NDArray[np.float64]) -> float:
-    """Return the ratio of the longest interval to the median; 1 if there are fewer than two."""
+def _spacing(times: NDArray[np.float64]) -> tuple[float, float]:
+    """Return the median interval, and the ratio of the longest interval to it."""
     steps = np.diff(np.unique(times[np.isfinite(times)]))
-    return float(steps.max() / np.median(steps)) if len(steps) > 1 else 1.0
-
-
-def _usual_step(times: NDArray[np.float64]) -> float:
-    steps = np.diff(np.unique(times[np.isfinite(times)]))
-    return float(np.median(steps)) if len(steps) else 0.0
+    median = float(np.median(steps)) if len(steps) else 0.0
+    return median, float(steps.max()) / median if median else 1.0
 
 
 # English, German, French and Spanish names, which may be cut to three or four letters
