@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
@@ -16,7 +17,7 @@ from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.text.content import TextBytes, read_up_to
 from mpidl.data.tables.text.dialect import LONGEST, SEPARATORS, Dialect, QuoteError, Row
 from mpidl.data.tables.text.header import TableHeader
-from mpidl.data.tables.text.rows import Types, count_plain, cut_rows, from_cells, parse_rows
+from mpidl.data.tables.text.rows import WIDE, Types, count_plain, cut_rows, from_cells, parse_rows
 
 BLOCK = 4 << 20  # bytes of rows in memory at a time, or one row
 _QUOTES = 'correct that line; text that holds the separator belongs in "quotes"'
@@ -217,9 +218,11 @@ class TextRows:
 
     def columns(self, block: RowBlock, data: bytes, types: Types) -> Any:
         """Parse the data rows of a block from `examine` into an Arrow table."""
-        table = self.parse(data, types) if block.usual else None
+        # pyarrow reserves the size of the whole block for each column of strings
+        is_wide = list(types.values()).count(arrow.string()) > WIDE
+        table = self.parse(data, types) if block.usual and not is_wide else None
         if table is None:
-            rows = self.careful(data, block.start)
+            rows = islice(self.careful(data, block.start), block.rows)
             table = from_cells([cells for _, cells in rows], types)
         elif block.dropped:
             table = table.filter(_mask_without(table.num_rows, block.dropped))

@@ -17,6 +17,7 @@ COMMENTS = ("#", "%", "//")
 SAMPLE = 1000  # lines that are examined to detect the separator and the header
 LONGEST = 64 << 20  # bytes of a row
 _TITLES = 20  # maximum number of lines above a fixed-width table
+_LETTERS = 1 << 18  # approximate size of the sample if lines are long
 _WIDE = 100  # cells per line that are examined to detect the separator
 _NUMBER = re.compile(
     r"(?i)[+-]?((\d+([.,]\d*)?|[.,]\d+)([ed][+-]?\d+)?|nan|inf|infinity"
@@ -164,6 +165,7 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
     base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
     rows = [line for line in lines if not base.is_marked(line)]
     rows = rows if base.strict or len(rows) > 1 else lines  # all ids may start with "#"
+    rows = rows[: _TITLES + _LETTERS // max(map(len, rows), default=1)]
     best, dialect, text = (0.0, 0.0, 0), base, "".join(rows)
     for separator in told or SEPARATORS:
         candidate = replace(base, separator=separator)

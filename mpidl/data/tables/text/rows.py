@@ -20,6 +20,7 @@ GAPS = sorted({spelled for gap in MISSING for spelled in (gap, gap.upper(), gap.
 GAPS += ["NaN", "<NA>", "-NaN"]
 _FAILED = re.compile(r"In CSV column #(\d+)")
 _HEX = re.compile(rb"0[xX][0-9a-fA-F]")
+WIDE = 1000  # with more columns, pyarrow's setup for each of them takes most of the time
 _TAIL = 1 << 16  # bytes at the end of a block that are searched first for a row end
 _QUOTE, _NEWLINE, _RETURN = 34, 10, 13
 Types = Mapping[int, Any]  # column -> type of Arrow
@@ -97,6 +98,7 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
             odd.append(row)
         return "skip"
 
+    gaps = [gap for gap in GAPS if len(types) <= WIDE or gap.encode() in data]
     is_hex = (b"x" in data or b"X" in data) and _HEX.search(data)  # pyarrow reads 0x1F as 31
     types = {
         column: arrow.string() if is_hex and arrow.types.is_integer(kind) else kind
@@ -119,7 +121,7 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
                 csv.ConvertOptions(
                     column_types={str(column): kind for column, kind in types.items()},
                     include_columns=[str(column) for column in types],
-                    null_values=GAPS,
+                    null_values=gaps,
                 ),
             )
             break
@@ -159,11 +161,9 @@ def stripped(table: Any, data: bytes) -> Any:
 
 def from_cells(rows: Sequence[Sequence[str]], types: Types) -> Any:
     """Build a `pyarrow.Table` like `parse_rows`, from rows that were parsed in Python."""
-    columns = {}
-    for column, kind in types.items():
-        cells = to_texts([row[column].strip() for row in rows])
-        columns[str(column)] = converted(cells, kind)
-    return arrow.table(columns)
+    cells, count = to_texts([row[column] for column in types for row in rows]), len(rows)
+    columns = [converted(cells.slice(n * count, count), t) for n, t in enumerate(types.values())]
+    return arrow.Table.from_arrays(columns, [str(column) for column in types])
 
 
 def converted(cells: Any, kind: Any) -> Any:
