@@ -17,6 +17,8 @@ from mpidl.data.tables.columns.profile import describe_numbers
 from mpidl.errors import DataError, nearest
 from mpidl.messages import MessageText, Option
 
+_OTHER_LINE = "; if a later line of a text file has the names, add --header-row N or --skip-rows N"
+
 
 class ColumnRoles(NamedTuple):
     """The roles of a table's columns.
@@ -162,7 +164,7 @@ def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
                 f"are {known}",
                 file=where,
                 column=name,
-                remedy=nearest(name, names) or "name one of these",
+                remedy=nearest(name, names) or f"name one of these{_OTHER_LINE}",
             )
 
 
@@ -179,7 +181,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
         file=where,
         column=wanted,
         option=option,
-        remedy=MessageText("name one of these with ", Option(option)),
+        remedy=MessageText("name one of these with ", Option(option), _OTHER_LINE),
     )
 
 

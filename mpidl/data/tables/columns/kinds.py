@@ -196,7 +196,7 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
         if column.said.kind == "number" or column.named:
             raise column.error(
                 f"the column {column.name!r} has numbers in {units[0]!r} and in {units[1]!r}",
-                f"write them in one unit, or add {column.say('word')} if they are categories",
+                f"write them in one unit; if they are categories, train with {column.say('word')}",
             )
         return None
     form = form_of_numbers(column)

@@ -207,7 +207,8 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
     top = range(min(_TITLES, len(lines) // 2))
     padded = next((n for n in top if "  " in lines[n].strip()), 0)
     first, spans = 0, _find_spans(lines)
-    if len(below := _find_spans(lines[padded:]) if padded else ()) > len(spans):
+    below = _find_spans(lines[padded:]) if padded else ()
+    if len(below) > len(spans) or (below and len(below) < widths[0]):
         first, spans = padded, below  # a title covers the spaces between columns
     if not ("  " in lines[first].strip() and len(spans) == widths[first] < dialect.width):
         full = next((n for n in top if widths[n] == dialect.width), 0)

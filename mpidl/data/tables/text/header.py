@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import islice, takewhile
 from unicodedata import normalize
 
 from mpidl.data.sources.source import LABEL_NAMES, is_missing
@@ -19,6 +19,7 @@ _BRACKETS = re.compile(r"[\[(].*[\])]")
 # Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s), but not "<0.5"
 _SHORT = re.compile(r"[^\d\s<>≤≥]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
 _DATE = re.compile(r"\d[-/.:]\d")
+_TOP = 40  # rows among which the header is searched
 _BELOW = 3  # maximum number of lines between the names and the data
 FEW = 100  # rows that are examined to detect a header
 
@@ -62,7 +63,7 @@ def find_header(
         rows.extend(row for row in dialect.rows(text, strict=False) if row[1])
     rows = [row for row in rows if not dialect.is_doubtful(row[1])]
     if first is None:
-        first = 0 if said is False else _first(rows, dialect)
+        first = 0 if said is False else _first(rows, dialect, expected)
     names, below = _names(rows, first, dialect, expected) if said is None else (None, first)
     titles = rows[: first - (below == first and names is not None)]
     notes = note_skipped([" ".join(cells) for _, cells in titles], "above the table")
@@ -90,38 +91,35 @@ def find_header(
     return TableHeader(names, lines, True, above, units, notes)
 
 
-def _first(rows: Sequence[Row], dialect: Dialect) -> int:
-    """Return the index of the first full-width row that is not a title."""
-    width = dialect.width
+def _first(rows: Sequence[Row], dialect: Dialect, expected: Collection[str]) -> int:
+    """Return the index of the first full-width row that is not a title.
+
+    The rows above a header are titles if the header has one of the `expected` names, or if they
+    have empty cells where the header has none.
+    """
+    full = (n for n, (_, cells) in enumerate(rows) if len(cells) == dialect.width and any(cells))
+    table = {n: [cell.strip() for cell in rows[n][1]] for n in islice(full, _TOP)}
+    names = [n for n, cells in table.items() if not any(map(dialect.is_number, cells))]
+    expected = set(expected)
+    for place, cells in table.items():
+        if expected.intersection(cells):
+            others = [row for row in table.values() if row != cells]
+            if place in names and _names_label(cells, others, expected):
+                return place
+            break
+    data = [cells for n, cells in table.items() if n not in names][-1:]
+    used = [column for cells in data for column, cell in enumerate(cells) if cell and column]
+    complete = next((n for n, cells in table.items() if all(cells[c] for c in used)), None)
+    if used and complete in names and complete < max(table.keys() - names):
+        cells = [cell for cell in table[complete] if cell]
+        if len(set(cells)) == len(cells):
+            return complete
     for place, (_, cells) in enumerate(rows):
         filled = [bool(cell.strip()) for cell in cells]
-        title = filled[0] and not any(filled[1:]) and not dialect.is_number(cells[0])
-        title = title and (width > 2 or _are_names_below(rows[place + 1 :], dialect))
-        title = title or _is_above(rows[place : place + FEW], dialect)
-        if len(cells) == width and any(filled) and not title:
+        is_title = dialect.width > 2 and not any(filled[1:]) and not dialect.is_number(cells[0])
+        if len(cells) == dialect.width and any(filled) and not is_title:
             return place
     return 0
-
-
-def _are_names_below(rows: Sequence[Row], dialect: Dialect) -> bool:
-    """Return whether two-column `rows` start with a header and then numeric data."""
-    filled = [cells for _, cells in rows[:FEW] if len(cells) == 2 and all(map(str.strip, cells))]
-    numbers = [any(map(dialect.is_number, cells)) for cells in filled[:2]]
-    return numbers == [False, True]
-
-
-def _is_above(rows: Sequence[Row], dialect: Dialect) -> bool:
-    """Return whether the first row names column groups, and the second row the columns."""
-    table = [cells for _, cells in rows if len(cells) == dialect.width]
-    if len(table) < 3 or all(cell.strip() for cell in table[0][1:]):
-        return False
-    names = [cell.strip() for cell in table[1]]
-    return (
-        all(names)
-        and len(set(names)) == len(names)
-        and not any(map(dialect.is_number, (*table[0], *names)))
-        and any(map(dialect.is_number, table[2]))
-    )
 
 
 def note_skipped(lines: Sequence[str], where: str) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import pytest
 
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
+from tests.raising import raises
 
 TYPES = """<Types xmlns="http://schemas.openxmlformats.org/package/2006/content-types">
 <Default Extension="rels" ContentType="application/vnd.openxmlformats-package.relationships+xml"/>
@@ -94,3 +95,49 @@ def test_a_damaged_workbook(tmp_path: Path) -> None:
         with pytest.raises(DataError) as caught:
             open_source([tmp_path / "b.xlsx"])
         assert caught.value.file == str(tmp_path / "b.xlsx") and caught.value.remedy
+
+
+def edit_workbook(path: Path, old: str, new: str, part: str = "xl/worksheets/s1.xml") -> Path:
+    """Replace text in the XML of a workbook."""
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert old in parts[part]
+    parts[part] = parts[part].replace(old, new)
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, text in parts.items():
+            archive.writestr(name, text)
+    return path
+
+
+def test_the_sheet_is_chosen_by_option_label_and_visibility(tmp_path: Path) -> None:
+    pytest.importorskip("python_calamine")
+    sheets = [[["a", name], [n, 0.5], [n, 1.5]] for n, name in enumerate(["b", "b", "c"], 1)]
+    path = write_workbook(tmp_path / "a.xlsx", sheets)
+    edit_workbook(path, 'name="S1"', 'name="S1" state="hidden"', "xl/workbook.xml")
+    for label, sheet, number in [("b", None, 2), ("c", None, 3), ("b", "S1", 1), ("b", "1", 1)]:
+        assert open_source([path], label, sheet=sheet).read(0, 1)["features"] == number
+    with raises(DataError, option="--sheet") as caught:
+        open_source([path], sheet="S9")
+    assert "'S3'" in caught.value.remedy
+
+
+def test_cells_keep_their_values(tmp_path: Path) -> None:
+    """Semicolons do not split cells, merged cells fill their rows, and numbers are not text."""
+    pytest.importorskip("python_calamine")
+    rows = [["k;l;m", "a", "b", "y"], ["p;q;r", 1.234, "1,5", 0], ["", 345, "2,5", 1]]
+    path = write_workbook(tmp_path / "a.xlsx", [rows])
+    merged = '</sheetData><mergeCells><mergeCell ref="A2:A3"/></mergeCells>'
+    source = open_source([edit_workbook(path, "</sheetData>", merged)])
+    expected = np.float32([[1, 1.234, 1.5], [1, 345, 2.5]])
+    np.testing.assert_array_equal(source.read(0, 2)["features"], expected)
+    assert any("merged" in note for note in source.notes)
+
+
+def test_a_far_away_cell_is_named_only_if_its_sheet_is_read(tmp_path: Path) -> None:
+    pytest.importorskip("python_calamine")
+    path = write_workbook(tmp_path / "a.xlsx", [ROWS, ROWS])
+    stray = '<row r="1048576"><c r="XFD1048576"><v>1</v></c></row></sheetData>'
+    edit_workbook(path, "</sheetData>", stray, "xl/worksheets/s2.xml")
+    assert open_source([path], "Ausbeute").samples == 3
+    with raises(DataError, match="XFD.*1048576"):
+        open_source([path], sheet="S2")

@@ -1,0 +1,266 @@
+"""A table is read in the only way that fits all rows, or the error names the deciding option."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import shlex
+
+import msgspec
+import numpy as np
+import pytest
+
+from mpidl.data.formats import open_source
+from mpidl.data.schema.plan import LinePlan
+from mpidl.data.schema.plan_options import load_plan, read_words, write_plan
+from mpidl.errors import ConfigError, DataError
+from tests.raising import raises
+from tests.unit.data.tables.ranks import on_ranks
+
+NAN = float("nan")
+
+
+@pytest.fixture
+def read(tmp_path):
+    """Return a function that opens a text with the label "y" and the given command-line flags."""
+
+    def open_text(text, flags="", name="a.csv", **options):
+        path = tmp_path / name
+        path.write_bytes(gzip.compress(text.encode()) if name.endswith("gz") else text.encode())
+        words = shlex.split(flags)
+        given = {flag[2:].replace("-", "_"): value for flag, value in zip(words[::2], words[1::2])}  # noqa: B905
+        lists = [[given.pop(key)] if key in given else [] for key in ("read", "missing_value")]
+        plan = read_words(lists[0], missing=lists[1])
+        options |= {key: int(value) if value.isdigit() else value for key, value in given.items()}
+        return open_source([path], "y", **{"plan": plan, "missing": True, **options})
+
+    return open_text
+
+
+def first_feature(source):
+    return source.read(0, source.samples)["features"][:, 0]
+
+
+def column(cells, separator=","):
+    """Return a table whose first column "x" has these cells."""
+    rows = (f"{cell}{separator}{number % 2}\n" for number, cell in enumerate(cells))
+    return f"x{separator}y\n" + "".join(rows)
+
+
+LOGGER = (
+    '"TOA5","Mast","CR6","77","CR6.Std.9","CPU:mast.CR6","12","Hourly"\n'
+    '"TIMESTAMP","x","y"\n"TS","meters/second","Deg C"\n"","Avg","Smp"\n'
+    '"2024-05-01 10:00:00",1,0.5\n"2024-05-01 11:00:00",2,"NAN"\n"2024-05-01 12:00:00",3,2.5\n'
+)
+GAUGE = "# daily, in feet\n" * 9 + "agency\tx\ty\n5s\t14n\t14n\nA\t1\t.5\nA\t2\t.6\nA\t3\t.7\n"
+SOLAR = (
+    "Latitude (decimal degrees): 45.0\nmonth,year\n"
+    + "".join(f"{month},2016\n" for month in range(1, 13))
+    + "x,z,y\n1,5,0.5\n2,6,1.5\n3,7,2.5\n\nx: Wind speed, at 10 m\ny: Irradiance (W/m2)\n"
+)
+SITES = "site,x,y\nA,1,0.5\nB,2,1.5\nC,3,2.5\n"
+# Text -> the first feature without any option
+CLEAR = {
+    "logger": (LOGGER, [1, 2, 3]),
+    "gauge": (GAUGE, [1, 2, 3]),
+    "legend": ("x,z,y\n1,5,0.5\n2,6,1.5\n\nx: Wind speed, at 10 m\nSurvey (c) 2024\n", [1, 2]),
+    "padded remark": ("x,z,y\n1,5,0.5\n2,6,1.5\n3,7,1\nmeasured by hand,,\n", [1, 2, 3]),
+    "errors of Excel": (column(["1", "#N/A", "3", "#DIV/0!"]), [1, NAN, 3, NAN]),
+    "sum": (SITES + "Total (3 sites),6,4.5\n", [1, 2, 3]),
+    "mean and deviation": (SITES + "Mean,2,1.5\nSD,1,1\n", [1, 2, 3]),
+    "total before empty rows": (SITES + "Total,6,\n" + ",,\n" * 100_000, [1, 2, 3]),
+    "total phosphorus": (SITES + "Total phosphorus,4,0.5\n", [1, 2, 3, 4]),
+    "Somme": (SITES + "Somme,4,0.5\n", [1, 2, 3, 4]),
+    "Fortran": (column(["1.250D-03", "2.500D+01"], " "), [0.00125, 25]),
+    "zero without a unit": (column(["5%", "0", "7%"]), [5, 0, 7]),
+    "a unit apart": (column(["77 K", "300 K"]), [77, 300]),
+    "thousands beside commas": ("x;y\n345;0,5\n1.234;1,5\n", [345, 1234]),
+    "decimals beside points": ("x;y\n345;0.5\n1.234;1.5\n", [345, 1.234]),
+    "aligned below a title": (
+        "Results of the run\n   x    z    y\n   1  0.5  1.5\n   2       2.5\n   3  0.7  3.5\n",
+        [1, 2, 3],
+    ),
+    "padded metadata": ("Station:,Alpha,\nHeight:,47,\n,,\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
+    "metadata as wide as the table": ("Mast,7,Hourly\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
+    "a long cell": (f"x,z,y\n1,{'AC' * 99_999},0.5\n2,{'GT' * 99_999},1.5\n", [1, 2]),
+}
+
+
+@pytest.mark.parametrize("name", CLEAR)
+def test_an_unambiguous_file_needs_no_option(read, name):
+    text, values = CLEAR[name]
+    source = read(text, features=["x"])
+    np.testing.assert_array_equal(first_feature(source), np.float32(values))
+
+
+# Text, the cell that the error shows, and the first feature for each option that it names
+AMBIGUOUS = {
+    "point": (
+        column(["345", "1.234"], ";"),
+        "1.234",
+        {"--read x=comma": [345, 1234], "--read x=point": [345, 1.234]},
+    ),
+    "point in tabs": (column(["345", "1.234"], "\t"), "1.234", {"--read x=comma": [345, 1234]}),
+    "kelvin": (
+        column(["77K", "300K"]),
+        "77K",
+        {"--read x=number": [77, 300], "--read x=scaled": [77e3, 300e3], "--read x=word": [0, 1]},
+    ),
+    "millions": (column(["5", "2k", "1.5M"]), "2k", {"--read x=scaled": [5, 2e3, 1.5e6]}),
+    "percent": (column(["8%", "0.08"]), "0.08", {"--read x=number": [8, 0.08]}),
+    "detection limit": (
+        column(["<0.5", "1", "2"]),
+        "<0.5",
+        {"--missing-value 'x=<0.5'": [NAN, 1, 2]},
+    ),
+    "two limits": (column(["<5", "<1", "7", "9"]), "<5", {"--read x=word": [0, 0, 1, 0]}),
+    "two remarks": (column(["ND", "BDL", "7.5"]), "ND", {"--read x=word": [0, 0, 1]}),
+    "none": (
+        column(["Drug", "None"]),
+        "None",
+        {"--read x=class": [1, 0], "--missing-value x=None": [1, NAN]},
+    ),
+    "commented out": (column(["1", "#2", "3", "4"]), "#2", {"--comment '#'": [1, 3, 4]}),
+    "total": (
+        "site,x,y\nA,1,0.5\nB,2,1.5\nTotal,9,7.5\n",
+        "Total",
+        {"--skip-footer 1": [1, 2], "--skip-footer 0": [1, 2, 9]},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", AMBIGUOUS)
+def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
+    text, cell, readings = AMBIGUOUS[name]
+    with raises(DataError, match=rf"line \d.*{re.escape(cell)}") as caught:
+        read(text, features=["x"] if "site" in text else [])
+    for flags, values in readings.items():
+        assert flags in caught.value.remedy
+        source = read(text, flags, features=["x"])
+        np.testing.assert_array_equal(first_feature(source), np.float32(values))
+
+
+def test_codes_with_letters_are_categories(read):
+    source = read(column(["1A", "1B", "2B"]))
+    assert source.fields["features"].columns == ("x=1A", "x=1B", "x=2B")
+
+
+def test_names_and_classes_stay_as_typed(read):
+    source = read("%Fe,%Cu,y\n1,2,02134\n3,4,10001\n", "--read y=class")
+    assert source.fields["features"].columns == ("%Fe", "%Cu")
+    assert source.class_names == ("02134", "10001")
+    assert source.read(0, 2)["label"].tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.csv.gz"])
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        (LOGGER, "--header-row 2 --skip-rows 4"),
+        (GAUGE, "--header-row 10 --skip-rows 11"),
+        (SOLAR, "--skip-rows 14 --skip-footer 3"),
+        ("# x z y\n9 9 9\n1 5 .5\n2 5 .6\n3 5 .7\n", "--header-row 1 --skip-rows 2"),
+        ("text\n" * 3000 + "x,y\n1,.5\n2,.6\n3,.7\n", "--header-row 3001"),
+        ("!a\nx,y\n1,.5\n!7,.5\n2,.6\n3,.7\n", "--comment !"),
+    ],
+    ids=range(6),
+)
+def test_options_select_the_lines(read, text, flags, name):
+    source = read(text, flags, name, features=["x"])
+    assert first_feature(source).tolist() == [1, 2, 3]
+    assert any("skipped" in note for note in source.notes)
+
+
+def test_invalid_line_options_are_rejected(read):
+    with raises(DataError, option="--header-row"):
+        read("a title\nx,z,w,y\n1,2,3,4\n5,6,7,8\n", "--header-row 1")
+    for flags in ("--skip-rows 9", "--skip-footer 9", "--skip-footer 3", "--skip-footer 4"):
+        with pytest.raises(DataError):
+            read(SITES, flags)
+    with pytest.raises(ConfigError):
+        read(SITES, "--header-row 0")
+
+
+def reread(read, trained, text, **options):
+    """Read a new file as a model of the source `trained` does."""
+    known = {name: {} for name in trained.fields["features"].columns}
+    return first_feature(read(text, known=known, plan=trained.plan, **options)).tolist()
+
+
+def test_the_plan_stores_the_lines_and_applies_them_only_to_like_files(read, tmp_path):
+    trained = read(SOLAR, "--header-row 15 --skip-footer 3")
+    assert trained.plan.lines == LinePlan(header_row=15, skip_footer=3)
+    (tmp_path / "plan.toml").write_text(write_plan(trained.plan))
+    assert read(SOLAR, plan=load_plan(tmp_path / "plan.toml")).samples == 3
+    assert reread(read, trained, SOLAR) == [1, 2, 3]
+    assert reread(read, trained, "x,z,y\n" + "4,5,0.5\n" * 30) == [4] * 30
+    without_legend = SOLAR.partition("\n\n")[0] + "\n4,8,0.5\n"
+    with raises(DataError, option="--skip-footer"):
+        reread(read, trained, without_legend)
+    assert reread(read, trained, without_legend, skip_footer=0) == [1, 2, 3, 4]
+
+
+def test_a_model_reads_letters_as_in_its_training_data(read):
+    scaled = read(column(["2K", "3M"]), "--read x=scaled")
+    assert reread(read, scaled, column(["5K"])) == [5000]
+    assert reread(read, read(column(["2K"]), "--read x=number"), column(["5K"])) == [5]
+    columns = {"x": msgspec.structs.replace(scaled.plan.columns["x"], unit=None)}  # as of 0.3.0
+    plan = msgspec.structs.replace(scaled.plan, columns={**scaled.plan.columns, **columns})
+    assert first_feature(read(column(["5K"]), known={"x": {}}, plan=plan)) == [5000]
+
+
+ROWS = 1300  # more than any sample
+# Lines of a file, and the first feature
+LATE = {
+    "thousands": (["x;y", *(f"{n:,};0,5".replace(",", ".", n > 999) for n in range(ROWS))], 1),
+    "wider numbers": (
+        ["     x     z     y", *(f"{-n:6}{'' if n == 7 else 5:>6}   0.5" for n in range(ROWS))],
+        -1,
+    ),
+    "an empty cell": (
+        ["     x     z     y", *(f"{n:6}{'' if n == 1200 else 5:>6}   0.5" for n in range(ROWS))],
+        1,
+    ),
+}
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("name", LATE)
+def test_rows_after_the_sample_count(tmp_path, monkeypatch, name, ranks):
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 4096)
+    monkeypatch.setattr("mpidl.data.tables.text.table._SMALL", 0)
+    monkeypatch.setattr("mpidl.data.tables.scan.SAMPLE", 10)
+    lines, sign = LATE[name]
+    path = tmp_path / "a.csv"
+    path.write_text("\n".join(lines))
+
+    def values(context):
+        return first_feature(open_source([path], "y", missing=True, context=context)).tolist()
+
+    assert on_ranks(ranks, values) == [[sign * n for n in range(ROWS)]] * ranks
+
+
+def test_numbers_before_the_first_words_are_categories_too(read, monkeypatch):
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 1024)
+    monkeypatch.setattr("mpidl.data.tables.scan.SAMPLE", 10)
+    source = read(column(["07"] * 900 + ["S", "M"] * 200))
+    assert source.fields["features"].columns == ("x=07", "x=M", "x=S")
+    assert first_feature(source).sum() == 900
+    with raises(DataError, match="0x1F"):
+        read(column(["7"] * 900 + ["0x1F"]))
+
+
+def test_a_word_across_two_aligned_columns_is_rejected(read):
+    rows = "".join(f"{n % 9:3}{'' if n == 7 else 5:>4}  0.5\n" for n in range(ROWS))
+    with raises(DataError, match=f"line {ROWS + 2}"):
+        read("  x   z    y\n" + rows + "  123456  0.5\n")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("separator", "mark"), [(",", "."), (";", ",")])
+def test_a_wide_table(read, separator, mark):
+    values = np.random.default_rng(0).normal(size=(9, 1200)).round(2)
+    rows = [[*(f"c{n}" for n in range(1199)), "y"], *values.astype(str).tolist()]
+    rows[5][7], values[4, 7] = "NA", NAN
+    source = read("".join(separator.join(row).replace(".", mark) + "\n" for row in rows))
+    np.testing.assert_array_equal(source.read(0, 9)["features"], np.float32(values[:, :-1]))
