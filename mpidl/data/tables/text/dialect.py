@@ -160,7 +160,8 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
         told: The separator, if the user or the file specifies it.
         comment: The comment prefix, if the user specifies it; "" for none.
     """
-    lines = [line for line in lines if line.strip()]
+    ends = [n for n, line in enumerate(lines) if not line.strip() and 2 * n > len(lines) + 4]
+    lines = [line for line in lines[: max(ends, default=None)] if line.strip()]  # without remarks
     usual = max(COMMENTS, key=lambda mark: sum(line.lstrip().startswith(mark) for line in lines))
     base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
     rows = [line for line in lines if not base.is_marked(line)]
@@ -208,9 +209,10 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
     padded = next((n for n in top if "  " in lines[n].strip()), 0)
     first, spans = 0, _find_spans(lines)
     below = _find_spans(lines[padded:]) if padded else ()
-    if len(below) > len(spans) or (below and len(below) < widths[0]):
+    if len(below) > len(spans) or (below and len(below) != widths[0]):
         first, spans = padded, below  # a title covers the spaces between columns
-    if not ("  " in lines[first].strip() and len(spans) == widths[first] < dialect.width):
+    is_named = "  " in lines[first].strip() and len(spans) == widths[first] < dialect.width
+    if not is_named and not _have_phrases(lines, len(spans)):
         full = next((n for n in top if widths[n] == dialect.width), 0)
         if full > first and len(spans) < len(below := _find_spans(lines[full:])) == dialect.width:
             first, spans = full, below
@@ -220,16 +222,31 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
     return replace(dialect, width=len(spans), spans=spans, titles=titles) if spans else dialect
 
 
+def _have_phrases(lines: Sequence[str], width: int) -> bool:
+    """Return whether runs of spaces split lines into `width` cells, some of them several words."""
+    rows = [re.split("  +", line.strip()) for line in lines]
+    words = [word for row in rows for cell in row if " " in cell for word in cell.split()]
+    is_regular = all(len(row) == width for row in rows)
+    return is_regular and bool(words) and not any(map(_NUMBER.fullmatch, words))
+
+
 def _find_spans(lines: Sequence[str]) -> tuple[tuple[int, int], ...]:
     """Return the start and end positions of fixed-width columns, or () if there are none."""
     shown = [line.rstrip().expandtabs() for line in lines]
     columns = zip_longest(*shown, fillvalue=" ")
     filled = "".join("x" if set(column) != {" "} else " " for column in columns)
-    if "  " in shown[0].strip() and not any(map(_NUMBER.fullmatch, shown[0].split())):
-        for match in re.finditer("(?<!x)(?=(x+) (x+))", filled):  # join "New York" below "town"
-            is_named = all(shown[0][slice(*match.span(part))].strip() for part in (1, 2))
-            is_index = not match.start() and shown[-1][: match.end(1)].strip().isdigit()
-            if not (is_named or is_index):
-                filled = f"{filled[: match.end(1)]}x{filled[match.start(2) :]}"
+    has_header = not any(map(_NUMBER.fullmatch, shown[0].split()))
+    # Join "New York" in all rows: the header leaves one word unnamed, or other gaps are wider
+    for match in re.finditer("(?<!x)(?=(x+) (x+))", filled if "  " in shown[0].strip() else ""):
+        parts = [
+            line[slice(*match.span(n))].strip()
+            for line in shown[:: len(shown) - 1 or 1]
+            for n in (1, 2)
+        ]
+        if has_header:
+            is_one = not all(parts[:2]) and not (match.start() == 0 and parts[-2].isdigit())
+        else:
+            is_one = "  " in filled.strip() and not any(re.search(r"\d", part) for part in parts)
+        filled = f"{filled[: match.end(1)]}x{filled[match.start(2) :]}" if is_one else filled
     spans = tuple(match.span() for match in re.finditer("x+", filled))
     return spans if len(spans) > 1 and len(shown) > 1 else ()

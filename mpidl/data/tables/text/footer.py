@@ -61,9 +61,16 @@ def count_remarks(tail: Tail, dialect: Dialect) -> int:
             continue
         if line.count('"') % 2 or filled[0][0].isdigit() or any(map(dialect.is_number, filled)):
             break
-        apart = dialect.counted or not any(dialect.cells(tail[index - 1][1]))
-        fits = len(filled) > 1 or not apart if len(cells) == width else width == 2 and not apart
-        if fits or not (" " in filled[0] or filled[0] == "```"):
+        if dialect.separator == " " and (
+            len(cells) != width or (dialect.spans and "  " not in line)
+        ):
+            cells = filled = [line.strip()]
+        is_apart = dialect.counted or not any(dialect.cells(tail[index - 1][1]))
+        if len(cells) == width:
+            may_be_row = len(filled) > 1 or not is_apart
+        else:  # a row may be incomplete
+            may_be_row = (width == 2 or dialect.separator == " ") and not is_apart
+        if may_be_row or not (" " in filled[0] or filled[0] == "```"):
             break
         count = len(tail) - index
     return count

@@ -135,9 +135,7 @@ def _names(
     """Return the column names (None if there are none) and the index of the next row."""
     table = [cells for _, cells in rows[first : first + FEW] if len(cells) == dialect.width]
     if table and is_header(table, dialect, expected):
-        words = "".join(table[0]).split()  # columns may begin elsewhere than their names
-        exact = dialect.spans and len(words) == dialect.width
-        return tuple(words if exact else table[0]), first + 1
+        return tuple(table[0]), first + 1
     if first and not any(map(dialect.is_number, rows[first - 1][1])):
         cells = [cell.strip() for cell in rows[first - 1][1]]
         while cells and not cells[-1]:

@@ -80,6 +80,7 @@ CLEAR = {
         "Results of the run\n   x    z    y\n   1  0.5  1.5\n   2       2.5\n   3  0.7  3.5\n",
         [1, 2, 3],
     ),
+    "aligned above a remark": ("  x    y\n" + "  1  0.5\n" * 6 + "\nSource: my survey\n", [1] * 6),
     "padded metadata": ("Station:,Alpha,\nHeight:,47,\n,,\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
     "metadata as wide as the table": ("Mast,7,Hourly\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
     "a long cell": (f"x,z,y\n1,{'AC' * 99_999},0.5\n2,{'GT' * 99_999},1.5\n", [1, 2]),
@@ -143,6 +144,12 @@ def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
 def test_codes_with_letters_are_categories(read):
     source = read(column(["1A", "1B", "2B"]))
     assert source.fields["features"].columns == ("x=1A", "x=1B", "x=2B")
+
+
+def test_words_that_are_one_space_apart_are_one_aligned_cell(tmp_path):
+    (tmp_path / "a.dat").write_text("1.5  E. coli    0\n2.5  S. aureus  1\n")
+    source = open_source([tmp_path / "a.dat"], "column2")
+    assert source.class_names == ("E. coli", "S. aureus")
 
 
 def test_names_and_classes_stay_as_typed(read):
