@@ -122,6 +122,7 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     chosen = provenance.chosen
     tree = distrust(chosen.configuration)
     tree.pop("security", None)
+    tree["data"] = {"read_bytes": 0} | tree.get("data", {})  # absent if the windows did not grow
     given = {override(tree, text): text for text in args.overrides}
     tree = expand_settings(tree, (setting for setting in EXPANDED if setting in given))
     train = dict(tree.get("train", {}))

@@ -223,9 +223,12 @@ def dissemination(rank: int, size: int, length: int) -> Schedule:
         distance *= 2
 
 
-def ranks_on(placement: Placement, node: int) -> tuple[int, ...]:
-    """Return the ranks on `node` in ascending order."""
-    return tuple(rank for rank, place in enumerate(placement) if place == node)
+def group_by_node(placement: Placement) -> dict[int, tuple[int, ...]]:
+    """Return the ranks on each node in ascending order."""
+    ranks: dict[int, list[int]] = {}
+    for rank, node in enumerate(placement):
+        ranks.setdefault(node, []).append(rank)
+    return {node: tuple(members) for node, members in ranks.items()}
 
 
 @cache
@@ -239,7 +242,7 @@ def hierarchical(placement: Placement, between: Algorithm = ring) -> Algorithm:
         placement: Node index of each rank.
         between: All-reduce algorithm between nodes. It must yield only `Exchange` rounds.
     """
-    members_by_node = {node: ranks_on(placement, node) for node in sorted(set(placement))}
+    members_by_node = group_by_node(placement)
     leaders = sorted(members[0] for members in members_by_node.values())
 
     def algorithm(rank: int, size: int, length: int) -> Schedule:

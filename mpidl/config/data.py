@@ -17,10 +17,12 @@ from mpidl.usercode.code import Code
 
 Split = Literal["validation", "test"]
 MAX_WORKERS = 1024
+WINDOW_BYTES = 1 << 30
+READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels for each large read
 # Stored only if they are set, so that earlier releases can read the settings of other runs
 CUSTOM_KEYS = (
     *(f"{key}_args" for key in DATA_CODE_KEYS),
-    *("collate", "workers", "ragged", "channels", "source", "code"),
+    *("collate", "workers", "ragged", "channels", "source", "code", "read_bytes"),
 )
 _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name and checksum
 
@@ -59,11 +61,15 @@ class DataConfig(Section, frozen=True):
             run follows the checkpoint that it resumes or takes its weights from.
         shuffle: Shuffle the samples in every epoch. The order depends on the seed and the epoch.
         window_bytes: Bytes of the dataset to hold in memory, summed over all ranks. A smaller
-            dataset is read once and cached.
+            dataset is read once and cached. A larger dataset is read in windows of several steps.
+        read_bytes: Wanted size of each read from a large dataset. The windows grow beyond
+            data.window_bytes to reach it, up to 1/16 of the dataset; 0 disables that. Default:
+            9 MiB, or 0 if data.window_bytes was changed. A resumed run follows its checkpoint.
         driver: HDF5 I/O driver. With "posix", each rank opens the files it needs. With "mpio" or
             "mpio-collective", all ranks open one shared file (parallel h5py). "auto" uses "mpio"
             for a shared file and "posix" otherwise.
-        verify: Verify the SHA-256 of every shard at startup, in parallel (1 to 2 GB/s per rank).
+        verify: Verify the SHA-256 of every shard before it is used (1 to 2 GB/s per rank): at
+            startup, or on first read if the training set exceeds data.window_bytes.
             Indexed files are verified only if `mpidl index --checksum` stored checksums.
         train_args: Keyword arguments of the class or function that data.train names.
         validation_args: Keyword arguments of the class or function that data.validation names.
@@ -97,7 +103,7 @@ class DataConfig(Section, frozen=True):
     mean: float | None = None
     std: Rate | None = None
     shuffle: bool = True
-    window_bytes: Positive = 1 << 30
+    window_bytes: Positive = WINDOW_BYTES
     driver: Literal["auto", "posix", "mpio", "mpio-collective"] = "auto"
     verify: bool = True
     validation: str | None = None
@@ -113,6 +119,7 @@ class DataConfig(Section, frozen=True):
     channels: Literal["auto", "first", "last"] = "auto"
     source: str | None = None
     code: dict[str, str] = field(default_factory=dict)
+    read_bytes: Annotated[int, Meta(ge=0)] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -146,10 +153,16 @@ class DataConfig(Section, frozen=True):
         return code
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dict, omitting custom-dataset settings left at default."""
+        """Return the settings as a dict, omitting the `CUSTOM_KEYS` that have their defaults."""
         defaults = DataConfig(self.train)
         unused = {key for key in CUSTOM_KEYS if getattr(self, key) == getattr(defaults, key)}
         return {key: value for key, value in super().to_tree().items() if key not in unused}
+
+    @property
+    def window_size(self) -> tuple[int, int]:
+        """Return `window_bytes`, and `read_bytes` with its default resolved."""
+        default = READ_BYTES if self.window_bytes == WINDOW_BYTES else 0
+        return self.window_bytes, default if self.read_bytes is None else self.read_bytes
 
     @property
     def splits(self) -> dict[str, str]:

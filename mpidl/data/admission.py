@@ -101,10 +101,7 @@ def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Cont
     """Raise a `SecurityError` if a manifest was replaced after its verification. Collective."""
     with context.fail_together("verifying signatures"):
         for opened, digest in zip(readers_of(reader), digests, strict=True):
-            if not digest:
-                continue
-            manifest, now, _ = _read(opened.folder)
-            if now != digest or manifest != opened.manifest:
+            if digest and opened.digest != digest:
                 raise _not_covered("was replaced after its verification", str(opened.folder / NAME))
 
 
@@ -135,8 +132,10 @@ def open_signed(
     signed = admit_data(gate, [str(folder)], context, verify=verify, copies=[copy])
     reader = Reader(copy, context=context, **options)
     check_opened(reader, signed, context)
-    files = [reader.folder / NAME, *map(reader.path, range(len(reader.manifest.shards)))]
-    context.on_root(lambda: gate.check_sealed(*files), "looking for plain files")
+    shards = map(reader.path, range(len(reader.manifest.shards)))
+    context.on_root(
+        lambda: gate.check_sealed(reader.folder / NAME, *shards), "looking for plain files"
+    )
     return reader
 
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mpidl.files import reading
 from mpidl.storage.sealed import MAGIC, is_sealed, refuse_plain
 
 if TYPE_CHECKING:
     from mpidl.security.sealing.reader import SealedFile
+
+BLOCK_BYTES = 4 << 20  # of one read; parallel file systems are slow with smaller reads
 
 
 def open_encrypted(path: Path | str, descriptor: int = -1) -> SealedFile:
@@ -23,16 +25,31 @@ def open_encrypted(path: Path | str, descriptor: int = -1) -> SealedFile:
     return SealedFile(path, descriptor)
 
 
-def content_sha256(path: Path) -> str:
-    """Return the hexadecimal SHA-256 of a file's plaintext, whether or not it is encrypted."""
-    if not is_sealed(path):
-        with open(path, "rb") as plain:
-            return hashlib.file_digest(plain, "sha256").hexdigest()
+def content_sha256(path: Path, after_block: Callable[[], None] = lambda: None) -> str:
+    """Return the hexadecimal SHA-256 of a file's plaintext, whether or not it is encrypted.
+
+    Args:
+        path: The file.
+        after_block: Called after each block of the file has been read.
+    """
     digest = hashlib.sha256()
-    with open_encrypted(path) as file:
-        for piece in file.pieces():
-            digest.update(piece)
+    with closing(_read_blocks(path)) as blocks:
+        for block in blocks:
+            digest.update(block)
+            after_block()
     return digest.hexdigest()
+
+
+def _read_blocks(path: Path) -> Generator[Any]:
+    """Yield a file's plaintext in blocks, each valid until the next block is read."""
+    if is_sealed(path):
+        with open_encrypted(path) as file:
+            yield from file.pieces()
+        return
+    with open(path, "rb", buffering=0) as plain:
+        buffer = memoryview(bytearray(min(BLOCK_BYTES, os.fstat(plain.fileno()).st_size + 4096)))
+        while count := plain.readinto(buffer):
+            yield buffer[:count]
 
 
 def content_size(path: Path, stored: int) -> int:

@@ -14,7 +14,13 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
-from mpidl.data.loading.training import Draw, build_sampler
+from mpidl.data.loading.training import (
+    Draw,
+    WindowSize,
+    build_sampler,
+    check_window_memory,
+    has_grown,
+)
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
@@ -44,7 +50,7 @@ from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
 from mpidl.train.evaluator import Evaluator, open_evaluator
 from mpidl.train.feed.batches import Feed
-from mpidl.train.feed.data_sets import DataSets
+from mpidl.train.feed.data_sets import DataSets, choose_verification
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.build import (
@@ -286,7 +292,8 @@ def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
         from mpidl.train.feed.custom_data import open_custom_readers
 
         custom = open_custom_readers(config, context, collates=has_step)
-    return DataSets(config.data, config.stage, gate, context, custom), has_step
+    verification = choose_verification(config)
+    return DataSets(config.data, config.stage, gate, context, custom, verification), has_step
 
 
 def _build_model(
@@ -432,15 +439,18 @@ def _build_feed(
             ranks=(min(data_ranks.rank, ranks - 1), ranks),
             seed=train.seed,
             shuffle=data.shuffle,
-            window_bytes=data.window_bytes,
+            window_bytes=WindowSize(*data.window_size),
             pairs=config.augment.pairs,
         )
+        if has_grown(sampler, reader, data.window_bytes):
+            check_window_memory(sampler, reader.manifest.sample_bytes, context.local_size)
         sampler = private.sampler(sampler) if private else sampler
         augmented = None
         if config.augment.entries:
             from mpidl.train.feed.augmentation import augment
 
             augmented = augment(config.augment, config.model, train.seed, inputs, teacher)
+    sampler.fetch_members()
     loader = datasets.open_loader(sampler, data_ranks, train.micro_batches)
     feed = Feed(loader, sampler, inputs, train.micro_batches, augmented=augmented)
     if inputs.spec.task == CUSTOM:

@@ -200,7 +200,7 @@ def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> i
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})
-    is_new = is_new or {"code", "source", "workers"} & data.keys()
+    is_new = is_new or {"code", "source", "workers", "read_bytes"} & data.keys()
     is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
     return VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION
 

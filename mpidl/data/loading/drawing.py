@@ -25,6 +25,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage import native
 
 if TYPE_CHECKING:
+    from mpidl.data.loading.members import DistributedMembers
     from mpidl.data.loading.sampler import LaneSampler
 
 _GRID = 1 << 30  # positions in an epoch are integers on this grid, so all machines agree
@@ -38,12 +39,12 @@ class Strata:
         draws: Number of draws per epoch from each stratum.
         sizes: Number of samples in each stratum; at least 1 if it has draws.
         members: Sample indices, grouped by stratum and ascending within each; None for 0, 1, 2, ...
-            May have any integer dtype and be in shared memory.
+            May have any integer dtype, and may be distributed over the ranks.
     """
 
     draws: Indices
     sizes: Indices
-    members: NDArray[Any] | None = None
+    members: NDArray[Any] | DistributedMembers | None = None
 
     @cached_property
     def starts(self) -> Indices:
@@ -283,10 +284,15 @@ class Drawing:
         members = self.strata.members
         return np.ascontiguousarray(indices if members is None else members[indices], np.int64)
 
+    def member_ranges(self) -> tuple[Indices, Indices]:
+        """Return the starts and stops of the lanes' ranges in `Strata.members`."""
+        low = self._low + self.strata.starts[self._draws.stratum]
+        return low, low + self._size
+
     def owned(self) -> Indices:
         if self.is_whole:
             return np.arange(self._slots[0], self._stops[-1])
-        low = self._low + self.strata.starts[self._draws.stratum]
+        low, _ = self.member_ranges()
         shift = low - (np.cumsum(self._size) - self._size)
         indices = np.arange(self._size.sum()) + np.repeat(shift, self._size)
         members = self.strata.members

@@ -267,6 +267,8 @@ class Loader:
         if COLLECTOR.is_collecting:
             return  # the collector may have interrupted the very read that would be waited for
         for future in ahead:
+            if self.reader.verifies_on_read and not future.done():
+                continue  # waiting for checksums would delay the checkpoint after a stop signal
             if future.exception() is None and (loaded := future.result()) is not None:
                 self._spare.append(loaded.arrays)
 

@@ -29,6 +29,8 @@ from mpidl.messages import MessageText, SettingName
 EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks
 SMALLEST_BATCH = 16  # lower limit for that split
 WINDOWS_HELD = 3  # the window in use plus the prefetched windows
+MAX_GROWN_STEPS = 1024  # limits the index arrays of a grown window if samples are small
+MAX_GROWN_FRACTION = 16  # the grown windows in memory hold at most 1 / 16 of the dataset
 
 
 @dataclass(frozen=True)
@@ -198,6 +200,16 @@ class LaneSampler:
         """Return the samples that consecutive `lanes` (batch positions) draw in one epoch."""
         return Drawing(self, epoch, lanes)
 
+    def fetch_members(self) -> None:
+        """Fetch the sample indices that this rank draws from, if other ranks store them.
+
+        Collective with class balancing. Call it again after the rank's lanes have changed.
+        """
+        members = None if self.strata is None else self.strata.members
+        if members is not None and not isinstance(members, np.ndarray):
+            lanes = np.arange(self.lanes.start, self.lanes.stop)
+            members.fetch(*Drawing(self, 0, lanes).member_ranges())
+
     def lane_order(self, epoch: int, index: int) -> Indices:
         """Return the samples that batch position `index` draws in an epoch, in step order."""
         depth = self.depth
@@ -268,6 +280,16 @@ def window_steps(
     if samples * sample_bytes <= window_bytes:
         return None
     return max(1, window_bytes // (WINDOWS_HELD * global_batch * sample_bytes))
+
+
+def grown_steps(samples: int, global_batch: int, sample_bytes: int, read_bytes: int) -> int:
+    """Return the steps per window with which each lane reads `read_bytes` at once, within limits.
+
+    A lane (position in the global batch) reads one range of samples per window, with one sample
+    for each step. The result does not depend on the number of ranks, as it determines the order.
+    """
+    most = min(MAX_GROWN_STEPS, samples // (MAX_GROWN_FRACTION * WINDOWS_HELD * global_batch))
+    return min(-(-read_bytes // sample_bytes), most)
 
 
 def contiguous_batches(samples: int, rank: int, size: int, batch: int) -> Iterator[tuple[int, int]]:

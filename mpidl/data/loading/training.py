@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.collectives.shared import has_room, map_together
-from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.drawing import Strata, apportion
-from mpidl.data.loading.sampler import LaneSampler, window_steps
+from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
 from mpidl.data.loading.validate import CORRECT_SOURCE
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.verification import Verification
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, SettingName
 
 if TYPE_CHECKING:
-    from mpi4py import MPI as MPITypes
+    from mpidl.data.loading.members import DistributedMembers
 
 UNEVEN = 3.0  # ratio of class sizes above which class imbalance is reported
 BLOCK = 1 << 20  # samples at a time
@@ -47,7 +47,7 @@ class ClassMembers:
     """
 
     counts: Counts
-    members: NDArray[Any]
+    members: NDArray[Any] | DistributedMembers
 
 
 def sort_by_class(
@@ -55,7 +55,7 @@ def sort_by_class(
 ) -> ClassMembers:
     """Group the samples of datasets by class. Collective if `context` is given.
 
-    The ranks of a node share the work and, if possible, the memory of the result.
+    Each rank reads an equal share of the labels, and stores an equal share of the result.
 
     Args:
         label: Name of a field with one class per sample.
@@ -69,21 +69,25 @@ def sort_by_class(
         classes = _count_classes(readers, str(label))
     stops = list(accumulate(map(len, readers)))
     total = stops[-1]
-    kinds = np.min_scalar_type(classes - 1), np.min_scalar_type(max(total - 1, 1 << 31))
-    with _sharing(context, total * sum(kind.itemsize for kind in kinds)) as node:
-        rank, size = (node.Get_rank(), node.Get_size()) if node else (0, 1)
-        labels, members = (_allocate(node, total, kind) for kind in kinds)
-        with together():
-            share = rank * total // size, (rank + 1) * total // size
-            for first, block in _read_labels(readers, str(label), classes, share):
-                labels[first : first + len(block)] = block
-        parts = list(pairwise([0, *(stops if apart else stops[-1:])]))
-        with together():
-            counts = np.stack([_count(labels, part, classes) for part in parts])
-            if rank == 0:
-                for part, part_counts in zip(parts, counts, strict=True):
-                    _place(labels, members, part, part_counts)
-    return ClassMembers(counts, members)
+    rank, size = (context.rank, context.size) if context else (0, 1)
+    low, high = rank * total // size, (rank + 1) * total // size
+    with together():
+        labels = np.empty(high - low, np.min_scalar_type(classes - 1))
+        members = np.empty(high - low, np.min_scalar_type(max(total - 1, 1 << 31)))
+        for first, block in _read_labels(readers, str(label), classes, (low, high)):
+            labels[first - low :][: len(block)] = block
+        borders = np.clip([0, *(stops if apart else stops[-1:])], low, high) - low
+        parts = list(pairwise(borders.tolist()))
+        counts = np.stack([_count(labels, part, classes) for part in parts])
+        for part, part_counts in zip(parts, counts, strict=True):
+            _place(labels, members, part, part_counts)
+        members += low
+    if context is None or size == 1:
+        return ClassMembers(counts, members)
+    from mpidl.data.loading.members import DistributedMembers
+
+    distributed = DistributedMembers(context, members, counts.reshape(-1))
+    return ClassMembers(distributed.counts.reshape(counts.shape), distributed)
 
 
 def count_class_samples(readers: Sequence[Reader], label: str) -> Counts:
@@ -93,27 +97,6 @@ def count_class_samples(readers: Sequence[Reader], label: str) -> Counts:
     for _, block in _read_labels(readers, label, classes, (0, sum(map(len, readers)))):
         counts += np.bincount(block, minlength=classes)
     return counts
-
-
-@contextmanager
-def _sharing(context: Context | None, nbytes: int) -> Iterator[MPITypes.Intracomm | None]:
-    """Yield the node's communicator if its ranks can share `nbytes`, else None. Collective."""
-    if context is None or not nbytes:
-        yield None
-        return
-    node: Any = context.comm.Split_type(mpi.load().COMM_TYPE_SHARED, context.rank)
-    try:
-        room = node.Get_size() > 1 and objects.smallest(node, int(has_room(nbytes)))
-        yield node if room else None
-    finally:
-        node.Free()
-
-
-def _allocate(node: MPITypes.Intracomm | None, count: int, kind: np.dtype[Any]) -> NDArray[Any]:
-    """Return a 1-D array, in shared memory if `node` is given. Collective."""
-    if node is None:
-        return np.empty(count, kind)
-    return map_together(node, count * kind.itemsize)[0].view(kind)
 
 
 def _blocks(low: int, high: int) -> Iterator[Range]:
@@ -164,7 +147,7 @@ def _read_labels(
     """Read the labels of the sample range `share` in chunks; yield (first index, valid labels)."""
     starts = [0, *accumulate(map(len, readers))]
     for index, low, high in overlaps(starts, *share):
-        with Reader(readers[index].folder, driver="posix", verify=False, fields=[label]) as reader:
+        with readers[index].reopen([label]) as reader:
             for first, last in _blocks(low, high):
                 values = reader.read([(first, last)])[label]
                 if (bad := (values < 0) | (values >= classes)).any():
@@ -188,14 +171,22 @@ READ_BYTES = 64 << 20  # of labels, in memory at a time
 
 
 def open_training(
-    folders: Sequence[str], *, context: Context, driver: str, verify: bool
+    folders: Sequence[str],
+    *,
+    context: Context,
+    driver: str,
+    verify: bool,
+    verification: Verification | None = None,
 ) -> Reader | Mixture:
     """Open one or several datasets for training. Collective.
 
     Raises:
         DataError: On every rank, if a dataset is unusable or the datasets do not match.
     """
-    readers = [Reader(folder, context=context, driver=driver, verify=verify) for folder in folders]
+    readers = [
+        Reader(folder, context=context, driver=driver, verify=verify, verification=verification)
+        for folder in folders
+    ]
     for reader in readers:
         if names := [
             name for name, spec in reader.manifest.fields.items() if _lacks_statistics(spec)
@@ -292,6 +283,50 @@ def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:
     )
 
 
+class WindowSize(NamedTuple):
+    """The settings that determine how many steps' samples are read and shuffled together.
+
+    Attributes:
+        window_bytes: Approximate memory budget, summed over all ranks.
+        read_bytes: Wanted size of each read, for which windows may exceed the budget; 0 for none.
+    """
+
+    window_bytes: int
+    read_bytes: int = 0
+
+    def steps(
+        self, reader: Reader | Mixture, epoch_samples: int, global_batch: int, *, pairs: bool
+    ) -> int | None:
+        """Return the number of steps per window, or None if the dataset fits into the budget."""
+        size = reader.manifest.sample_bytes or INDEX_BYTES
+        if window_steps(len(reader), global_batch, size, self.window_bytes) is None:
+            return None
+        samples = max(epoch_samples, len(reader))
+        steps = window_steps(samples, global_batch, size, self.window_bytes) or 1
+        if not (self.read_bytes and reader.manifest.shards):  # a custom dataset has no shards
+            return steps
+        return max(steps, 1 + pairs, grown_steps(len(reader), global_batch, size, self.read_bytes))
+
+
+def has_grown(sampler: LaneSampler, reader: Reader | Mixture, window_bytes: int) -> bool:
+    """Return whether the sampler's windows are larger than `window_bytes` alone would make them."""
+    fixed = WindowSize(window_bytes)
+    return sampler.window != fixed.steps(reader, sampler.samples, sampler.global_batch, pairs=False)
+
+
+def check_window_memory(sampler: LaneSampler, sample_bytes: int, local_ranks: int) -> None:
+    """Raise a `ConfigError` if the windows of a node's ranks exceed half of its memory."""
+    needed = WINDOWS_HELD * sampler.depth * len(sampler.lanes) * sample_bytes * local_ranks
+    installed = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    if needed > installed // 2:
+        raise ConfigError(
+            f"large reads need {needed / 2**30:.1f} GiB for the samples of {sampler.depth} steps, "
+            f"more than half of this node's {installed / 2**30:.1f} GiB of memory",
+            setting="data.read_bytes",
+            remedy="set data.read_bytes = 0 to stay within data.window_bytes, or use more nodes",
+        )
+
+
 def build_sampler(
     reader: Reader | Mixture,
     strata: Strata,
@@ -300,26 +335,24 @@ def build_sampler(
     ranks: tuple[int, int],
     seed: int,
     shuffle: bool,
-    window_bytes: int,
+    window_bytes: int | WindowSize,
     pairs: bool = False,
 ) -> LaneSampler:
     """Return the sampler of the training data. For most arguments, see `LaneSampler`.
 
     Args:
         ranks: This rank and the number of participating ranks.
-        window_bytes: Approximate memory budget, summed over all ranks.
+        window_bytes: The size of the windows. A number is a fixed memory budget in bytes.
     """
-    samples, size = strata.epoch_samples, reader.manifest.sample_bytes or INDEX_BYTES
-    window = None
-    if window_steps(len(reader), global_batch, size, window_bytes) is not None:
-        window = window_steps(max(samples, len(reader)), global_batch, size, window_bytes)
+    samples = strata.epoch_samples
+    size = WindowSize(window_bytes) if isinstance(window_bytes, int) else window_bytes
     return LaneSampler(
         samples,
         global_batch,
         *ranks,
         seed=seed,
         shuffle=shuffle,
-        window=window,
+        window=size.steps(reader, samples, global_batch, pairs=pairs),
         strata=None if strata.is_plain else strata,
         pairs=pairs,
     )
@@ -348,7 +381,7 @@ def _label_statistics(reader: Reader, names: list[str]) -> list[Statistics]:
     fields = {name: reader.manifest.fields[name] for name in names}
     moments = {name: Moments.empty(channels_of(field.shape) or 1) for name, field in fields.items()}
     step = max(1, READ_BYTES // sum(field.sample_bytes for field in fields.values()))
-    with Reader(reader.folder, driver="posix", verify=False, fields=names) as labels:
+    with reader.reopen(names) as labels:
         for start in range(0, len(labels), step):
             for name, array in labels.read([(start, min(start + step, len(labels)))]).items():
                 moments[name].add(array)

@@ -25,7 +25,7 @@ from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error
 from mpidl.messages import MessageText, Option, Phrase
-from mpidl.storage import read_bytes, write_sealed
+from mpidl.storage import unseal_bytes, write_sealed
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
@@ -335,14 +335,19 @@ def load_manifest(folder: Path | str) -> Manifest:
         DataError: The file is missing or invalid.
     """
     path = Path(folder) / NAME
+    return parse_manifest(unseal_bytes(read_stored_manifest(folder), path), path)
+
+
+def read_stored_manifest(folder: Path | str) -> bytes:
+    """Return the bytes of `folder`/manifest.json without decrypting them; see `load_manifest`."""
+    path = Path(folder) / NAME
     try:
-        raw = read_bytes(path)
+        return path.read_bytes()
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
         what, remedy = "cannot read the manifest", _missing_manifest_remedy(Path(folder))
         raise DataError(f"{what}: {error.strerror}", file=path, remedy=remedy) from error
     except OSError as error:
         raise read_error(error, path) from error
-    return parse_manifest(raw, path)
 
 
 def parse_manifest(raw: bytes, path: Path) -> Manifest:
@@ -422,7 +427,7 @@ def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> No
 
 
 def _check_shard(path: Path, shard: Shard) -> None:
-    if Path(shard.file).name != shard.file or shard.file in ("", ".", ".."):
+    if "/" in shard.file or shard.file in ("", ".", ".."):
         raise _manifest_error(path, f"shard file {shard.file!r} is not a plain file name")
     if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
         raise _manifest_error(

@@ -53,6 +53,10 @@ class Mixture:
     def uses_mpi(self) -> bool:
         return any(reader.uses_mpi for reader in self.readers)
 
+    @property
+    def verifies_on_read(self) -> bool:
+        return any(reader.verifies_on_read for reader in self.readers)
+
     def select(self, names: Sequence[str]) -> None:
         for reader in self.readers:
             reader.select(names)

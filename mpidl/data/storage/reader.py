@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -16,15 +17,21 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
-from mpidl.data.schema.manifest import NAME, Manifest, WindowCutter, load_manifest
+from mpidl.data.schema.manifest import (
+    NAME,
+    Manifest,
+    WindowCutter,
+    parse_manifest,
+    read_stored_manifest,
+)
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.data.storage.staged_copy import copied_name, find_copy
+from mpidl.data.storage.verification import ShardVerifier, Verification, check_size
 from mpidl.errors import DataError
-from mpidl.files import reading
 from mpidl.storage import current_operation, unseal_bytes
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
@@ -44,6 +51,8 @@ class Reader:
             often), or "auto" (mpio for a shared file if h5py is parallel, otherwise posix).
         verify: Check the SHA-256 of every shard first, splitting the work among the ranks.
         fields: Names of the fields to read; None for all.
+        verification: Lets a training run defer the checksums of a large dataset, or skip those
+            that an earlier job has verified.
 
     Raises:
         DataError: On every rank, if the dataset or the driver cannot be used.
@@ -60,6 +69,8 @@ class Reader:
         (10, [0, 1, 1])
     """
 
+    _deferred: ShardVerifier | None = None  # verifies each shard when it is first opened
+
     def __init__(
         self,
         folder: Path | str,
@@ -68,6 +79,7 @@ class Reader:
         driver: str = "auto",
         verify: bool = True,
         fields: Sequence[str] | None = None,
+        verification: Verification | None = None,
     ) -> None:
         self.folder = Path(folder)
         self.copy = find_copy(self.folder)
@@ -76,21 +88,39 @@ class Reader:
         self._shared_file: ShardFile | None = None  # not cached: closing it is collective
         self._stamps: dict[int, Stamp] = {}  # of every file opened so far; only ever added to
         self._parts: dict[str, Part] = {}
+        activity = f"opening the data set {folder}"
+        source, stored = "", b""
+        if context is not None and context.size > 1:
+            source, stored = context.on_root(self._read_for_all, activity, tuple[str, bytes])
+        with context.fail_together(activity) if context else nullcontext():
+            if source != str(self.folder) or self.copy is not None or not self.folder.exists():
+                stored = self._read_manifest()
+            self._open(stored, driver, fields)
+            self._check_shards(stored, verify, verification)
         if context is None:
-            self._open(driver, verify, fields)
             return
-        with context.fail_together(f"opening the data set {folder}"):
-            self._open(driver, verify, fields)
         if self.driver != "posix":
             self._shared_file = ShardFile(
                 self.path(0), self.manifest.shards[0], self._stored, comm=context.comm
             )
             self._stamps[0] = self._shared_file.stamp
 
-    def _open(self, driver: str, verify: bool, fields: Sequence[str] | None) -> None:
+    def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original
             current_operation().admit_data(self.folder)
-        self.manifest: Manifest = load_manifest(self.folder)
+        return read_stored_manifest(self.folder)
+
+    def _read_for_all(self) -> tuple[str, bytes]:
+        """Return the folder and its manifest for all ranks; nothing if each node has a copy.
+
+        An encrypted manifest is sent as it is stored, so that no plaintext crosses the network.
+        """
+        return (str(self.folder), self._read_manifest()) if self.copy is None else ("", b"")
+
+    def _open(self, stored: bytes, driver: str, fields: Sequence[str] | None) -> None:
+        plaintext = unseal_bytes(stored, self.folder / NAME)
+        self._digest = hashlib.sha256(plaintext).hexdigest()
+        self.manifest: Manifest = parse_manifest(plaintext, self.folder / NAME)
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}
         self.starts = [0, *accumulate(shard.samples for shard in self.manifest.shards)]
@@ -103,12 +133,40 @@ class Reader:
             for name, field in self.manifest.fields.items()
         }
         self.driver = self._choose(driver)
+
+    def _check_shards(self, stored: bytes, verify: bool, verification: Verification | None) -> None:
+        """Check this rank's share of the shards, apart from what is deferred to the first read."""
         rank, size = (self.context.rank, self.context.size) if self.context else (0, 1)
-        for index, shard in enumerate(self.manifest.shards):
-            if index % size == rank:
-                if self.copy is None:  # copies were compared when they were made
-                    verify_shard(self.path(index), shard, checksum=verify)
-                check_layout(self.path(index), shard, self._stored)
+        shards, verifier = self.manifest.shards, None
+        is_original = self.copy is None  # copies were compared when they were made
+        if verify and is_original and verification is not None:
+            if len(self) * self.manifest.sample_bytes > verification.min_bytes:
+                verifier = ShardVerifier(stored, verification.folder)
+            if verification.on_first_read and len(shards) >= size and self.driver == "posix":
+                self._deferred = verifier
+        for index in range(rank, len(shards), size):
+            path, shard = self.path(index), shards[index]
+            if self._deferred is not None:
+                check_size(path, shard)
+                continue  # HDF5 must not parse a file before its checksum is verified
+            if verifier is not None:
+                verifier.verify(index, path, shard)
+            elif is_original:
+                verify_shard(path, shard, checksum=verify)
+            check_layout(path, shard, self._stored)
+
+    @property
+    def verifies_on_read(self) -> bool:
+        """Return whether the first read from a shard verifies its checksum, which can take long."""
+        return self._deferred is not None
+
+    def reopen(self, fields: Sequence[str]) -> Reader:
+        """Return an independent reader of `fields` that reuses the manifest. Not collective."""
+        reader = copy.copy(self)
+        reader.context, reader.driver, reader._shared_file = None, "posix", None
+        reader._cache, reader._stamps, reader._parts = ShardCache(), {}, {}
+        reader.fields = {name: self.manifest.fields[name] for name in fields}
+        return reader
 
     @property
     def _stored(self) -> dict[str, Field]:
@@ -161,14 +219,12 @@ class Reader:
     @property
     def digest(self) -> str:
         """Return the SHA-256 of the manifest, which has the checksums of all files."""
-        path = self.folder / NAME
-        with reading(path):
-            return hashlib.sha256(unseal_bytes(path.read_bytes(), path)).hexdigest()
+        return self._digest
 
     def wait_checked(self) -> None:
         """Wait until the staged files that this rank has read have passed their checksums.
 
-        Files that are not staged were verified when the dataset was opened.
+        Files that are not staged are verified before they are read.
 
         Raises:
             DataError: A file is damaged.
@@ -341,6 +397,9 @@ class Reader:
     def _open_shard(self, index: int) -> ShardFile:
         """Open a shard, which must be unchanged if it was open before."""
         stamp, shard = self._stamps.get(index), self.manifest.shards[index]
+        if stamp is None and self._deferred is not None:
+            stamp = self._deferred.verify(index, self.path(index), shard)
+            check_layout(self.path(index), shard, self._stored)
         file = ShardFile(self.path(index), shard, self._stored, stamp=stamp)
         self._stamps[index] = file.stamp
         return file

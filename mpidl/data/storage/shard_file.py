@@ -82,13 +82,16 @@ def _format_time(stamp: Stamp) -> str:
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(whole))}.{rest // 10**6:03d}"
 
 
-def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
+def verify_shard(
+    path: Path, shard: Shard, *, checksum: bool, digest_of: Callable[[Path], str] | None = None
+) -> None:
     """Check a file's size, modification time and checksum against its manifest entry.
 
     A file used in place may have another modification time if its SHA-256 is checked and matches.
 
     Args:
         checksum: Compare the SHA-256, if the manifest has one.
+        digest_of: Returns the SHA-256 of a file; by default `content_sha256`.
 
     Raises:
         UnreadableError: The file is temporarily inaccessible.
@@ -103,7 +106,7 @@ def verify_shard(path: Path, shard: Shard, *, checksum: bool) -> None:
         now = Stamp.of(path)
         in_place = shard.mtime_ns is not None
         size = content_size(path, now.bytes) if checksum and not in_place else now.bytes
-        digest = content_sha256(path) if checksum and size == shard.bytes else ""
+        digest = (digest_of or content_sha256)(path) if checksum and size == shard.bytes else ""
     if size != shard.bytes and (checksum or shard.mtime_ns is not None):
         raise DataError(
             f"the {what} has {size} bytes where the manifest says {shard.bytes}",

@@ -92,6 +92,12 @@ def cancel_waits_on(event: threading.Event) -> None:
     _cancelled.set(event)
 
 
+def raise_if_canceled() -> None:
+    """Raise `CancelledError` if the event that this thread passed to `cancel_waits_on` is set."""
+    if (event := _cancelled.get()) is not None and event.is_set():
+        raise CancelledError
+
+
 class CopiedFile(msgspec.Struct, frozen=True):
     """Name of a file in the copy, with the size and modification time of its original."""
 
@@ -209,8 +215,7 @@ class NodeCopy:
         self.raise_failure()
         if losses.happened(losses_before):
             raise losses.error()
-        if (cancelled := _cancelled.get()) is not None and cancelled.is_set():
-            raise CancelledError
+        raise_if_canceled()
 
     # --- failures ---
     def fail(self, error: DataError) -> None:

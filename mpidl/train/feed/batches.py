@@ -70,13 +70,14 @@ class Feed:
         return self.local_micro_batches == 1 and any(layer.counts_passes for layer in holders)
 
     def divide(self, borders: tuple[int, ...]) -> None:
-        """Change each rank's share of the global batch, from the next call of `epoch` on.
+        """Change each rank's share of the global batch, from the next `epoch` on. Collective.
 
         Args:
             borders: The position in the global batch at which each rank's samples start, followed
                 by the global batch size.
         """
         self.draw_as(replace(self.sampler, borders=borders))
+        self.sampler.fetch_members()
 
     def draw_as(self, sampler: LaneSampler) -> None:
         """Replace the sampler, from the next call of `epoch` on."""

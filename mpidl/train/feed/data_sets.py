@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpidl.comm.context import Context
-from mpidl.config import DataConfig
+from mpidl.config import Config, DataConfig
 from mpidl.config.sections import Split
 from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
 from mpidl.data.loading.loader import Loader
@@ -15,7 +16,9 @@ from mpidl.data.loading.training import open_training
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.verification import Verification
 from mpidl.errors import ConfigError
+from mpidl.fault.flight import FOLDER
 from mpidl.task import InputSpec
 
 if TYPE_CHECKING:
@@ -33,6 +36,7 @@ class DataSets:
         copies: The `[stage]` settings, for copying datasets to node-local storage.
         gate: Checks signatures and the access policy.
         custom: The open custom datasets, see `open_custom_readers`.
+        verification: How the checksums of large datasets are verified; None: all at once.
 
     Attributes:
         held_out: The readers that `open_held_out` has opened, by split.
@@ -48,11 +52,13 @@ class DataSets:
         gate: Admission,
         context: Context,
         custom: Mapping[str, CustomReader] | None = None,
+        verification: Verification | None = None,
     ) -> None:
         self.config = config
         self.gate = gate
         self.context = context
         self._custom = custom or {}
+        self._verification = verification
         self._places = list(config.stored)  # of the stored datasets: training, then held-out
         self._staging = self._copy(copies) if copies.folder and config.stored else None
         if self._staging is None:
@@ -83,7 +89,13 @@ class DataSets:
         data, context = self.config, self.context
         folders = tuple(self._folders()[: len(data.folders)])
         signed = admit_data(self.gate, data.folders, context, verify=data.verify, copies=folders)
-        reader = open_training(folders, context=context, driver=data.driver, verify=data.verify)
+        reader = open_training(
+            folders,
+            context=context,
+            driver=data.driver,
+            verify=data.verify,
+            verification=self._verification,
+        )
         check_opened(reader, signed, context)
         return reader
 
@@ -123,7 +135,11 @@ class DataSets:
         place = data.held_out[split]
         folder = self._folders()[self._places.index(place)]
         signed = admit_data(self.gate, [place], context, verify=data.verify, copies=[folder])
-        reader = Reader(folder, context=context, driver="posix", verify=data.verify)
+        # Every evaluation reads all shards, so nothing is gained by deferring their checksums
+        at_once = self._verification and self._verification._replace(on_first_read=False)
+        reader = Reader(
+            folder, context=context, driver="posix", verify=data.verify, verification=at_once
+        )
         self.held_out[split] = reader
         check_opened(reader, signed, context)
         return reader
@@ -151,6 +167,15 @@ class DataSets:
         self._stop_workers()
         if self._staging is not None:
             self._staging.close()
+
+
+def choose_verification(config: Config) -> Verification:
+    """Return how a run verifies the checksums of datasets that it does not hold in memory."""
+    # The progress file is not signed, so it cannot stand in for a signed checksum.
+    folder = None if config.security.require_signatures else Path(config.train.output) / FOLDER
+    # Class balancing reads all labels at once, and model-parallel ranks read the same shards.
+    on_first_read = config.data.balance == "none" and not config.parallel.divides_model
+    return Verification(config.data.window_bytes, folder, on_first_read)
 
 
 def _check_local(place: str) -> None:

@@ -180,9 +180,10 @@ class Restorer:
 
     def _log_reordering(self, meta: ckpt.Meta) -> None:
         before, now = meta.config.get("data", {}), msgspec.to_builtins(self.config.data)
+        before = {"read_bytes": None} | before
         changed = [
             f"data.{key}"
-            for key in ("shuffle", "window_bytes")
+            for key in ("shuffle", "window_bytes", "read_bytes")
             if before.get(key, now[key]) != now[key]
         ]
         if changed and meta.epoch_step and self.private:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -24,8 +25,9 @@ from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_d
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
-from mpidl.config import Config
+from mpidl.config import Config, DataConfig
 from mpidl.config.load import WRITER
+from mpidl.data.loading.training import WindowSize, has_grown
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.files import write_file
 from mpidl.log import logger
@@ -124,6 +126,8 @@ class Saver:
         self.output = Path(config.train.output)
         self.private = parts.private
         self._parts = parts
+        self._given_data = config.data
+        self._set_window(config.data)
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._is_proven = False
@@ -144,6 +148,21 @@ class Saver:
         self.files.streamed = parts.model.parameters.on_demand
         self._constants = parts.step.shared.python.constants
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
+
+    def _set_window(self, data: DataConfig) -> None:
+        """Size the sampler's windows by `data`, and keep the sizes for the stored settings.
+
+        The sample order depends on the windows. `data.read_bytes` is stored only if it has made
+        them grow, so a checkpoint without it resumes in the order of all earlier releases.
+        """
+        feed, reader, size = self._parts.feed, self._parts.data.train, WindowSize(*data.window_size)
+        sampler = feed.sampler
+        steps = size.steps(reader, sampler.samples, sampler.global_batch, pairs=sampler.pairs)
+        if steps != sampler.window:
+            feed.draw_as(dataclasses.replace(sampler, window=steps))
+        is_used = has_grown(feed.sampler, reader, data.window_bytes)
+        data = replace_fields(data, read_bytes=size.read_bytes if is_used else None)
+        self.config = replace_fields(self.config, data=data)
 
     def is_current(self, position: Position) -> bool:
         """Return whether the newest checkpoint includes the current step and its evaluation."""
@@ -247,6 +266,12 @@ class Saver:
         Returns:
             The position at which the run resumes, and the state for `load_state`.
         """
+        data, stored = self._given_data, snapshots[0].meta.config.get("data", {})
+        if data.read_bytes is None and stored.get("window_bytes") == data.window_bytes:
+            read_bytes = stored.get("read_bytes")  # absent if the windows did not grow
+            data = replace_fields(data, read_bytes=read_bytes if type(read_bytes) is int else 0)
+        self._set_window(data)
+        self.restorer.config = self.config
         at, state = self.restorer.fill(snapshots, file)
         self._origins = snapshots[0].meta.origins
         self._constants.start(again=True)

@@ -1,7 +1,8 @@
-"""Ranks of a node sort samples by class together, in memory that they share."""
+"""Class balancing gives the batches of one rank, although no rank holds all labels."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,27 +11,75 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
-from mpidl.data.loading.training import sort_by_class
+from mpidl.data.loading.sampler import sample_numbers
+from mpidl.data.loading.training import Draw, build_sampler, sort_by_class
+from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
 
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.full
-@pytest.mark.ranks(1, 2, 3)
-def test_members_are_those_of_one_rank(context: Any, tmp_path: Path) -> None:
+def batches(sampler: Any) -> list[list[int]]:
+    return [
+        sample_numbers(window.pieces, rows).tolist()
+        for epoch in range(2)
+        for window in sampler.windows(epoch)
+        for rows in window.rows
+    ]
+
+
+@pytest.mark.quick("shuffled")
+@pytest.mark.ranks(1, 2, 3, 4)
+@pytest.mark.parametrize("order", ["shuffled", "sorted", "tiny"])
+def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str) -> None:
     folder = Path(context.comm.bcast(str(tmp_path)))
-    labels = np.random.default_rng(0).integers(0, 5, 1003)
+    labels = np.random.default_rng(0).choice(5, 1003, p=[0.6, 0.2, 0.15, 0.04, 0.01])
+    labels = {"shuffled": labels, "sorted": np.sort(labels), "tiny": np.array([1, 0, 1])}[order]
     if context.is_root:
-        np.savez(folder / "a.npz", x=np.zeros((1003, 2), np.float32), label=labels)
+        np.savez(folder / "a.npz", x=np.zeros((len(labels), 2), np.float32), label=labels)
     context.barrier()
-    assert main(["shard", str(folder / "a.npz"), "--out", str(folder / "set")]) == 0
-    with Reader(folder / "set") as reader:
-        found = sort_by_class((reader,), "label", context, apart=False)
-        np.testing.assert_array_equal(found.members, np.argsort(labels, kind="stable"))
-        np.testing.assert_array_equal(found.counts[0], np.bincount(labels))
-        twice = sort_by_class((reader, reader), "label", context, apart=True)
-        np.testing.assert_array_equal(twice.members[1003:], 1003 + found.members)
+    assert main(["shard", str(folder / "a.npz"), "--out", str(folder / "set"), "--shards=2"]) == 0
+    with Reader(folder / "set", context=context) as reader:
+        alone = sort_by_class((reader,), "label", None, apart=False)
+        np.testing.assert_array_equal(alone.members, np.argsort(labels, kind="stable"))
+        for data, draw, window_bytes in (
+            (reader, Draw(None, "classes", 500, "label"), 1 << 30),
+            (Mixture([reader, reader]), Draw((1.0, 3.0), "sqrt", 3000, "label"), 4000),
+        ):
+            options = {"global_batch": 16, "seed": 3, "shuffle": True, "window_bytes": window_bytes}
+            ours, reference = (
+                build_sampler(data, strata, ranks=(context.rank, context.size), **options)
+                for strata in (draw.strata(data, context), draw.strata(data))
+            )
+            for borders in (None, (*range(context.size), 16)):
+                replace(ours, borders=borders).fetch_members()
+                expected = batches(replace(reference, borders=borders))
+                assert batches(replace(ours, borders=borders)) == expected
         with pytest.raises(DataError, match=r"data\.balance.*'x'"):
             sort_by_class((reader,), "x", context, apart=False)
+    context.barrier()
+
+
+@pytest.mark.ranks(2, 3)
+def test_a_rank_reads_only_its_share_of_the_labels_and_no_manifest(
+    context: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = Path(context.comm.bcast(str(tmp_path)))
+    if context.is_root:
+        np.savez(folder / "a.npz", x=np.zeros((600, 2), np.float32), label=np.arange(600) % 4)
+    context.barrier()
+    assert main(["shard", str(folder / "a.npz"), "--out", str(folder / "set"), "--shards=6"]) == 0
+    names, read_bytes = [], Path.read_bytes
+    monkeypatch.setattr(
+        Path, "read_bytes", lambda path: names.append(path.name) or read_bytes(path)
+    )
+    ranges, read = [], Reader.read
+    monkeypatch.setattr(
+        Reader, "read", lambda self, pieces: ranges.extend(pieces) or read(self, pieces)
+    )
+    with Reader(folder / "set", context=context) as reader:
+        classes = sort_by_class((reader,), "label", context, apart=False)
+    assert classes.counts.tolist() == [[150] * 4]
+    assert sum(stop - start for start, stop in ranges) == 600 // context.size
+    assert names.count("manifest.json") == context.is_root
     context.barrier()

@@ -1,0 +1,101 @@
+"""Verifies the checksums of a large dataset's shards, and records the progress for later jobs."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from mpidl.comm import phases
+from mpidl.data.schema.manifest import Shard
+from mpidl.data.storage.shard_file import Stamp, verify_shard
+from mpidl.data.storage.staged_copy import raise_if_canceled
+from mpidl.files import reading
+from mpidl.storage import content_sha256
+
+ENTRY_BYTES = 16  # of each shard in a progress file
+
+
+class Verification(NamedTuple):
+    """How a training run verifies the checksums of large datasets.
+
+    Attributes:
+        min_bytes: Datasets up to this size are verified completely whenever they are opened.
+        folder: Folder for the progress files; None if every job must verify the shards again.
+        on_first_read: Verify a shard when a rank first reads it, instead of when the dataset is
+            opened. Suitable if few ranks read each shard, because each of them may verify it.
+    """
+
+    min_bytes: int
+    folder: Path | None = None
+    on_first_read: bool = False
+
+
+class ShardVerifier:
+    """Verifies the shards of one dataset, except those that a progress file lists as verified.
+
+    The progress file has one entry for each shard, at a fixed offset, and all ranks write to it.
+    An entry is a digest of the manifest and of the shard's size, inode, modification time and
+    change time. Any write to a shard sets its change time, which programs cannot set back. An
+    entry that is outdated, torn or lost only causes the shard to be verified again.
+
+    Any thread may call `verify`: the object has no mutable state.
+
+    Args:
+        manifest: Contents of the manifest file as stored, so possibly encrypted.
+        folder: Folder for the progress file; None to record nothing.
+    """
+
+    def __init__(self, manifest: bytes, folder: Path | None) -> None:
+        self._key = hashlib.sha256(manifest).digest()
+        self._path = None if folder is None else folder / f"verified-{self._key[:8].hex()}.bin"
+
+    def verify(self, index: int, path: Path, shard: Shard) -> Stamp:
+        """Verify shard `index`, and return the stamp that the file had before it was read.
+
+        Raises:
+            DataError: The file is missing, or does not match the manifest.
+            CancelledError: This is a prefetch thread, and its loader was closed.
+        """
+        check_size(path, shard)
+        with reading(path):
+            status = path.stat()
+        state = index, status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns
+        entry = hashlib.blake2b(repr(state).encode(), key=self._key, digest_size=ENTRY_BYTES)
+        if shard.sha256 is not None and self._read_entry(index) != entry.digest():
+            verify_shard(path, shard, checksum=True, digest_of=_compute_digest)
+            self._write_entry(index, entry.digest())
+        return Stamp(status.st_size, status.st_mtime_ns)
+
+    def _read_entry(self, index: int) -> bytes:
+        if self._path is not None:
+            with suppress(OSError), self._path.open("rb", buffering=0) as file:
+                return os.pread(file.fileno(), ENTRY_BYTES, index * ENTRY_BYTES)
+        return b""
+
+    def _write_entry(self, index: int, entry: bytes) -> None:
+        """Record a verified shard. Errors are ignored: they only make a later job slower."""
+        if self._path is None:
+            return
+        with suppress(OSError):
+            if not self._path.parent.is_dir():
+                self._path.parent.mkdir(exist_ok=True)
+            with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+                os.pwrite(file.fileno(), entry, index * ENTRY_BYTES)
+
+
+def check_size(path: Path, shard: Shard) -> None:
+    """Check a shard as `verify_shard` does, but without reading its contents."""
+    verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
+
+
+def _compute_digest(path: Path) -> str:
+    """Return a file's SHA-256. Notifies the watchdog, because other ranks may be waiting."""
+
+    def after_block() -> None:
+        phases.note_progress()
+        raise_if_canceled()
+
+    return content_sha256(path, after_block)
