@@ -6,6 +6,8 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from mpidl.installed import reduce_path_lookups as _reduce_path_lookups
+
 if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl import distributed as distributed
     from mpidl import fleet as fleet
@@ -151,3 +153,4 @@ class _FormerModules:
 
 sys.meta_path.insert(0, _FormerPackage)  # type: ignore[arg-type]
 sys.meta_path.append(_FormerModules)  # type: ignore[arg-type]
+_reduce_path_lookups()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -187,6 +188,13 @@ def _set_affinity(share: tuple[int, ...]) -> None:
 def limit_blas_threads(threads: int) -> None:
     """Limit every BLAS and OpenMP pool of this process to `threads` threads."""
     import numpy  # noqa: F401  (its BLAS must be loaded before it can be limited)
-    from threadpoolctl import threadpool_limits
+    from threadpoolctl import ThreadpoolController
 
-    threadpool_limits(limits=threads)
+    class Controller(ThreadpoolController):  # type: ignore[misc]
+        """Skips unrelated libraries: resolving their paths takes hundreds of file-system calls."""
+
+        def _make_controller_from_path(self, filepath: str) -> None:
+            if re.search("blas|blis|lapack|mkl|omp", Path(filepath).name.lower()):
+                super()._make_controller_from_path(filepath)
+
+    Controller().limit(limits=threads)

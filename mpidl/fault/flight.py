@@ -245,7 +245,7 @@ class Flight:
         return max(self.alive, self.last.time)
 
 
-class Slot(NamedTuple):
+class NodeSlot(NamedTuple):
     """The position of a rank's data in the file of its node.
 
     Attributes:
@@ -291,13 +291,13 @@ def read(path: Path) -> list[Flight]:
         elif head.startswith(NODE_MAGIC) and len(head) >= NODE_HEADER.size:
             total = NODE_HEADER.unpack_from(head)[1]
             stored = min(total, os.fstat(file.fileno()).st_size // SIZE)
-            records = [_read_slot(file.fileno(), Slot(0, n, total)) for n in range(stored)]
+            records = [_read_slot(file.fileno(), NodeSlot(0, n, total)) for n in range(stored)]
         else:
             raise DataError("is not a flight recorder file", file=path)
     return [record for record in records if record is not None]
 
 
-def _read_slot(descriptor: int, slot: Slot) -> Flight | None:
+def _read_slot(descriptor: int, slot: NodeSlot) -> Flight | None:
     text = os.pread(descriptor, 2 * SIGNAL_BYTES, slot.text_offset)
     if text[SIGNAL_BYTES:] and text[-1]:  # the stack dump continues
         text = os.pread(descriptor, TEXT_BYTES, slot.text_offset)

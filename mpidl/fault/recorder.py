@@ -32,7 +32,7 @@ from mpidl.fault.flight import (
     AT_FROZEN,
     AT_JOURNAL,
     AT_RING,
-    Slot,
+    NodeSlot,
     Stacks,
 )
 
@@ -76,9 +76,9 @@ class Recorder:
         *,
         wall: float | None = None,
         nodes: int = 1,
-        slot: Slot | None = None,
+        slot: NodeSlot | None = None,
     ) -> None:
-        now, slot = time.monotonic(), slot or Slot(rank)
+        now, slot = time.monotonic(), slot or NodeSlot(rank)
         self.path = slot.path(folder)
         self._memory = _map(self.path, slot)
         self._text_offset = slot.text_offset
@@ -214,7 +214,7 @@ def _terminate(number: int, frame: FrameType | None) -> None:
     signal.raise_signal(number)
 
 
-def _map(path: Path, slot: Slot) -> Any:
+def _map(path: Path, slot: NodeSlot) -> Any:
     """Create the node's file if necessary, and memory-map this rank's zero-filled record.
 
     The record is written first, because writing to a mapped hole on a full disk would cause

@@ -5,10 +5,13 @@ from __future__ import annotations
 import copy
 import hashlib
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
+from contextvars import copy_context
 from itertools import accumulate
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 import msgspec
@@ -87,6 +90,8 @@ class Reader:
         self._cache = ShardCache()
         self._shared_file: ShardFile | None = None  # not cached: closing it is collective
         self._stamps: dict[int, Stamp] = {}  # of every file opened so far; only ever added to
+        self._verified: dict[int, Stamp] = {}  # of the files that `_deferred` has verified
+        self._verifying = Lock()
         self._parts: dict[str, Part] = {}
         activity = f"opening the data set {folder}"
         source, stored = "", b""
@@ -283,7 +288,7 @@ class Reader:
             pieces: (start, stop) ranges, ascending.
             memory: Result of an earlier read that is no longer in use; reused if large enough.
             place: Permutation that gives each sample's row in the result; None keeps the order.
-            threads: Number of reader threads, for reads that bypass HDF5.
+            threads: Number of threads for checksums, and for reads that bypass HDF5.
 
         Returns:
             The samples, (n, *shape) for each dense field and a `Ragged` for each ragged field.
@@ -346,8 +351,9 @@ class Reader:
         threads: int,
     ) -> None:
         """Read rows of the files, see `read_into`."""
-        row = 0
-        for index, ranges in self._by_shard(pieces).items():
+        row, by_shard = 0, self._by_shard(pieces)
+        self._verify_new(by_shard, threads)
+        for index, ranges in by_shard.items():
             count = sum(stop - start for start, stop in ranges)
             rows = slice(row, row + count)
             targets = arrays if place is not None else {n: a[rows] for n, a in arrays.items()}
@@ -394,12 +400,32 @@ class Reader:
                 start = end
         return ranges
 
+    def _verify_new(self, indices: Iterable[int], threads: int) -> None:
+        """Verify the shards whose checksums were deferred and are still unverified.
+
+        One read at a time does this, so that a prefetch does not slow down the awaited read.
+        """
+        verifier = self._deferred
+        if verifier is None or not (new := [i for i in indices if i not in self._verified]):
+            return
+
+        def verify(index: int) -> None:
+            if index not in self._verified:
+                path, shard = self.path(index), self.manifest.shards[index]
+                stamp = verifier.verify(index, path, shard)
+                check_layout(path, shard, self._stored)
+                self._verified[index] = stamp
+
+        with self._verifying, ThreadPoolExecutor(threads, "mpidl-verify") as pool:
+            # The context variables have the event that cancels this thread's waits
+            for future in [pool.submit(copy_context().run, verify, index) for index in new]:
+                future.result()
+
     def _open_shard(self, index: int) -> ShardFile:
         """Open a shard, which must be unchanged if it was open before."""
-        stamp, shard = self._stamps.get(index), self.manifest.shards[index]
-        if stamp is None and self._deferred is not None:
-            stamp = self._deferred.verify(index, self.path(index), shard)
-            check_layout(self.path(index), shard, self._stored)
+        self._verify_new([index], 1)
+        stamp = self._stamps.get(index) or self._verified.get(index)
+        shard = self.manifest.shards[index]
         file = ShardFile(self.path(index), shard, self._stored, stamp=stamp)
         self._stamps[index] = file.stamp
         return file

@@ -24,7 +24,7 @@ from mpidl.errors import (
     ShapeError,
     wrap,
 )
-from mpidl.fault.flight import FOLDER, Slot, jobs
+from mpidl.fault.flight import FOLDER, NodeSlot, jobs
 from mpidl.fault.recorder import Recorder
 from mpidl.log import logger
 from mpidl.optim import RunState
@@ -140,7 +140,7 @@ class FlightObserver(Observer):
             folder = context.on_root(lambda: _prepare(run), "the flight recorder", str)
             wall = context.bcast_object(time.time(), float)  # the ranks have just synchronized
             with context.fail_together("the flight recorder"):
-                slot = Slot(context.node, context.local_rank, context.local_size)
+                slot = NodeSlot(context.node, context.local_rank, context.local_size)
                 ranks = context.rank, context.size
                 self._recorder = Recorder(
                     Path(folder), *ranks, wall=wall, nodes=context.nodes, slot=slot

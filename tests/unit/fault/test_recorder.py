@@ -137,7 +137,7 @@ def test_the_ranks_of_a_node_share_one_file(tmp_path: Path) -> None:
     """Rank 5 has died before it wrote its record. Rank 4 receives more signals than are kept."""
     handler = signal.signal(signal.SIGUSR2, lambda number, frame: None)
     for number in (2, 0):
-        made = Recorder(tmp_path, 4 + number, 8, slot=flight.Slot(1, number, 3))
+        made = Recorder(tmp_path, 4 + number, 8, slot=flight.NodeSlot(1, number, 3))
         for _ in range(2 * flight.SIGNAL_BYTES if number == 0 else 0):
             signal.raise_signal(signal.SIGUSR2)
             made._read_signals()

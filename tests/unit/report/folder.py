@@ -72,4 +72,4 @@ def _write_flight(
         record = flight.end_record(7.0, end[0], end[1], causes)
         raw[flight.AT_END : flight.AT_END + len(record)] = record
     header = flight.NODE_HEADER.pack(flight.NODE_MAGIC, 1)
-    flight.Slot(rank).path(job).write_bytes(header + raw)
+    flight.NodeSlot(rank).path(job).write_bytes(header + raw)
