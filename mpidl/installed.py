@@ -9,6 +9,7 @@ into the environment.
 from __future__ import annotations
 
 import atexit
+import filecmp
 import marshal
 import os
 import sys
@@ -198,8 +199,6 @@ def find_kernels() -> ModuleSpec | None:
 
 def _are_same(sources: Path, other: Path) -> bool:
     """Return whether two directories contain identical kernel sources."""
-    import filecmp
-
     names = sorted(
         str(path.relative_to(sources)) for kind in SOURCES for path in sources.glob(kind)
     )

@@ -197,6 +197,11 @@ class Context:
         return self.rank == 0
 
     @property
+    def is_connected(self) -> bool:
+        """Whether `comm` can be used; False while `mpidl submit` rehearses a job without MPI."""
+        return True
+
+    @property
     def threads_allowed(self) -> bool:
         """Whether several threads of this process may call MPI at once."""
         return bool(self.thread_level >= mpi.load().THREAD_MULTIPLE)

@@ -442,7 +442,7 @@ def _build_feed(
             window_bytes=WindowSize(*data.window_size),
             pairs=config.augment.pairs,
         )
-        if has_grown(sampler, reader, data.window_bytes):
+        if context.is_connected and has_grown(sampler, reader, data.window_bytes):
             check_window_memory(sampler, reader.manifest.sample_bytes, context.local_size)
         sampler = private.sampler(sampler) if private else sampler
         augmented = None

@@ -23,7 +23,7 @@ from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.data.storage.verification import Verification
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, SettingName
 
@@ -43,11 +43,12 @@ class ClassMembers:
     Attributes:
         counts: Sample counts of shape (parts, classes). There is one part per dataset if the
             datasets are grouped separately, and otherwise a single part.
-        members: Sample indices, sorted by part, then class, then index.
+        members: Sample indices, sorted by part, then class, then index. None in a check on a login
+            node, which only needs the counts.
     """
 
     counts: Counts
-    members: NDArray[Any] | DistributedMembers
+    members: NDArray[Any] | DistributedMembers | None
 
 
 def sort_by_class(
@@ -69,6 +70,10 @@ def sort_by_class(
         classes = _count_classes(readers, str(label))
     stops = list(accumulate(map(len, readers)))
     total = stops[-1]
+    if context is not None and not context.is_connected:
+        groups = [[reader] for reader in readers] if apart else [readers]
+        counted = [count_class_samples(group, str(label), classes) for group in groups]
+        return ClassMembers(np.stack(counted), None)
     rank, size = (context.rank, context.size) if context else (0, 1)
     low, high = rank * total // size, (rank + 1) * total // size
     with together():
@@ -90,9 +95,9 @@ def sort_by_class(
     return ClassMembers(distributed.counts.reshape(counts.shape), distributed)
 
 
-def count_class_samples(readers: Sequence[Reader], label: str) -> Counts:
-    """Return the number of samples of each class over all datasets."""
-    classes = _count_classes(readers, label)
+def count_class_samples(readers: Sequence[Reader], label: str, classes: int = 0) -> Counts:
+    """Return the number of samples of each class over all datasets, for at least `classes`."""
+    classes = max(classes, _count_classes(readers, label))
     counts = np.zeros(classes, np.int64)
     for _, block in _read_labels(readers, label, classes, (0, sum(map(len, readers)))):
         counts += np.bincount(block, minlength=classes)
@@ -176,7 +181,7 @@ def open_training(
     context: Context,
     driver: str,
     verify: bool,
-    verification: Verification | None = None,
+    verification: ChecksumPolicy | None = None,
 ) -> Reader | Mixture:
     """Open one or several datasets for training. Collective.
 

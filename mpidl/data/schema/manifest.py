@@ -23,7 +23,7 @@ from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plai
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.errors import DataError, at_place
-from mpidl.files import meant, read_error
+from mpidl.files import meant, read_error, reading
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
 
@@ -335,7 +335,13 @@ def load_manifest(folder: Path | str) -> Manifest:
         DataError: The file is missing or invalid.
     """
     path = Path(folder) / NAME
-    return parse_manifest(unseal_bytes(read_stored_manifest(folder), path), path)
+    return parse_manifest(decrypt_manifest(read_stored_manifest(folder), path), path)
+
+
+def decrypt_manifest(stored: bytes, path: Path) -> bytes:
+    """Return the plaintext of a manifest, given the bytes of its file at `path`."""
+    with reading(path):
+        return unseal_bytes(stored, path)
 
 
 def read_stored_manifest(folder: Path | str) -> bytes:

@@ -24,6 +24,7 @@ from mpidl.data.schema.manifest import (
     NAME,
     Manifest,
     WindowCutter,
+    decrypt_manifest,
     parse_manifest,
     read_stored_manifest,
 )
@@ -33,9 +34,9 @@ from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.data.storage.staged_copy import copied_name, find_copy
-from mpidl.data.storage.verification import ShardVerifier, Verification, check_size
+from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_size
 from mpidl.errors import DataError
-from mpidl.storage import current_operation, unseal_bytes
+from mpidl.storage import current_operation
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 
@@ -82,7 +83,7 @@ class Reader:
         driver: str = "auto",
         verify: bool = True,
         fields: Sequence[str] | None = None,
-        verification: Verification | None = None,
+        verification: ChecksumPolicy | None = None,
     ) -> None:
         self.folder = Path(folder)
         self.copy = find_copy(self.folder)
@@ -123,7 +124,7 @@ class Reader:
         return (str(self.folder), self._read_manifest()) if self.copy is None else ("", b"")
 
     def _open(self, stored: bytes, driver: str, fields: Sequence[str] | None) -> None:
-        plaintext = unseal_bytes(stored, self.folder / NAME)
+        plaintext = decrypt_manifest(stored, self.folder / NAME)
         self._digest = hashlib.sha256(plaintext).hexdigest()
         self.manifest: Manifest = parse_manifest(plaintext, self.folder / NAME)
         names = list(self.manifest.fields) if fields is None else list(fields)
@@ -139,14 +140,17 @@ class Reader:
         }
         self.driver = self._choose(driver)
 
-    def _check_shards(self, stored: bytes, verify: bool, verification: Verification | None) -> None:
+    def _check_shards(
+        self, stored: bytes, verify: bool, verification: ChecksumPolicy | None
+    ) -> None:
         """Check this rank's share of the shards, apart from what is deferred to the first read."""
         rank, size = (self.context.rank, self.context.size) if self.context else (0, 1)
         shards, verifier = self.manifest.shards, None
         is_original = self.copy is None  # copies were compared when they were made
         if verify and is_original and verification is not None:
             if len(self) * self.manifest.sample_bytes > verification.min_bytes:
-                verifier = ShardVerifier(stored, verification.folder)
+                is_job = self.context is None or self.context.is_connected
+                verifier = ShardVerifier(stored, verification.folder if is_job else None)
             if verification.on_first_read and len(shards) >= size and self.driver == "posix":
                 self._deferred = verifier
         for index in range(rank, len(shards), size):

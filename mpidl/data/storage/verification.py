@@ -18,7 +18,7 @@ from mpidl.storage import content_sha256
 ENTRY_BYTES = 16  # of each shard in a progress file
 
 
-class Verification(NamedTuple):
+class ChecksumPolicy(NamedTuple):
     """How a training run verifies the checksums of large datasets.
 
     Attributes:

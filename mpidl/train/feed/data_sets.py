@@ -16,7 +16,7 @@ from mpidl.data.loading.training import open_training
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.data.storage.verification import Verification
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
 from mpidl.fault.flight import FOLDER
 from mpidl.task import InputSpec
@@ -52,7 +52,7 @@ class DataSets:
         gate: Admission,
         context: Context,
         custom: Mapping[str, CustomReader] | None = None,
-        verification: Verification | None = None,
+        verification: ChecksumPolicy | None = None,
     ) -> None:
         self.config = config
         self.gate = gate
@@ -169,13 +169,13 @@ class DataSets:
             self._staging.close()
 
 
-def choose_verification(config: Config) -> Verification:
+def choose_verification(config: Config) -> ChecksumPolicy:
     """Return how a run verifies the checksums of datasets that it does not hold in memory."""
     # The progress file is not signed, so it cannot stand in for a signed checksum.
     folder = None if config.security.require_signatures else Path(config.train.output) / FOLDER
     # Class balancing reads all labels at once, and model-parallel ranks read the same shards.
     on_first_read = config.data.balance == "none" and not config.parallel.divides_model
-    return Verification(config.data.window_bytes, folder, on_first_read)
+    return ChecksumPolicy(config.data.window_bytes, folder, on_first_read)
 
 
 def _check_local(place: str) -> None:

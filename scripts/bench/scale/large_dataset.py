@@ -28,7 +28,7 @@ from mpidl.data.loading.drawing import single_stratum
 from mpidl.data.loading.training import WindowSize, build_sampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Shard, new_manifest, read_stored_manifest, save_manifest
-from mpidl.data.storage.verification import Verification
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.storage import content_sha256
 
 RANK, RANKS, BATCH = 1234, 4096, 32_768
@@ -63,12 +63,12 @@ def count_reads() -> np.ndarray:
 
 def run_rank(folder: Path, label: str) -> None:
     """Open the dataset as `RANK`, take the batches of 50 windows, and print the measurements."""
-    context = SimpleNamespace(rank=RANK, size=RANKS, comm=None)
+    context = SimpleNamespace(rank=RANK, size=RANKS, comm=None, is_connected=True)
     context.threads = len(os.sched_getaffinity(0))
     context.on_root = lambda *args: (str(folder), read_stored_manifest(folder))  # the broadcast
     context.fail_together = lambda activity: nullcontext()
     config, started = DataConfig(str(folder)), time.perf_counter()
-    verification = Verification(config.window_bytes, folder / "flight", on_first_read=True)
+    verification = ChecksumPolicy(config.window_bytes, folder / "flight", on_first_read=True)
     reader = Reader(folder, context=context, verification=verification)
     opened, reads = time.perf_counter() - started, count_reads()
     sampler = build_sampler(
