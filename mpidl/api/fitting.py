@@ -326,7 +326,11 @@ def _store(
     tokens = task == "language_model" or (model.startswith("gpt") and call.y is None)
     has_fields = is_code(model) and isinstance(call.x, Mapping)
     integers = has_fields and not sections.get("data", {}).get("legacy_inputs")
-    wish = SampleOptions(task, missing=options.missing, tokens=tokens, integers=integers)
+    if options.reading and not (isinstance(call.x, str | Path) and Path(call.x).is_file()):
+        raise ConfigError("reading applies only if x is a file", where="x", remedy="omit reading")
+    wish = SampleOptions(
+        task, options.missing, tokens=tokens, integers=integers, reading=options.reading
+    )
     storage = SampleStorage((call.folder / "data").absolute())
     if earlier is not None:
         wish, storage = earlier.wish(wish), earlier.storage(storage)

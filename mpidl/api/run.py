@@ -370,6 +370,7 @@ def fit(
             seed: Random seed for weight initialization and shuffling.
             task: "classification", "regression", ... (default: inferred from the labels).
             missing: "mean" imputes missing values in x with the mean of their column.
+            reading: Options of `mpidl shard` for a file x, as in {"skip_rows": 4, "read": "a=id"}.
             partitioned: True if each rank passes a different part of the samples.
             store: False reads x lazily instead of storing a copy, as for a custom step.
             overwrite: Delete an earlier run in `output`.

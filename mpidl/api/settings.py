@@ -51,6 +51,7 @@ class FitSettings(TypedDict, total=False):
     seed: int
     task: str | Mapping[str, Any]
     missing: Literal["mean"]
+    reading: Mapping[str, Any]
     partitioned: bool
     store: bool
     overwrite: bool
@@ -81,6 +82,7 @@ class FitOptions:
         overwrite: Delete an earlier run in the same folder.
         resume: Resume an earlier run in the same folder.
         store: Store a copy of the samples, for a model without a custom step.
+        reading: Arguments of `open_source`, for samples in a file.
     """
 
     missing: bool = False
@@ -88,6 +90,7 @@ class FitOptions:
     overwrite: bool = False
     resume: bool = False
     store: bool = True
+    reading: Mapping[str, Any] | None = None
 
 
 def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOptions]:
@@ -191,7 +194,17 @@ def _meant(name: str, known: Sequence[str]) -> str:
     return setting_hint(setting, spelling)
 
 
-def _read_option(name: str, value: Any) -> bool:
+def _read_option(name: str, value: Any) -> Any:
+    if name == "reading":
+        from mpidl.data.schema.plan_options import read_words
+
+        if not isinstance(value, Mapping):
+            remedy = 'pass a dict, as in reading={"skip_rows": 4}'
+            raise ConfigError(f"reading is {value!r}", where=WHERE, remedy=remedy)
+        options = _plain(value)
+        keys = ("read", "axes", "missing_value", "rename", "time_format")  # as in `read_words`
+        words = ([str(word) for word in np.ravel(options.pop(key, []))] for key in keys)
+        return options | {"plan": read_words(*words)}
     if name == "missing":
         if value != "mean":
             remedy = 'pass missing="mean", or omit it to reject missing values'

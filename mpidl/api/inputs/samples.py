@@ -56,6 +56,7 @@ class SampleOptions:
         coding: The label encoding, if it is already fixed.
         tokens: Integers in x are token IDs.
         integers: Integer arrays in x keep their dtype.
+        reading: Further arguments of `open_source`, for a raw file.
     """
 
     task: str = ""
@@ -64,6 +65,7 @@ class SampleOptions:
     coding: Coding | None = None
     tokens: bool = False
     integers: bool = False
+    reading: Mapping[str, Any] | None = None
 
 
 def is_streamed(x: Any) -> bool:
@@ -219,11 +221,13 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
     """Open a raw file as `mpidl shard` does."""
     real = wish.task == "regression"
-    read = partial(open_source, [path], label, missing=wish.missing, known=wish.known or {})
+    options: Any = {"missing": wish.missing, "known": wish.known or {}, **(wish.reading or {})}
+    read = partial(open_source, [path], label, **options)
     source = read(real_labels=real)
     column = source.labels.get(LABEL) if source.plan and source.plan.columns else None
     if wish.task == "classification" and column and column.dtype == "float64":
-        source = read(plan=ReadingPlan(labels="class"))  # integers were taken for measurements
+        plan = ReadingPlan(labels="class")  # integers were taken for measurements
+        source = read(plan=plan.with_words(options.get("plan", plan)))
     kinds = [np.dtype(label.dtype).kind for label in source.labels.values()]
     return source, Coding(real="f" in kinds)
 

@@ -130,7 +130,13 @@ class Planner(NamedTuple):
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
             said = structs.replace(said, kind=said.kind or "date")
-        plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
+        try:
+            plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
+        except DataError:
+            is_unused = said.role == "other" or (self.choice.features and not named)
+            if not is_unused or is_label or name in self.choice.series:
+                raise
+            plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
         if is_time and plan.kind != "date" and profile.words:  # text does not sort as time does
             raise not_a_time(*profile.first["word"], name, self.where)
         count, is_guess = len(profile.values), is_label and not (said.kind or plan.words)

@@ -134,11 +134,15 @@ AMBIGUOUS = {
 def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
     text, cell, readings = AMBIGUOUS[name]
     with raises(DataError, match=rf"line \d.*{re.escape(cell)}") as caught:
-        read(text, features=["x"] if "site" in text else [])
+        read(text, features=["x"])
     for flags, values in readings.items():
         assert flags in caught.value.remedy
         source = read(text, flags, features=["x"])
         np.testing.assert_array_equal(first_feature(source), np.float32(values))
+
+
+def test_an_ambiguous_column_that_is_not_needed_is_no_error(read):
+    assert read("x,z,y\n1,77K,0\n2,80K,1\n", features=["x"]).samples == 2
 
 
 def test_codes_with_letters_are_categories(read):
