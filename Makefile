@@ -22,7 +22,7 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
 .PHONY: help setup setup-run setup-torch setup-peers data train test test-rest \
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
-        style types docs bench bench-gpu kernel-report lock mpi-env clean distclean
+        style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -44,10 +44,10 @@ train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run
 
 # The longest sections come first
 test: setup-torch ## the quick tier: every feature once, in about 7 minutes (SEED=N: random order)
-	@scripts/test.sh --tier quick jobs unit mpi slurm style
+	@scripts/test.sh --tier quick jobs unit mpi cuda slurm style
 
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit mpi types fresh cuda peer arm data docs
+	@scripts/test.sh --tier rest jobs slurm unit cuda mpi types fresh peer arm data docs
 
 test-full: test ## all tests: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
@@ -71,6 +71,9 @@ test-mpi: setup-torch ## tests on 1 to 4 ranks and end-to-end jobs, of both tier
 
 test-fresh: setup-torch ## end-to-end jobs with a new mpirun for each command (JOBS="-k ..." selects)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
+
+test-interpreter: setup ## the real CuPy on the PTX interpreter: all kernel variants and models
+	@MPIDL_TEST_INTERPRETER=whole scripts/test.sh cuda
 
 test-slurm: setup ## train through a real SLURM on this machine
 	@scripts/test.sh slurm

@@ -76,7 +76,7 @@ start_sections() {  # start_sections NAME
     style | types | docs) section "$1" make --no-print-directory -o setup "$1" ;;
     unit)
         section "unit tests" tests "${workers[@]}" -m "not mpi and not slurm and not peer" \
-            --ignore=tests/{arm,contract,jobs,ranks} tests
+            --ignore=tests/{arm,contract,interpreted,jobs,ranks} tests
         ;;
     mpi)
         [ "$tier" != quick ] || counts=(3 2)
@@ -112,9 +112,11 @@ start_sections() {  # start_sections NAME
         ;;
     cuda)
         scripts/setup.sh cuda
-        needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" &&
-            PYTHONPATH=. section "CuPy without a GPU" \
-                "$venv/cuda/bin/python" -m pytest -q tests/contract
+        needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" ||
+            return 0
+        section "CuPy on the PTX interpreter" tests --timeout=3600 tests/interpreted
+        [ "$tier" = quick ] || PYTHONPATH=. section "CuPy without a GPU" \
+            "$venv/cuda/bin/python" -m pytest -q tests/contract
         ;;
     peer)
         needs "tests with PEFT, Lightning and trackers" "run make setup-peers" \

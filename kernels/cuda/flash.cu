@@ -41,9 +41,43 @@ __device__ inline void hide(float (&scores)[CHUNK / 8][4], int least, int causal
         }
 }
 
+// scores += the queries of a warp times CHUNK keys.
+__device__ inline void score(float (&scores)[STACK][CHUNK / 8][4],
+                             const unsigned (&query)[STACK][STEPS][4], const REAL *keys) {
+#pragma unroll
+    for (int i = 0; i < CHUNK / 8; i += 2)
+#pragma unroll
+        for (int step = 0; step < STEPS; step++) {
+            const Right key = transposed_rows(keys + i * 8 * LENGTH + step * STEP, LENGTH);
+#pragma unroll
+            for (int s = 0; s < STACK; s++)
+                times(scores[s][i], scores[s][i + 1], query[s][step], key);
+        }
+}
+
+// sums += the exponentiated scores times CHUNK values.
+__device__ inline void add_values(float (&sums)[STACK][HEAD / 8][4],
+                                  const float (&scores)[STACK][CHUNK / 8][4], const REAL *values) {
+#pragma unroll
+    for (int i = 0; i < CHUNK / 8; i += 2) {
+        Weights w[STACK];
+#pragma unroll
+        for (int s = 0; s < STACK; s++) w[s] = weights(scores[s][i], scores[s][i + 1]);
+#pragma unroll
+        for (int c = 0; c < HEAD / 8; c += 2)
+#pragma unroll
+            for (int part = 0; part < PARTS; part++) {
+                const Right value = tile_columns(values + i * 8 * LENGTH + c * 8, LENGTH, part);
+#pragma unroll
+                for (int s = 0; s < STACK; s++)
+                    times(sums[s][c], sums[s][c + 1], w[s].a[part], value);
+            }
+    }
+}
+
 extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     attention_flash(const REAL *q, const REAL *k, const REAL *v, REAL *out, ACC *lse,
-                    const attention_geometry g, ACC scale, int causal) {
+                    const attention_geometry g, ACC scale, int causal, int exact, int warps) {
     alignas(16) __shared__ Tile keys[2], values[2];
     const Rows block = block_rows(g, g.tq, causal);
     const int lane = threadIdx.x, tq = (int)g.tq, tk = (int)g.tk,
@@ -53,10 +87,14 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     const int least = causal ? first + 1 + later : tk; // keys that the first row of the warp sees
     idx start = head_start(g, block.pair, g.tk, g.kv_stride);
     const int stride = (int)g.kv_stride;
-    unsigned query[STEPS][4];
-    load_rows(query, q + head_start(g, block.pair, g.tq, g.q_stride) + first * (idx)g.q_stride,
-              g.q_stride, tq - first);
-    float sums[HEAD / 8][4] = {}, top[2] = {NOTHING, NOTHING}, shift[2] = {}, total[2] = {};
+    unsigned query[STACK][STEPS][4];
+    float sums[STACK][HEAD / 8][4] = {}, top[STACK][2], shift[STACK][2] = {}, total[STACK][2] = {};
+    q += head_start(g, block.pair, g.tq, g.q_stride);
+#pragma unroll
+    for (int s = 0, row = first; s < STACK; s++, row += 16) {
+        load_rows(query[s], q + row * (idx)g.q_stride, g.q_stride, tq - row);
+        top[s][0] = top[s][1] = NOTHING;
+    }
     load_tile(keys[0], k + start, stride, all);
     load_tile(values[0], v + start, stride, all);
     copy_commit();
@@ -74,36 +112,31 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
         for (int at = 0; at < TILE_ROWS; at += CHUNK) {
             const int key = j + at;
             if (key >= least + (causal ? OWN - 1 : 0)) break; // the whole warp sees none of them
-            float scores[CHUNK / 8][4] = {};
+            float scores[STACK][CHUNK / 8][4] = {};
+            score(scores, query, keys[turn] + at * LENGTH);
 #pragma unroll
-            for (int i = 0; i < CHUNK / 8; i += 2)
-#pragma unroll
-                for (int step = 0; step < STEPS; step++)
-                    times_rows(scores[i], scores[i + 1], query[step],
-                               keys[turn] + (at + i * 8) * LENGTH + step * STEP, LENGTH);
-            if (key + CHUNK > least) hide(scores, least - key, causal);
-            soften(scores, sums, top, shift, total, scale * LOG2E);
-#pragma unroll
-            for (int i = 0; i < CHUNK / 8; i += 2) {
-                const Weights w = weights(scores[i], scores[i + 1]);
-#pragma unroll
-                for (int c = 0; c < HEAD / 8; c += 2)
-                    times_columns(sums[c], sums[c + 1], w,
-                                  values[turn] + (at + i * 8) * LENGTH + c * 8, LENGTH);
+            for (int s = 0; s < STACK; s++) {
+                const int visible = least - key + (causal ? s * 16 : 0);
+                if (visible < CHUNK) hide(scores[s], visible, causal);
+                soften(scores[s], sums[s], top[s], shift[s], total[s], scale * LOG2E);
             }
+            add_values(sums, scores, values[turn] + at * LENGTH);
         }
     }
-    float share[2];
+    const idx wide = (idx)g.heads * HEAD;
+    out += head_start(g, block.pair, g.tq, wide);
 #pragma unroll
-    for (int r = 0; r < 2; r++) {
-        total[r] += __shfl_xor_sync(FULL, total[r], 1);
-        total[r] += __shfl_xor_sync(FULL, total[r], 2);
-        const int t = first + lane / 4 + r * 8;
-        share[r] = total[r] == 0 ? 0 : 1 / total[r];
-        if (t < tq && lane % 4 == 0)
-            lse[(idx)block.pair * tq + t] = top[r] * scale + logf(total[r]);
+    for (int s = 0, row = first; s < STACK; s++, row += 16) {
+        float share[2];
+#pragma unroll
+        for (int r = 0; r < 2; r++) {
+            float sum = total[s][r] + __shfl_xor_sync(FULL, total[s][r], 1);
+            sum += __shfl_xor_sync(FULL, sum, 2);
+            const int t = row + lane / 4 + r * 8;
+            share[r] = sum == 0 ? 0 : 1 / sum;
+            if (t < tq && lane % 4 == 0)
+                lse[(idx)block.pair * tq + t] = top[s][r] * scale + logf(sum);
+        }
+        store_rows(out + row * wide, wide, tq - row, sums[s], share[0], share[1]);
     }
-    const idx row = (idx)g.heads * HEAD;
-    store_rows(out + head_start(g, block.pair, g.tq, row) + first * row, row, tq - first, sums,
-               share[0], share[1]);
 }

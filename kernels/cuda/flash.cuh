@@ -1,6 +1,6 @@
 // Shared code of flash attention (flash.cu, flash_back.cu). A block owns 128 rows (queries or keys)
-// of one head, 16 per warp. The other operand streams through shared memory in double-buffered
-// tiles. Compiled for head dimension HEAD, a multiple of 16.
+// of one head, 16 or 32 per warp. The other operand streams through shared memory in
+// double-buffered tiles. Compiled for head dimension HEAD, a multiple of 16.
 #ifndef HEAD
 #define HEAD 64
 #endif
@@ -8,9 +8,13 @@
 #define CHUNK (TILE_ROWS < 32 ? TILE_ROWS : 32) // rows of a tile that are worked on at once
 #define LENGTH (HEAD + PACK) // row stride of a tile, padded to avoid bank conflicts
 #define STEPS (HEAD / STEP)
-#define OWN 16 // rows of a warp
-#define WARPS 8
-#define RESIDENT (HEAD * (int)sizeof(REAL) <= 128 ? 2 : 1) // blocks that share a multiprocessor
+#ifndef WARPS
+#define WARPS 8 // or 4 in the forward pass, where 32 rows then share each load from shared memory
+#endif
+#define OWN (128 / WARPS) // rows of a warp
+#define STACK (OWN / 16)  // fragments of 16 rows
+// Blocks that share a multiprocessor
+#define RESIDENT (WARPS == 4 || (HEAD * (int)sizeof(REAL) <= 128 && !EXACT) ? 2 : 1)
 #define LOG2E 1.4426950408889634f
 #define NOTHING -1e30f // score of masked positions
 

@@ -3,14 +3,34 @@
 // also writes `along`, the dot product of each row of out with its gradient. The second runs over
 // keys.
 
+// The 16 rows of a warp. With EXACT they do not fit in registers, and are read through L1 instead.
+struct WarpRows {
+    const REAL *from;
+    idx stride;
+    int count;
+    unsigned kept[STEPS][4];
+
+    __device__ WarpRows(const REAL *from, idx stride, int count)
+        : from(from), stride(stride), count(count) {
+        if (!EXACT) load_rows(kept, from, stride, count);
+    }
+};
+
 // Dot products of the 16 rows of a warp with 16 rows of a tile.
-__device__ inline void products(float (&found)[2][4], const unsigned (&own)[STEPS][4],
-                                const REAL *rows) {
+__device__ inline void products(float (&found)[2][4], const WarpRows &own, const REAL *rows) {
 #pragma unroll
     for (int i = 0; i < 4; i++) found[0][i] = found[1][i] = 0;
-#pragma unroll
-    for (int step = 0; step < STEPS; step++)
-        times_rows(found[0], found[1], own[step], rows + step * STEP, LENGTH);
+#pragma unroll(EXACT ? 2 : STEPS)
+    for (int step = 0; step < STEPS; step++) {
+        const Right other = transposed_rows(rows + step * STEP, LENGTH);
+        if constexpr (EXACT) {
+            unsigned a[4];
+            load_factor(a, own.from, own.stride, own.count, step);
+            times(found[0], found[1], a, other);
+        } else {
+            times(found[0], found[1], own.kept[step], other);
+        }
+    }
 }
 
 // sums (16, HEAD) += factors (16, 16) times 16 rows of a tile.
@@ -19,7 +39,9 @@ __device__ inline void gather(float (&sums)[HEAD / 8][4], const float (&factors)
     const Weights w = weights(factors[0], factors[1]);
 #pragma unroll
     for (int c = 0; c < HEAD / 8; c += 2)
-        times_columns(sums[c], sums[c + 1], w, rows + c * 8, LENGTH);
+#pragma unroll
+        for (int part = 0; part < PARTS; part++)
+            times(sums[c], sums[c + 1], w.a[part], tile_columns(rows + c * 8, LENGTH, part));
 }
 
 // Row-wise dot products of two arrays. Each lane gets rows lane / 4 and lane / 4 + 8.
@@ -54,7 +76,7 @@ __device__ inline void hide(float (&scores)[2][4], int least, int causal) {
 extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     attention_flash_q(const REAL *dout, const REAL *q, const REAL *k, const REAL *v,
                       const REAL *out, const ACC *lse, ACC *along, REAL *dq,
-                      const attention_geometry g, ACC scale, int causal) {
+                      const attention_geometry g, ACC scale, int causal, int exact) {
     alignas(16) __shared__ Tile keys[2], values[2];
     const Rows block = block_rows(g, g.tq, causal);
     const int lane = threadIdx.x, tq = (int)g.tq, tk = (int)g.tk,
@@ -65,9 +87,7 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     idx start = head_start(g, block.pair, g.tk, g.kv_stride);
     const idx wide = (idx)g.heads * HEAD, at = head_start(g, block.pair, g.tq, wide) + first * wide,
               query_at = head_start(g, block.pair, g.tq, g.q_stride) + first * (idx)g.q_stride;
-    unsigned query[STEPS][4], grad[STEPS][4];
-    load_rows(query, q + query_at, g.q_stride, tq - first);
-    load_rows(grad, dout + at, wide, tq - first);
+    const WarpRows query(q + query_at, g.q_stride, tq - first), grad(dout + at, wide, tq - first);
     float sums[HEAD / 8][4] = {}, dot[2], shift[2];
     row_products(dot, dout + at, out + at, wide, tq - first);
 #pragma unroll
@@ -112,7 +132,7 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
 extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
     attention_flash_kv(const REAL *dout, const REAL *q, const REAL *k, const REAL *v,
                        const ACC *lse, const ACC *along, REAL *dk, REAL *dv,
-                       const attention_geometry g, ACC scale, int causal) {
+                       const attention_geometry g, ACC scale, int causal, int exact) {
     alignas(16) __shared__ Tile queries[2], grads[2];
     __shared__ float shifts[2][TILE_ROWS], dots[2][TILE_ROWS];
     const Rows block = block_rows(g, g.tk, false);
@@ -121,9 +141,7 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
               begin = causal && block.first > later ? block.first - later : 0;
     const idx wide = (idx)g.heads * HEAD, rows = (idx)block.pair * tq,
               at = head_start(g, block.pair, g.tk, g.kv_stride) + first * (idx)g.kv_stride;
-    unsigned key[STEPS][4], value[STEPS][4];
-    load_rows(key, k + at, g.kv_stride, tk - first);
-    load_rows(value, v + at, g.kv_stride, tk - first);
+    const WarpRows key(k + at, g.kv_stride, tk - first), value(v + at, g.kv_stride, tk - first);
     float key_sums[HEAD / 8][4] = {}, value_sums[HEAD / 8][4] = {};
     q += head_start(g, block.pair, g.tq, g.q_stride) + begin * (idx)g.q_stride;
     dout += head_start(g, block.pair, g.tq, wide) + begin * wide;

@@ -1,6 +1,9 @@
 // Tensor-core matmuls of shared-memory tiles (mma.cuh), for 16-bit types and float. A warp owns 16
 // rows, and one instruction reduces over 32 bytes of a row. A 16 x 16 result is two 16 x 8
 // fragments.
+#ifndef EXACT // float32 accuracy from three TF32 products
+#define EXACT 0
+#endif
 #define STEP (int)(32 / sizeof(REAL))
 #define PARTS (int)(sizeof(REAL) / 2) // instructions that sum over 16 rows of a tile
 
@@ -14,12 +17,29 @@ __device__ inline unsigned word(Pair pair) {
     return bits;
 }
 
-// Convert a register to instruction input: floats are rounded to TF32, 16-bit values are unchanged.
+// Convert a register to instruction input: floats are rounded to TF32, unless `times` splits them.
 __device__ inline unsigned readable(unsigned bits) {
-    if constexpr (sizeof(REAL) == 2) return bits;
-    float value;
-    memcpy(&value, &bits, 4);
-    return tf32(value);
+    if constexpr (sizeof(REAL) == 2 || EXACT) return bits;
+    return tf32(__uint_as_float(bits));
+}
+__device__ inline unsigned readable(float value) { return readable(__float_as_uint(value)); }
+
+// The right operand of 16 result columns: two registers for each half.
+struct Right {
+    unsigned low[2], high[2];
+};
+
+// 16 x 16 sums += a b.
+__device__ inline void times(float (&low)[4], float (&high)[4], const unsigned (&a)[4],
+                             const Right &b) {
+    if constexpr (EXACT) {
+        const Split<4> left(a);
+        add_product(low, left, Split<2>(b.low));
+        add_product(high, left, Split<2>(b.high));
+    } else {
+        mma(low, a, b.low, REAL());
+        mma(high, a, b.high, REAL());
+    }
 }
 
 // Load 16 rows of a left operand from global memory, starting at element `step` * STEP. Rows from
@@ -35,16 +55,12 @@ __device__ inline void load_factor(unsigned (&a)[4], const REAL *rows, idx strid
     }
 }
 
-// 16 x 16 sums += a times 32 bytes of each of 16 rows of a tile, from `row` on, `length` apart.
-__device__ inline void times_rows(float (&low)[4], float (&high)[4], const unsigned (&a)[4],
-                                  const REAL *row, int length) {
+// Load 32 bytes of each of 16 rows of a tile, from `row` on, as the columns of a right operand.
+__device__ inline Right transposed_rows(const REAL *row, int length) {
     const int lane = threadIdx.x;
     unsigned b[4];
     load_matrix(b, row + (lane % 8 + lane / 16 * 8) * length + lane / 8 % 2 * PACK);
-    const unsigned left[2] = {readable(b[0]), readable(b[1])},
-                   right[2] = {readable(b[2]), readable(b[3])};
-    mma(low, a, left, REAL());
-    mma(high, a, right, REAL());
+    return {{readable(b[0]), readable(b[1])}, {readable(b[2]), readable(b[3])}};
 }
 
 // A 16 x 16 result, converted to the left operand of another matmul.
@@ -65,31 +81,23 @@ __device__ inline Weights weights(const float (&low)[4], const float (&high)[4])
     } else { // number `place` of a fragment is column 2 place here, number place + 4 the next one
 #pragma unroll
         for (int i = 0; i < 4; i++) {
-            w.a[0][i] = tf32(low[i % 2 * 2 + i / 2]);
-            w.a[PARTS - 1][i] = tf32(high[i % 2 * 2 + i / 2]);
+            w.a[0][i] = readable(low[i % 2 * 2 + i / 2]);
+            w.a[PARTS - 1][i] = readable(high[i % 2 * 2 + i / 2]);
         }
     }
     return w;
 }
 
-// d += w times 16 columns of 16 rows of a tile, from `corner` on.
-__device__ inline void times_columns(float (&low)[4], float (&high)[4], const Weights &w,
-                                     const REAL *corner, int length) {
+// Load 16 columns of 16 rows of a tile, from `corner` on, as the right operand of w.a[part].
+__device__ inline Right tile_columns(const REAL *corner, int length, int part) {
     const int lane = threadIdx.x;
     if constexpr (sizeof(REAL) == 2) {
         unsigned b[4];
         load_matrix_transposed(b, corner + lane % 16 * length + lane / 16 * 8);
-        const unsigned left[2] = {b[0], b[1]}, right[2] = {b[2], b[3]};
-        mma(low, w.a[0], left, REAL());
-        mma(high, w.a[0], right, REAL());
+        return {{b[0], b[1]}, {b[2], b[3]}};
     } else {
-#pragma unroll
-        for (int part = 0; part < PARTS; part++) {
-            const REAL *at = corner + (part * 8 + lane % 4 * 2) * length + lane / 4;
-            const unsigned left[2] = {tf32(at[0]), tf32(at[length])},
-                           right[2] = {tf32(at[8]), tf32(at[length + 8])};
-            mma(low, w.a[part], left, REAL());
-            mma(high, w.a[part], right, REAL());
-        }
+        const REAL *at = corner + (part * 8 + lane % 4 * 2) * length + lane / 4;
+        return {{readable(at[0]), readable(at[length])},
+                {readable(at[8]), readable(at[length + 8])}};
     }
 }

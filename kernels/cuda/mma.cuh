@@ -83,3 +83,26 @@ __device__ inline void mma(float (&d)[4], const unsigned (&a)[4], const unsigned
 __device__ inline void mma(float (&d)[4], const unsigned (&a)[4], const unsigned (&b)[2], float) {
     mma_tf32(d, a, b);
 }
+
+// A float32 fragment as the sum of two TF32 fragments.
+template <int N>
+struct Split {
+    unsigned main[N], rest[N];
+
+    __device__ explicit Split(const unsigned (&bits)[N]) {
+        for (int i = 0; i < N; i++) {
+            main[i] = tf32(__uint_as_float(bits[i]));
+            rest[i] = tf32(__uint_as_float(bits[i]) - __uint_as_float(main[i]));
+        }
+    }
+};
+
+// d += a b with float32 accuracy (3xTF32). Tensor cores truncate their sums, and that bias would
+// grow with the depth. So the product starts from zero and is added with ordinary rounding.
+__device__ inline void add_product(float (&d)[4], const Split<4> &a, const Split<2> &b) {
+    float product[4] = {};
+    mma_tf32(product, a.rest, b.main);
+    mma_tf32(product, a.main, b.rest);
+    mma_tf32(product, a.main, b.main);
+    for (int i = 0; i < 4; i++) d[i] += product[i];
+}

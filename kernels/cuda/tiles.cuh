@@ -46,20 +46,11 @@ __device__ inline void fragments(unsigned (&r)[4], const Pack *tile, int first, 
     }
 }
 
-// A fragment in tensor-core format, with floats rounded to TF32. With EXACT, the rounding error is
-// a second fragment, and three products give float32 accuracy (3xTF32).
-struct Factor {
-    unsigned main[4], rest[4];
-
-    __device__ void round() {
-        if constexpr (sizeof(REAL) == 4)
-            for (int i = 0; i < 4; i++) {
-                const float v = __uint_as_float(main[i]);
-                main[i] = tf32(v);
-                if (EXACT) rest[i] = tf32(v - __uint_as_float(main[i]));
-            }
-    }
-};
+// Round a float32 fragment to TF32, unless EXACT splits it instead.
+__device__ inline void round_fragment(unsigned (&r)[4]) {
+    if constexpr (sizeof(REAL) == 4 && !EXACT)
+        for (int i = 0; i < 4; i++) r[i] = tf32(__uint_as_float(r[i]));
+}
 
 // The sums of a warp: rows 16 i to 16 i + 15, columns 8 j to 8 j + 7 of its quarter, as fragments.
 struct Sums {
@@ -70,35 +61,27 @@ struct Sums {
 template <bool LEFT_WIDE, bool RIGHT_WIDE>
 __device__ inline void multiply_stage(Sums &sums, const Pack *left, const Pack *right) {
     const int warp = threadIdx.x / WARP;
-#pragma unroll
+#pragma unroll(EXACT ? 1 : 2)
     for (int part = 0; part < 2; part++) {
-        Factor a[ROWS / 32], b;
+        unsigned a[ROWS / 32][4], b[4];
 #pragma unroll
         for (int i = 0; i < ROWS / 32; i++) {
-            fragments<LEFT_WIDE, ROWS>(a[i].main, left, warp / 2 * (ROWS / 2) + i * 16, part, true);
-            a[i].round();
+            fragments<LEFT_WIDE, ROWS>(a[i], left, warp / 2 * (ROWS / 2) + i * 16, part, true);
+            round_fragment(a[i]);
         }
 #pragma unroll
         for (int j = 0; j < COLS / 16; j += 2) {
-            fragments<RIGHT_WIDE, COLS>(b.main, right, warp % 2 * (COLS / 2) + j * 8, part, false);
-            b.round();
+            fragments<RIGHT_WIDE, COLS>(b, right, warp % 2 * (COLS / 2) + j * 8, part, false);
+            round_fragment(b);
 #pragma unroll
             for (int i = 0; i < ROWS / 32; i++)
 #pragma unroll
                 for (int k = 0; k < 2; k++) {
-                    const unsigned main[2] = {b.main[k * 2], b.main[k * 2 + 1]};
-                    if (!EXACT) {
-                        mma(sums.v[i][j + k], a[i].main, main, REAL());
-                        continue;
-                    }
-                    // Tensor cores truncate their sums, and that bias would grow with the depth.
-                    // So each product starts from zero and is added with ordinary rounding.
-                    const unsigned rest[2] = {b.rest[k * 2], b.rest[k * 2 + 1]};
-                    float product[4] = {};
-                    mma(product, a[i].rest, main, REAL());
-                    mma(product, a[i].main, rest, REAL());
-                    mma(product, a[i].main, main, REAL());
-                    for (int at = 0; at < 4; at++) sums.v[i][j + k][at] += product[at];
+                    const unsigned half[2] = {b[k * 2], b[k * 2 + 1]};
+                    if constexpr (EXACT)
+                        add_product(sums.v[i][j + k], Split<4>(a[i]), Split<2>(half));
+                    else
+                        mma(sums.v[i][j + k], a[i], half, REAL());
                 }
         }
     }

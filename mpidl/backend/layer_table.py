@@ -23,6 +23,8 @@ _OUTPUTS = "g.n*g.od*g.oh*g.ow*g.outputs"
 _PIXELS = f"real({_OUTPUTS})"
 _TAPS = "real(g.kd*g.kh*g.kw*g.c*g.outputs)"
 _TILE = (("COLS", "width"), ("WHOLE", "packed"), ("EXACT", "exact"))
+_SLABS = "g:conv_geometry tile_h:size tile_w:size slab:size slabs:size parts:size"
+_FLASH = (("HEAD", "g.dim"), ("EXACT", "exact"))
 _X = "real(g.n*g.h*g.w*g.channels)"
 _Y = "real(g.n*g.oh*g.ow*g.outputs)"
 _W = "real(g.kh*g.kw*g.channels*g.outputs)"
@@ -63,6 +65,27 @@ CONVOLUTIONS: dict[str, Kernel] = {
         tiles("blocks"),
         (CUDA,),
         constants=_TILE,
+    ),
+    "grouped_forward": Kernel(
+        "grouped",
+        f"x:{_IMAGE} w:{_TAPS} b:acc?(g.outputs) out:{_PIXELS} {_SLABS} relu:code",
+        blocks("slabs", "parts"),
+        (CUDA,),
+        constants=(("GROUP", "g.c"),),
+    ),
+    "grouped_input_gradient": Kernel(
+        "grouped",
+        f"dy:{_PIXELS} w:{_TAPS} out:{_IMAGE} {_SLABS}",
+        blocks("slabs", "parts"),
+        (CUDA,),
+        constants=(("GROUP", "g.c"),),
+    ),
+    "grouped_weight_gradient": Kernel(
+        "grouped",
+        f"x:{_IMAGE} dy:{_PIXELS} out:acc(parts*g.kd*g.kh*g.kw*g.c*g.outputs) {_SLABS}",
+        blocks("slabs", "parts", "g.kd"),
+        (CUDA,),
+        constants=(("GROUP", "g.c"),),
     ),
     "conv_sum": Kernel(
         "conv_sum",
@@ -291,24 +314,25 @@ SEQUENCES: dict[str, Kernel] = {
     ),
     "attention_flash": Kernel(
         "flash",
-        f"q:view k:view v:view out:{_QUERIES} lse:{_LSE} {_HEADS}",
+        f"q:view k:view v:view out:{_QUERIES} lse:{_LSE} {_HEADS} exact:code warps:code",
         groups("g.n", "g.heads", "g.tq", items=128),
         (CUDA,),
-        constants=(("HEAD", "g.dim"),),
+        constants=(*_FLASH, ("WARPS", "warps")),
     ),
     "attention_flash_q": Kernel(
         "flash_back",
-        f"{_ATTENTION} along:{_LSE} dq:view {_HEADS}",
+        f"{_ATTENTION} along:{_LSE} dq:view {_HEADS} exact:code",
         groups("g.n", "g.heads", "g.tq", items=128),
         (CUDA,),
-        constants=(("HEAD", "g.dim"),),
+        constants=_FLASH,
     ),
     "attention_flash_kv": Kernel(
         "flash_back",
-        f"dout:{_QUERIES} q:view k:view v:view lse:{_LSE} along:{_LSE} dk:view dv:view {_HEADS}",
+        f"dout:{_QUERIES} q:view k:view v:view lse:{_LSE} along:{_LSE} dk:view dv:view {_HEADS} "
+        "exact:code",
         groups("g.n", "g.heads", "g.tk", items=128),
         (CUDA,),
-        constants=(("HEAD", "g.dim"),),
+        constants=_FLASH,
     ),
     "attention_backward": Kernel(
         "attention",

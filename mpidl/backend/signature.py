@@ -97,7 +97,10 @@ def warps(*sizes: str) -> Cover:
 
 
 def groups(*sizes: str, items: int = 8) -> Cover:
-    """Launch one thread block for every `items` items, as counted by the last of `sizes`."""
+    """Launch one thread block for every `items` items, as counted by the last of `sizes`.
+
+    A block has 8 warps, or as many as the kernel's argument `warps` specifies.
+    """
     return Cover("groups", sizes, items)
 
 

@@ -42,9 +42,11 @@ def main(args: list[str]) -> int:
 
 
 def leave_slow_ways() -> None:
-    """Float32 convolutions on tensor cores take seconds a step here; test_conv.py has them."""
+    """Disable float32 on tensor cores, which takes seconds per step here and has unit tests."""
     taken = ways.ways_of
-    ways.ways_of = lambda device: taken(device) | {"exact_convolution": False}
+    ways.ways_of = lambda device: (
+        taken(device) | {"exact_convolution": False, "exact_attention": False}
+    )
 
 
 if __name__ == "__main__":

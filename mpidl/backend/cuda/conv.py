@@ -11,6 +11,8 @@ import numpy as np
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry, ConvOps
+from mpidl.backend.cuda.grouped import Direction, GroupedTiling, tile_grouped
+from mpidl.backend.cuda.stem import pack_stem
 
 ROWS, DEPTH = 128, 64  # rows per tile, bytes of K per pipeline stage; see kernels/cuda/tiles.cuh
 DEVICE = 132  # SMs to keep busy; constant, so that the summation order is the same on all GPUs
@@ -62,7 +64,7 @@ def tiling(
 
 
 class DeviceConvOps(ConvOps):
-    """Convolutions as implicit GEMMs, with im2col as the fallback.
+    """Convolutions as implicit GEMMs, or direct for narrow groups, with im2col as the fallback.
 
     Attributes:
         capability: The compute capability of the device, (major, minor).
@@ -89,9 +91,16 @@ class DeviceConvOps(ConvOps):
             pixels, factor, results = _matrices(x, w, out)
             self.dense_forward(pixels, factor, b, results, relu=relu)
             return
+        if tiles := self._tile_grouped(g, "forward", x, w, out):
+            self.launch("grouped_forward", x, w, b, out, g.record(len(x)), *tiles, int(relu))
+            return
         if not self._is_implicit(x):
             super().conv_forward(x, w, b, out, g, relu=relu)
             return
+        if stem := pack_stem(g, x.itemsize):
+            padded, view = stem.allocate_weights(self.xp, w.dtype)
+            view[...] = w.reshape(view.shape)
+            x, w, g = stem.pack_images(self.xp, x), padded, stem.packed
         depth = g.taps * (g.in_channels // g.groups) * x.itemsize
         rows = len(x) * math.prod(g.out_size)
         exact = self._is_exact(x)
@@ -108,6 +117,9 @@ class DeviceConvOps(ConvOps):
         if g.is_product:
             later, factor, results = _matrices(dy, w, out)
             self.matmul(later, factor.T, results)
+            return
+        if tiles := self._tile_grouped(g, "input", dy, w, out):
+            self.launch("grouped_input_gradient", dy, w, out, g.record(len(dy)), *tiles)
             return
         if not self._is_implicit(dy):
             super().conv_backward_input(dy, w, out, g)
@@ -138,9 +150,27 @@ class DeviceConvOps(ConvOps):
             images, later, results = _matrices(x, dy, dw)
             self.dense_backward(images, results, later, results, db, None)
             return
-        if not self._is_implicit(x) or dw.dtype != accumulator(x.dtype):
+        tiles = self._tile_grouped(g, "weights", x, dy)
+        if not (tiles or self._is_implicit(x)) or dw.dtype != accumulator(x.dtype):
             super().conv_backward_weights(x, dy, dw, db, g)
             return
+        if tiles:
+            parts = self._parts_of(dw, tiles.parts)
+            sums = dw if parts is None else parts
+            self.launch("grouped_weight_gradient", x, dy, sums, g.record(len(x)), *tiles)
+            if parts is not None:
+                self.column_sums(parts, dw.reshape(-1))
+        elif stem := pack_stem(g, x.itemsize):
+            padded, view = stem.allocate_weights(self.xp, dw.dtype)
+            self._multiply_windows(stem.pack_images(self.xp, x), dy, padded, stem.packed)
+            dw.reshape(view.shape)[...] = view
+        else:
+            self._multiply_windows(x, dy, dw, g)
+        if db is not None:
+            self.column_sums(dy.reshape(-1, g.out_channels), db)
+
+    def _multiply_windows(self, x: Array, dy: Array, dw: Array, g: ConvGeometry) -> None:
+        """Compute the weight gradient as an implicit GEMM."""
         pixels = len(x) * math.prod(g.out_size)
         rows, cols = g.taps * (g.in_channels // g.groups), g.out_channels // g.groups
         exact = self._is_exact(x)
@@ -153,14 +183,22 @@ class DeviceConvOps(ConvOps):
         self.launch("conv_weight_gradient", x, dy, sums, g.record(len(x)), *cut, *how)
         if parts is not None:
             self.column_sums(parts, dw.reshape(-1))
-        if db is not None:
-            self.column_sums(dy.reshape(-1, g.out_channels), db)
 
     def pixel_mean(self, x: Array, out: Array) -> None:
         self.launch("pixel_mean", x, out, *x.shape)
 
     def pixel_mean_back(self, dy: Array, out: Array) -> None:
         self.launch("pixel_mean_back", dy, out, *out.shape)
+
+    def _tile_grouped(
+        self, g: ConvGeometry, direction: Direction, *arrays: Any
+    ) -> GroupedTiling | None:
+        """Return the tiling for the direct grouped kernels, or None if they do not apply."""
+        if g.groups == 1 or not self.ways["grouped_convolution"]:
+            return None
+        if any(array.data.ptr % 16 for array in arrays):
+            return None
+        return tile_grouped(g, len(arrays[0]), arrays[0].itemsize, direction)
 
     def _is_implicit(self, x: Array) -> bool:
         way = "exact_convolution" if self._is_exact(x) else "implicit_convolution"

@@ -238,7 +238,8 @@ def cover(kernel: Kernel, args: tuple[Any, ...]) -> tuple[tuple[int, ...], tuple
     if shape == "warps":
         return (min(-(-count // 8), MAX_BLOCKS),), (32, 8)
     if shape == "groups":
-        return (math.prod(sizes[:-1]) * -(-sizes[-1] // kernel.cover.items),), (32, 8)
+        warps = kernel.size("warps", args) if "warps" in kernel.position else 8
+        return (math.prod(sizes[:-1]) * -(-sizes[-1] // kernel.cover.items),), (32, warps)
     if shape == "packs":
         return (min(-(-count // (BLOCK * EACH)), MOST),), (BLOCK,)
     if shape == "strips":

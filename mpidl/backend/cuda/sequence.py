@@ -48,6 +48,8 @@ DIVIDED = {
 
 # Maximum head dimension of flash.cu, by element size in bytes
 LARGEST = {2: 128, 4: 96}
+# Up to this 16-bit head dimension, a warp has enough registers for 32 queries instead of 16
+LARGEST_STACKED = 96
 
 
 class DeviceAttentionOps(SequenceOps):
@@ -55,9 +57,13 @@ class DeviceAttentionOps(SequenceOps):
 
     Attributes:
         capability: The compute capability of the device, (major, minor).
+        tf32: Whether float32 operands may be rounded to TF32.
+        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
     """
 
     capability: tuple[int, int] = (0, 0)
+    tf32 = False
+    ways: dict[str, bool]
 
     def attention_forward(
         self, q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, causal: bool
@@ -66,7 +72,9 @@ class DeviceAttentionOps(SequenceOps):
             super().attention_forward(q, k, v, out, lse, scale=scale, causal=causal)
             return
         g = attention_geometry(self, {"q": q}, {"k": k, "v": v})
-        self.launch("attention_flash", q, k, v, out, lse, g, scale, int(causal))
+        warps = 4 if q.itemsize == 2 and q.shape[-1] <= LARGEST_STACKED else 8
+        options = scale, int(causal), int(self._splits_floats(q)), warps
+        self.launch("attention_flash", q, k, v, out, lse, g, *options)
 
     def attention_backward(
         self,
@@ -89,7 +97,7 @@ class DeviceAttentionOps(SequenceOps):
             return
         g = attention_geometry(self, {"q": q, "dq": dq}, {"k": k, "v": v, "dk": dk, "dv": dv})
         along = self.xp.empty(lse.shape, accumulator(q.dtype))
-        rest = (g, scale, int(causal))
+        rest = (g, scale, int(causal), int(self._splits_floats(q)))
         self.launch("attention_flash_q", dout, q, k, v, out, lse, along, dq, *rest)
         self.launch("attention_flash_kv", dout, q, k, v, lse, along, dk, dv, *rest)
 
@@ -102,12 +110,15 @@ class DeviceAttentionOps(SequenceOps):
         """Return whether flash.cu supports the dtype, head size and alignment."""
         first = arrays[0]
         dim, item = first.shape[-1], first.dtype.itemsize
-        fits = item == 2 or (first.dtype == np.float32 and getattr(self, "tf32", False))
-        if not (fits and self.capability >= (8, 0) and scale > 0 and dim % 16 == 0):
+        way = "exact_attention" if self._splits_floats(first) else "flash_attention"
+        if not (self.ways[way] and self.capability >= (8, 0) and scale > 0):
             return False
-        allowed: Any = getattr(self, "ways", {}).get("flash_attention", True)
         return (
-            bool(allowed)
-            and dim <= LARGEST[item]
+            dim % 16 == 0
+            and dim <= LARGEST.get(item, 0)
             and all((a.data.ptr | a.strides[1] | a.strides[0]) % 16 == 0 for a in arrays)
         )
+
+    def _splits_floats(self, q: Array) -> bool:
+        """Return whether tensor cores must keep float32 accuracy (3xTF32)."""
+        return q.dtype == np.float32 and not self.tf32

@@ -181,11 +181,29 @@ def unaligned_convolution(make: ExampleInputs, size: int) -> Work:
     return _convolve(make, size, 4, 67)
 
 
+def stem_convolution(make: ExampleInputs, size: int) -> Work:
+    """Return a test workload with a strided convolution of RGB images."""
+    return _run_conv(make, size, ConvGeometry((1, 9, 9), 3, 16, (1, 3, 7), (1, 2, 2), (0, 1, 3)))
+
+
+def grouped_convolution(make: ExampleInputs, size: int, *, group: int = 1) -> Work:
+    """Return a test workload with a strided convolution that has `group` channels per group."""
+    side, channels = 9 * min(size, 6), 24 * min(size, 4)
+    shape = (1, side, side), channels, channels, (1, 3, 3), (1, 1, 2), (0, 1, 1)
+    return _run_conv(make, 2 * size, ConvGeometry(*shape, groups=channels // group))
+
+
 def _convolve(make: ExampleInputs, images: int, side: int, channels: int) -> Work:
     g = ConvGeometry((1, side, side), channels, channels, (1, 3, 3), pad=(0, 1, 1))
-    image = images, 1, side, side, channels
-    x, w, dy = make.normal(*image), make.normal(1, 3, 3, channels, channels), make.normal(*image)
-    y, dx, dw, db = make.empty(*image), make.empty(*image), make.sums(*w.shape), make.sums(channels)
+    return _run_conv(make, images, g)
+
+
+def _run_conv(make: ExampleInputs, images: int, g: ConvGeometry) -> Work:
+    x = make.normal(images, *g.size, g.in_channels)
+    w = make.normal(*g.kernel, g.in_channels // g.groups, g.out_channels)
+    dy = make.normal(images, *g.out_size, g.out_channels)
+    y, dx = make.empty(*dy.shape), make.empty(*x.shape)
+    dw, db = make.sums(*w.shape), make.sums(g.out_channels)
 
     def work() -> Sequence[Any]:
         make.ops.conv_forward(x, w, None, y, g)

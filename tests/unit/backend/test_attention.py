@@ -117,7 +117,7 @@ def test_results_do_not_depend_on_the_order_of_threads(
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
 def test_a_row_is_the_same_however_queries_are_cut(tensor_ops: Any, dtype: Any) -> None:
     """Prompts of texts are computed in parts that depend on what else there is."""
-    tensor_ops.tf32 = False  # float32 by the other kernels, which promise the same
+    tensor_ops.tf32 = False
     q, k, v = Case(tensor_ops, dtype, (1, 150, 150, 2, 64)).arrays
     xp, results = tensor_ops.xp, []
     for cuts in ((0, 150), (0, 37, 101, 150)):
@@ -147,9 +147,20 @@ def test_what_tensor_cores_do_not_take_goes_the_other_way(tensor_ops: Any) -> No
 
     assert has(np.float16, 80) and has(np.float32, 96)
     assert not has(np.float16, 72) and not has(np.float16, 144) and not has(np.float64, 64)
-    assert not has(np.float32, 64, tf32=False) and has(np.float16, 64)
+    assert has(np.float32, 64, tf32=False) and has(np.float16, 64)
+    assert not has(np.float32, 64, ways={"exact_attention": False})
     assert not has(np.float16, 64, ways={"flash_attention": False})
-    assert not has(np.float16, 64, ways={}, capability=(7, 5))
+    assert not has(np.float16, 64, ways={"flash_attention": True}, capability=(7, 5))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("causal", [False, True])
+def test_float32_flash_attention_has_float32_accuracy(gpu_ops, causal):
+    case = Case(gpu_ops, np.float32, (1, 70, 135, 1, 64))
+    assert gpu_ops._can_use_flash(0.2, *case.arrays)
+    results = case.run(causal)
+    for result, expected in zip(results, case.wanted(causal, results[0]), strict=True):
+        np.testing.assert_allclose(result, expected, rtol=0, atol=3e-6 * np.abs(expected).max())
 
 
 def long_sequences(g: np.random.Generator, dim: int) -> list[Any]:

@@ -10,8 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from mpidl.backend import kernels
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.cuda import conv
+from mpidl.backend.cuda.stem import pack_stem
 from mpidl.backend.plain.conv import col2im, im2col
 from tests.standin.harness import HostModule
 
@@ -91,7 +93,12 @@ def test_convolutions_and_their_gradients(
     monkeypatch.setattr(HostModule, "order", order)
     monkeypatch.setattr(conv, "DEVICE", device)
     monkeypatch.setattr("mpidl.backend.cuda.launch.LARGE", large)
-    ops, rng = gpu_ops, np.random.default_rng(seed)
+    check_convolution(gpu_ops, g, n, dtype, seed, relu=relu, tf32=tf32)
+
+
+def check_convolution(ops, g, n, dtype, seed, *, relu=False, tf32=False):
+    """Compare the output and both gradients with float64."""
+    rng = np.random.default_rng(seed)
     c = g.in_channels // g.groups
     shapes = (
         (n, *g.size, g.in_channels),
@@ -112,6 +119,54 @@ def test_convolutions_and_their_gradients(
     assert_near(ops.to_host(y), np.maximum(exact, 0) if relu else exact, dtype, depth)
     assert_near(ops.to_host(dx), exact_dx, dtype, depth)
     assert_near(ops.to_host(dw), exact_dw, np.float32, dy.size / g.out_channels + 1)
+
+
+def draw_geometry(rng, channels, outputs, groups):
+    """Return a 1-D, 2-D or 3-D convolution whose images can take several tiles."""
+    used = np.arange(3) >= rng.integers(3)
+    kernel, dilation = (np.where(used, rng.integers(1, top), 1) for top in ((3, 6, 8), (3, 3, 3)))
+    stride, pad = np.where(used, 2 ** rng.integers((2, 2, 3)), 1), rng.integers(kernel)
+    size = dilation * (kernel - 1) + 1 + used * rng.integers((3, 20, 40))
+    size, *window = (tuple(values.tolist()) for values in (size, kernel, stride, pad, dilation))
+    return ConvGeometry(size, channels, outputs, *window, groups)
+
+
+@pytest.mark.quick("float16-1")
+@pytest.mark.parametrize("group", [1, 2, 4])
+@pytest.mark.parametrize("dtype", [np.float16, np.float32])
+def test_direct_grouped_convolutions(gpu_ops, monkeypatch, dtype, group):
+    monkeypatch.delattr(conv, "tiling")  # of the implicit GEMM
+    rng = np.random.default_rng(group)
+    for seed in range(12):
+        monkeypatch.setattr(HostModule, "order", seed % 3)
+        channels = int(rng.choice([8, 24, 72]))
+        g = draw_geometry(rng, channels, channels, channels // group)
+        check_convolution(gpu_ops, g, seed % 3, dtype, seed, relu=seed % 4 == 1)
+
+
+@pytest.mark.full
+def test_a_missing_barrier_is_detected(gpu_ops, monkeypatch):
+    """The interpreter runs threads in lockstep, so only the mock GPU can find this planted bug."""
+    barrier = "at);\n            __syncthreads();\n            add_taps"
+    source = kernels.cuda_source("grouped")
+    assert barrier in source
+    monkeypatch.setattr(kernels, "cuda_source", lambda _: source.replace(barrier, "at); add_taps"))
+    g = ConvGeometry((1, 12, 12), 8, 8, (1, 3, 3), groups=8)
+    with pytest.raises(AssertionError, match="tolerance"):
+        check_convolution(gpu_ops, g, 1, np.float32, 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("dtype", [np.float16, np.float32])
+def test_stems_read_whole_vectors(gpu_ops, monkeypatch, dtype):
+    monkeypatch.setattr(gpu_ops, "tf32", True)
+    rng, itemsize = np.random.default_rng(0), np.dtype(dtype).itemsize
+    drawn = (draw_geometry(rng, int(rng.integers(1, 6)), 8, 1) for _ in range(200))
+    stems = [g for g in drawn if pack_stem(g, itemsize) and not g.is_product][:10]
+    resnet = ConvGeometry((1, 20, 21), 3, 64, (1, 7, 7), (1, 2, 2), (0, 3, 3))
+    assert len(stems) == 10 and pack_stem(resnet, itemsize).packed.in_channels * itemsize == 16
+    for seed, g in enumerate([resnet, *stems]):
+        check_convolution(gpu_ops, g, 1 + seed % 2, dtype, seed, tf32=dtype == np.float32)
 
 
 @pytest.mark.parametrize(

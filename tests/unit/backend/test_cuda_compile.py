@@ -53,8 +53,20 @@ def test_attention_fits_the_registers_for_all_sizes_of_heads(
 ) -> None:
     for real, heads in HEADS[architecture].items():
         for head in heads:
-            _, _, found = report(family, real, architecture, f"-DHEAD={head}", "-ftz=true")
-            assert found and not any(spilled for _, _, spilled in found.values()), (real, head)
+            variants = [[], ["-DEXACT=1"]] if real == "float" else [[]]
+            if family == "flash" and real != "float" and head <= 96:  # 32 rows per warp
+                variants = [["-DWARPS=4"]]
+            for more in variants:
+                options = f"-DHEAD={head}", "-ftz=true", *more
+                _, _, found = report(family, real, architecture, *options)
+                assert found and not any(spilled for _, _, spilled in found.values()), options
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("real", "group"), [("bf16", 2), ("bf16", 4), ("float", 4)])
+def test_grouped_convolutions_spill_no_registers(real, group):
+    _, _, found = report("grouped", real, "sm_90", f"-DGROUP={group}", "-ftz=true")
+    assert found and not any(spilled for _, _, spilled in found.values())
 
 
 def test_the_table_and_the_sources_agree() -> None:

@@ -114,7 +114,7 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu(fault)
     ops = create_ops("auto")
     assert ops.name == "cupy" and ops.ways[name] is False  # type: ignore[attr-defined]
-    assert f"{name}: " in capsys.readouterr().err
+    assert re.search(f"without .*{name}", capsys.readouterr().err)
 
 
 @pytest.mark.full

@@ -62,10 +62,10 @@ def list_variants(ops: Any, way: GpuWay | None = None) -> list[KernelVariant]:
     single = np.dtype(np.float32)
     dtypes = single, *(() if way is not None and way.single else ops.half_types)
     variants = [KernelVariant(dtype) for dtype in dtypes]
-    if way is not None and way.families and not way.single:  # tensor-core kernels
-        variants.append(KernelVariant(single, tf32=True))
+    if way is not None and way.capability >= (8, 0) and not way.single:  # tensor-core kernels
+        variants[0] = KernelVariant(single, tf32=True)  # full precision is a separate fast path
         if "conv" in way.families:
-            variants += [variant._replace(large_tiles=True) for variant in variants[1:]]
+            variants += [variant._replace(large_tiles=True) for variant in variants]
     if way is None or way.families:
         variants.append(KernelVariant(dtypes[-1], long_indices=True))
     return variants

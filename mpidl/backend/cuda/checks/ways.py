@@ -57,6 +57,7 @@ _EPILOGUES: dict[str, tuple[str, Operation]] = {
     "DGELU": ("GELU gradient", partial(operations.activated, kind="gelu_tanh", backward=True)),
     "BGRADA": ("bias gradient", operations.bias_gradient),
 }
+_ALL_HEADS = tuple(partial(operations.attention, dim=dim) for dim in range(16, 129, 16))
 WAYS: dict[str, GpuWay] = {
     "cublaslt": GpuWay(
         "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
@@ -87,7 +88,7 @@ WAYS: dict[str, GpuWay] = {
         operations.convolution,
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
-        others=(operations.unaligned_convolution,),
+        others=(operations.unaligned_convolution, operations.stem_convolution),
     ),
     "exact_convolution": GpuWay(
         "float32 convolutions on tensor cores (3xTF32)",
@@ -96,7 +97,23 @@ WAYS: dict[str, GpuWay] = {
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
         single=True,
-        others=(operations.unaligned_convolution,),
+        others=(operations.unaligned_convolution, operations.stem_convolution),
+    ),
+    "grouped_convolution": GpuWay(
+        "direct depthwise and grouped convolutions",
+        "a matmul for each group",
+        operations.grouped_convolution,
+        ("grouped",),
+        others=tuple(partial(operations.grouped_convolution, group=group) for group in (2, 4)),
+    ),
+    "exact_attention": GpuWay(
+        "float32 attention on tensor cores (3xTF32)",
+        "one warp per query",
+        operations.attention,
+        ("flash", "flash_back"),
+        (8, 0),
+        single=True,
+        others=_ALL_HEADS,
     ),
     "flash_attention": GpuWay(
         "16-bit attention on tensor cores",
@@ -104,7 +121,7 @@ WAYS: dict[str, GpuWay] = {
         operations.attention,
         ("flash", "flash_back"),
         (8, 0),
-        others=tuple(partial(operations.attention, dim=dim) for dim in range(16, 129, 16)),
+        others=_ALL_HEADS,
     ),
 }
 # Operations without a fallback: if one fails its test, the GPU is not used
