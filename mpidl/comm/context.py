@@ -44,7 +44,7 @@ def hold_environment(prefix: str = sys.prefix) -> None:
         fcntl.flock(using, fcntl.LOCK_SH)
 
 
-CALLERS = 2  # ranks that track the arrival of all others
+STAGGER = 2.0  # seconds between the reports of ranks 1, 2 to 3, 4 to 7, ... if rank 0 is missing
 PAUSE = 0.005  # polling interval in seconds
 NAMED = 20  # maximum number of ranks listed in a message
 
@@ -53,7 +53,8 @@ class _Rendezvous:
     """Tracks which ranks have called `init`, using non-blocking collectives.
 
     Point-to-point messages are avoided because they could be confused with the user's messages on
-    the same communicator. Each of the first `CALLERS` ranks exchanges one byte with every rank.
+    the same communicator. Rank 0 exchanges one byte with every rank. The other ranks only learn
+    whether rank 0 has arrived.
     """
 
     def __init__(self, comm: MPITypes.Intracomm) -> None:
@@ -61,16 +62,12 @@ class _Rendezvous:
         layout = [1] * size, list(range(size)), MPI.BYTE
         self.rank = rank
         self._ones, self._arrived = np.ones(size, np.uint8), np.zeros(size, np.uint8)
-        self._called = np.zeros((CALLERS, 1), np.uint8)
-        self._requests = []
-        for caller in range(min(CALLERS, size)):
-            scattered = (self._ones, *layout) if rank == caller else None
-            gathered = (self._arrived, *layout) if rank == caller else None
-            self._requests += [
-                comm.Iscatterv(scattered, self._called[caller], root=caller),
-                comm.Igatherv(self._ones[:1], gathered, root=caller),
-            ]
-        self._requests.append(comm.Ibarrier())
+        self._called = np.zeros(1, np.uint8)
+        self._requests = [
+            comm.Iscatterv((self._ones, *layout) if rank == 0 else None, self._called, root=0),
+            comm.Igatherv(self._ones[:1], (self._arrived, *layout) if rank == 0 else None, root=0),
+            comm.Ibarrier(),
+        ]
 
     def is_complete(self) -> bool:
         return bool(mpi.load().Request.Testall(self._requests))
@@ -78,13 +75,13 @@ class _Rendezvous:
     @property
     def missing(self) -> list[int]:
         """Ranks that this rank has not seen arrive."""
-        known = self._arrived if self.rank < CALLERS else self._called
+        known = self._arrived if self.rank == 0 else self._called
         return [int(rank) for rank in np.flatnonzero(known == 0)]
 
     @property
     def knows_best(self) -> bool:
-        """Whether this rank should report missing ranks: no tracking rank below it has arrived."""
-        return not self._called[: min(self.rank, CALLERS)].any()
+        """Whether this rank should report missing ranks: it is rank 0, or rank 0 is missing."""
+        return self.rank == 0 or not self._called[0]
 
 
 def meet(comm: MPITypes.Intracomm, limit: float) -> None:
@@ -97,13 +94,14 @@ def meet(comm: MPITypes.Intracomm, limit: float) -> None:
     if comm.Get_size() == 1 or not limit:
         return
     rendezvous, start, warned = _Rendezvous(comm), time.monotonic(), False
+    longest = PATIENCE * limit + STAGGER * max(rendezvous.rank.bit_length() - 1, 0)
     while not rendezvous.is_complete():
         waited = time.monotonic() - start
         if waited > limit and not warned:
             warned = True
-            if rendezvous.knows_best and rendezvous.rank <= CALLERS:
+            if rendezvous.knows_best and rendezvous.rank <= 1:
                 _say_missing(comm, rendezvous.missing, limit, "warning")
-        if waited > PATIENCE * limit and rendezvous.knows_best:
+        if waited > longest and rendezvous.knows_best:
             _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
             with ends_process(ABORT_LIMIT):
                 comm.Abort(LOST)

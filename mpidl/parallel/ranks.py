@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
-from mpidl.comm import losses
+from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.models import Split
@@ -99,7 +99,8 @@ class Division:
         order = list(range(context.size))
         if not losses.survivable():
             # nodes in the order of their first ranks: the root stays the first of all
-            order.sort(key=lambda rank: (nodes.index(nodes[rank]), rank))
+            first = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
+            order.sort(key=lambda rank: (first[nodes[rank]], rank))
         teams = np.array([nodes[rank] for rank in order]).reshape(-1, mesh.tensor)
         place = order.index(context.rank)
         at = mesh.coordinates(place)
@@ -107,7 +108,8 @@ class Division:
         def group(name: str, *axes: str) -> Group:
             """Return the group of ranks that differ only on these axes."""
             comm = _split(context, mesh, at._replace(**dict.fromkeys(axes, 0)), place)
-            created = Group(comm, name=f"{name} of rank {context.rank}")
+            # The watchdog identifies a group by its name, so all members must use the same name
+            created = Group(comm, name=f"{name} of rank {objects.bcast(comm, context.rank, int)}")
             comm.Free()  # the group has a clone
             return created
 

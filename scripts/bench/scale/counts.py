@@ -118,7 +118,7 @@ def measure(ranks: int, folder: Path) -> list[dict[str, dict[str, int]]]:
     tcp = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
     rank = ["sh", "-c", f'exec {strace} "$0" "$1" --rank', sys.executable, Path(__file__).resolve()]
     job = subprocess.run(
-        ["mpirun", "--timeout", "550", "-n", str(ranks), *tcp, *rank],
+        ["mpirun", "--timeout", "900", "-n", str(ranks), *tcp, *rank],
         cwd=folder,
         capture_output=True,
         text=True,

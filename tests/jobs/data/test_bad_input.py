@@ -125,6 +125,14 @@ def test_absent_and_malformed_configurations(run_folder: Path) -> None:
     expect(mpidl(2, "train", str(run_folder / "run.toml")), "data")
 
 
+def test_a_checksum_that_fails_on_first_read_stops_all_ranks(run_folder: Path) -> None:
+    with (run_folder / "train" / "shard-00002.h5").open("r+b") as file:
+        file.seek(-64, 2)
+        file.write(b"\xff" * 64)
+    job = mpidl(3, "train", str(run_folder / "run.toml"), "--set", "data.window_bytes=5000")
+    expect(job, "rank 2", "shard-00002.h5", "SHA-256")
+
+
 def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
     """Damage behind the checks (verify is off): only the rank that owns the shard notices.
 
