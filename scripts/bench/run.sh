@@ -46,6 +46,7 @@ bench zero 900 bash -c 'for ranks in 2 8 16; do
 done'
 ranks 2 collectives 600 python scripts/bench/collectives/all_reduce.py --plot runs/all-reduce.png
 ranks 2 asynchronous 100 python scripts/bench/collectives/asynchronous.py
+ranks 2 torch-backend 300 python scripts/bench/collectives/torch_backend.py
 ranks 2 compression 900 python scripts/bench/collectives/compression.py
 ranks 2 hogwild 300 python scripts/bench/collectives/hogwild.py
 ranks 2 slow-rank 900 mpidl compare examples/fashion-mnist/cnn.toml --set train.max_steps=100 \

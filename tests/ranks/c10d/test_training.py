@@ -39,7 +39,9 @@ def mesh_of(backend, *shape):
     for axis, length in enumerate(shape):
         rows = ranks.movedim(axis, -1).reshape(-1, length).tolist()
         groups.append(c10d.new_subgroups_by_enumeration(rows, backend=backend)[0])
-    return DeviceMesh.from_group(groups, "cpu", ranks, mesh_dim_names=("dp", "tp")[: len(shape)])
+    # DTensor caches by mesh. Different names keep it from using one backend's groups for the other.
+    names = tuple(f"{backend}{axis}" for axis in range(len(shape)))
+    return DeviceMesh.from_group(groups, "cpu", ranks, mesh_dim_names=names)
 
 
 def sharded(model, mesh):
@@ -67,8 +69,9 @@ def tensor_parallel(backend, folder):
 
 def two_axes(backend, folder):
     mesh = mesh_of(backend, c10d.get_world_size() // 2, 2)
-    model = sharded(split(network(), mesh["tp"]), mesh["dp"])
-    return weights(train(model, mesh["dp"].get_local_rank()))
+    replicas, columns = (mesh[name] for name in mesh.mesh_dim_names)
+    model = sharded(split(network(), columns), replicas)
+    return weights(train(model, replicas.get_local_rank()))
 
 
 def pipeline(backend, folder):

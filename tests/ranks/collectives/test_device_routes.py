@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import random
 import sys
+import time
 import threading
 import time
 from collections.abc import Iterator
@@ -199,3 +201,27 @@ def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
         assert (array.get() == total).all()
         assert (gathered.get() == total + 1).all()
         assert gathered.shape == (context.size, 3)
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.quick("0")
+@pytest.mark.parametrize("first_seed", range(0, 200, 10))
+def test_synchronous_and_asynchronous_operations_interleave(context, cupy, world, first_seed):
+    """All ranks make the same calls, but they are delayed, and wait, at different moments."""
+    total = context.size * (context.size + 1) // 2
+    for seed in range(first_seed, first_seed + 10):
+        program, local = random.Random(seed), random.Random(f"{seed} {context.rank}")
+        results, handles = [], []
+        for index in range(6):
+            operation, expected = program.choice([(dist.all_reduce, total), (dist.broadcast, 1)])
+            array = cupy.full(program.choice([1, 20_000]), (context.rank + 1.0) * index, np.float32)
+            is_async = program.random() < 0.5
+            time.sleep(local.choice([0, 0, 0.002]))
+            handle = operation(array, async_op=is_async)
+            results.append((array, expected * index))
+            handles += [handle] * is_async
+            if handles and local.random() < 0.3:
+                handles.pop(local.randrange(len(handles))).wait()
+        for handle in handles:
+            handle.wait()
+        assert all((array.get() == expected).all() for array, expected in results), seed
