@@ -41,6 +41,7 @@ nav:
       - Python API: how-to/python.md
   - Your training loop:
       - PyTorch, Horovod, DDP: how-to/loops/pytorch.md
+      - torch.distributed backend: how-to/loops/torch-distributed.md
       - mpidl.fleet: how-to/loops/fleet.md
       - In situ training: how-to/loops/in-situ.md
       - Collectives: how-to/loops/collectives.md

@@ -13,6 +13,7 @@ from typing import Any
 
 BACKEND = "mpidl"
 _IMPLEMENTATION = "mpidl.torch.processes"
+originals: dict[str, Callable[..., Any]] = {}  # the functions of PyTorch that `register` extends
 
 
 def register() -> None:
@@ -31,9 +32,14 @@ def register() -> None:
     )
     for device in set(c10d.Backend.default_device_backend_map) - set(defaults):
         del c10d.Backend.default_device_backend_map[device]  # never become a default backend
-    for module in (c10d, c10d.distributed_c10d):
-        module.init_process_group = _with_mpi_rendezvous(module.init_process_group)
-        module.monitored_barrier = _with_monitored_barrier(module.monitored_barrier, c10d)
+    for name, extend in (
+        ("init_process_group", _with_mpi_rendezvous),
+        ("monitored_barrier", _with_monitored_barrier),
+    ):
+        originals[name] = getattr(c10d, name)
+        extended = extend(originals[name])
+        for module in (c10d, c10d.distributed_c10d):
+            setattr(module, name, extended)
 
 
 def _create_group(options: Any, backend_options: Any = None) -> Any:
@@ -50,13 +56,13 @@ def _with_mpi_rendezvous(original: Callable[..., Any]) -> Callable[..., Any]:
     return init_process_group
 
 
-def _with_monitored_barrier(original: Callable[..., Any], c10d: Any) -> Callable[..., Any]:
+def _with_monitored_barrier(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def monitored_barrier(
         group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
     ) -> Any:
-        chosen = c10d.group.WORLD if group is None else group
-        if isinstance(chosen, c10d.ProcessGroup) and type(chosen).__module__.startswith("mpidl."):
+        chosen: Any = import_module("torch.distributed").group.WORLD if group is None else group
+        if type(chosen).__module__.startswith("mpidl."):
             return chosen.monitored_barrier(timeout, wait_all_ranks)
         return original(group, timeout, wait_all_ranks)
 

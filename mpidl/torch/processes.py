@@ -14,6 +14,7 @@ import os
 import sys
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import cache
 from typing import Any
 
 import torch
@@ -24,15 +25,15 @@ from mpidl import distributed as dist
 from mpidl.autoload import BACKEND
 from mpidl.comm import context as job
 from mpidl.comm import mpi
-from mpidl.distributed.groups import communicator_of_members
+from mpidl.distributed.groups import communicator_of_members, world
 from mpidl.environment import WATCHDOG
 from mpidl.errors import ConfigError
 from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
+from mpidl.torch.backend.mailbox import Mailbox
 from mpidl.torch.backend.store import LOOPBACK, LazyStore, open_store
 
 autoload.register()
-_initialize_c10d = c10d.distributed_c10d.init_process_group.__wrapped__
 _stores: list[LazyStore] = []  # PyTorch does not keep the Python objects alive
 
 
@@ -50,20 +51,38 @@ def create_group(options: Any) -> MessageGroup:
     """Create a process group. PyTorch calls this function on the group's ranks only."""
     rank, size, name = options.group_rank, options.group_size, str(options.group_id)
     if is_worker():
-        return MessageGroup(rank, size, None, name, threads=False)
-    ranks.init()
-    members = list(options.global_ranks_in_group)
-    if not members:
-        _check_placement(rank, size)
+        return MessageGroup(rank, size, name)
+    members = list(options.global_ranks_in_group) or list(range(size))
+    if not c10d.is_initialized() or not isinstance(c10d.group.WORLD, MessageGroup):
+        _join_job(members[rank], size)
     timeout = options.timeout
     if timeout == c10d.default_pg_timeout:
         timeout = _default_timeout()
     with mpi.ends_process(timeout.total_seconds()) if timeout else nullcontext():
-        comm = communicator_of_members(members or range(size), name)
-    group = MessageGroup(rank, size, comm, name, threads=job.init().threads_allowed)
+        comm = communicator_of_members(members, name)
+    group, port = MessageGroup(rank, size, name), _mailbox(world()).open_port(name, members)
+    group.connect(comm, port, threads=job.init().threads_allowed)
     comm.Free()
     group.set_timeout(timeout)
     return group
+
+
+def _join_job(rank: int, size: int) -> None:
+    """Start MPI for a group that must span all ranks, because its parent has another backend."""
+    if c10d.is_initialized() and size != c10d.get_world_size():
+        raise ConfigError(
+            "a subgroup can use the mpidl backend only if the default group uses it",
+            where="new_group",
+            remedy='call init_process_group("mpidl")',
+        )
+    ranks.init()
+    _check_placement(rank, size)
+
+
+@cache
+def _mailbox(everyone: dist.ProcessGroup) -> Mailbox:
+    """Return the mailbox of this process. The first call is collective over all ranks."""
+    return Mailbox(everyone.group().comm, threads=job.init().threads_allowed)
 
 
 def _default_timeout() -> timedelta:
@@ -109,7 +128,8 @@ def initialize_by_name(
         _export_variables(host, port)
     _stores[:] = [store]
     hook = sys.excepthook
-    _initialize_c10d(BACKEND, store=store, rank=rank, world_size=world_size, timeout=timeout)
+    initialize = autoload.originals["init_process_group"]
+    initialize(BACKEND, store=store, rank=rank, world_size=world_size, timeout=timeout)
     sys.excepthook = hook  # PyTorch's hook would buffer the message until after the job is aborted
     _apply_timeout(timeout)
 

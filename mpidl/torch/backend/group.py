@@ -18,7 +18,7 @@ from mpidl.comm import mpi
 from mpidl.distributed import devices
 from mpidl.distributed.groups import uses_nccl
 from mpidl.torch.backend import arguments, operations
-from mpidl.torch.backend.mailbox import Mailbox
+from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense
 from mpidl.torch.backend.untraced import untraced
 from mpidl.torch.backend.work import StreamWork, Work, WorkQueue, seconds
@@ -100,27 +100,31 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
     Args:
         rank: The rank of this process in the group.
         size: Number of ranks.
-        comm: Communicator of the ranks, which is cloned. None in a worker process, which cannot
-            communicate.
         name: Name of the group, the same on all ranks.
-        threads: Whether background threads may call MPI.
     """
 
     supports_splitting = supports_coalescing = supports_time_estimate = False
 
-    def __init__(self, rank: int, size: int, comm: Any, name: str, *, threads: bool) -> None:
+    def __init__(self, rank: int, size: int, name: str) -> None:
         super().__init__(rank, size)
         self._rank, self._size = rank, size
         self._name, self._description = name, "undefined"
-        self._queue = WorkQueue(threads=threads)
         self._side_streams: dict[Any, Any] = {}
         self._barriers = 0
         self._group: Group | None = None
-        if comm is not None:
-            self._group = Group(comm, name=f"process group {name}")
-            self._group.checks_overflow = False  # GradScaler relies on infinite sums
-            self._mailbox = Mailbox(comm, threads=threads)
-            mpi.before_finalize(self.shutdown)
+
+    def connect(self, comm: Any, port: Port, *, threads: bool) -> None:
+        """Make the group ready to communicate. Collective. Worker processes do not call it.
+
+        Args:
+            comm: Communicator of the ranks, which is cloned.
+            port: The group's port for point-to-point messages.
+            threads: Whether a background thread may call MPI.
+        """
+        self._queue, self._port = WorkQueue(threads=threads), port
+        self._group = Group(comm, name=f"process group {self._name}")
+        self._group.checks_overflow = False  # GradScaler relies on infinite sums
+        mpi.before_finalize(self.shutdown)
 
     def rank(self) -> int:
         return self._rank
@@ -156,17 +160,22 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
     def supports_tensor_alloc(self, device: Any) -> bool:
         return False
 
+    def _start_coalescing(self, device: Any) -> None:
+        raise ProcessGroupError(
+            "the mpidl backend does not support _coalescing_manager with a device",
+            remedy="omit the device argument",
+        )
+
     def set_timeout(self, timeout: timedelta | None) -> None:
         """Set how long operations wait for other ranks. None selects the watchdog's timeout."""
         if self._group is not None:
-            self._group.timeout = self._mailbox.timeout = seconds(timeout)
+            self._group.timeout = self._port.timeout = seconds(timeout)
 
     def shutdown(self) -> None:
         """Complete the pending operations, and free the communicators."""
         if self._group is None or mpi.load().Is_finalized():
             return
         self._queue.close()
-        self._mailbox.close()
         group, self._group = self._group, None
         group.free()
 
@@ -387,21 +396,21 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
 
     @untraced
     def send(self, tensors: Tensors, dstRank: int, tag: int) -> Work:
-        return self._mailbox_for("send", tensors, dstRank).send(tensors[0], dstRank, tag)
+        return self._port_for("send", tensors, dstRank).send(tensors[0], dstRank, tag)
 
     @untraced
     def recv(self, tensors: Tensors, srcRank: int, tag: int) -> Work:
-        return self._mailbox_for("recv", tensors, srcRank).receive(tensors[0], srcRank, tag)
+        return self._port_for("recv", tensors, srcRank).receive(tensors[0], srcRank, tag)
 
     @untraced
     def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
-        return self._mailbox_for("recv", tensors, 0).receive(tensors[0], None, tag)
+        return self._port_for("recv", tensors, 0).receive(tensors[0], None, tag)
 
-    def _mailbox_for(self, what: str, tensors: Tensors, peer: int) -> Mailbox:
+    def _port_for(self, what: str, tensors: Tensors, peer: int) -> Port:
         self.connected()
         arguments.check_rank(what, peer, self._size)
         check_dense(_only(what, tensors), what)
-        return self._mailbox
+        return self._port
 
     @untraced
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -412,21 +421,23 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             wait_all_ranks: Ignored, because the error always lists all missing ranks.
         """
         self.connected()
-        limit = seconds(timeout) or self._mailbox.timeout or mpi.DEFAULT_LIMIT
+        if isinstance(timeout, float):
+            timeout = timedelta(seconds=timeout)
+        limit = seconds(timeout) or self._port.timeout or mpi.DEFAULT_LIMIT
         self._barriers += 1
         tag, token = BARRIER_TAG - self._barriers, torch.empty(0, device="cpu")
         missing = torch.zeros(self._size, dtype=torch.bool, device="cpu")
         if self._rank:
-            self._mailbox.send(token, 0, tag).wait()
-            self._mailbox.receive(missing, 0, tag).wait(timedelta(seconds=2 * limit + 1))
+            self._port.send(token, 0, tag).wait()
+            self._port.receive(missing, 0, tag).wait(timedelta(seconds=2 * limit + 1))
         else:
             deadline, others = time.monotonic() + limit, range(1, self._size)
-            arrivals = {rank: self._mailbox.receive(token, rank, tag) for rank in others}
+            arrivals = {rank: self._port.receive(token, rank, tag) for rank in others}
             for rank, arrival in arrivals.items():
                 with suppress(ProcessGroupError):
                     arrival.wait(timedelta(seconds=max(deadline - time.monotonic(), 1e-3)))
                 missing[rank] = not arrival.is_success()
-            replies = {rank: self._mailbox.send(missing, rank, tag) for rank in others}
+            replies = {rank: self._port.send(missing, rank, tag) for rank in others}
             for rank, reply in replies.items():
                 if not missing[rank]:
                     reply.wait()

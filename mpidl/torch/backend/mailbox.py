@@ -1,8 +1,8 @@
-"""Point-to-point messages of a process group, which are independent of its collectives.
+"""Point-to-point messages of all process groups, which are independent of their collectives.
 
-A message is a header with the user's tag, the dtype and the length, followed by the payload. The
-receiver matches headers with its receives, so it detects a wrong dtype or length before it touches
-the tensor.
+A message is a header with the group, the user's tag, the dtype and the length, followed by the
+payload. The receiver matches headers with its receives, so it detects a wrong dtype or length
+before it touches the tensor.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,13 +24,14 @@ from mpidl.torch.backend.tensors import ProcessGroupError, TensorBuffer
 from mpidl.torch.backend.work import Work
 
 HEADER_TAG, PAYLOAD_TAGS = 0, 32_000  # payloads cycle through the tags from 1
-HEADER = np.dtype([("tag", "i8"), ("payload_tag", "i8"), ("nbytes", "i8"), ("dtype", "S32")])
+HEADER = np.dtype("u8, i8, i8, i8, S32")  # the fields of `_Header` after `source`
 SPINS = 200  # polls of a waiting thread before it sleeps
 NAP, BACKGROUND_NAP = 5e-5, 1e-3  # seconds between polls of a waiting and the background thread
 
 
 class _Header(NamedTuple):
     source: int
+    group_id: int
     tag: int
     payload_tag: int
     nbytes: int
@@ -41,7 +43,7 @@ class _Transfer:
     """A send or receive that has not completed.
 
     Attributes:
-        peer: The other rank, or None for a receive from any rank.
+        peer: The other rank in the world, or None for a receive from any rank.
         dtype: Name of the tensor's dtype.
         requests: The MPI requests, once they are posted.
         arrays: Memory other than the buffer that the requests use.
@@ -60,21 +62,20 @@ class _Transfer:
 
 
 class Mailbox:
-    """Sends and receives tensors. Construction is collective.
+    """Sends and receives the tensors of this process. Construction is collective.
+
+    All groups share one communicator, which is never freed. Otherwise MPI could deliver a message
+    that nobody received to a later communicator.
 
     Waiting threads poll MPI. A background thread also polls while transfers are incomplete, so that
     a send completes while its receiver computes. One lock protects the state and the communicator.
 
     Args:
-        comm: Communicator of the group; it is cloned.
+        comm: Communicator of all ranks; it is cloned.
         threads: Whether a background thread may call MPI.
-
-    Attributes:
-        timeout: Seconds after which a wait fails, or None.
     """
 
     def __init__(self, comm: Any, *, threads: bool) -> None:
-        self.timeout: float | None = None
         self._comm = clone(comm)
         self._requests = self._comm.requests if is_protected(comm) else mpi.load().Request
         self._threads = threads
@@ -86,24 +87,34 @@ class Mailbox:
         self._thread: threading.Thread | None = None
         self._wanted = threading.Event()
         self._closed = False
+        self._groups: Counter[str] = Counter()
+        mpi.before_finalize(self.close)
 
-    def send(self, tensor: Any, peer: int, tag: int) -> Work:
-        """Start sending a tensor."""
+    def open_port(self, name: str, members: Sequence[int]) -> Port:
+        """Return the port of a new group, given its name and its ranks in the world."""
+        label = f"{name} {list(members)}"
+        self._groups[label] += 1  # PyTorch reuses names after it has destroyed the groups
+        digest = blake2b(f"{label} {self._groups[label]}".encode(), digest_size=8).digest()
+        return Port(self, int.from_bytes(digest), members)
+
+    def send(self, port: Port, tensor: Any, peer: int, tag: int) -> Work:
+        """Start sending a tensor to a rank of the world."""
         buffer, dtype = TensorBuffer(tensor, host=True), str(tensor.dtype).encode()
-        transfer = _Transfer(Work(self, [tensor]), buffer, peer, tag, dtype, False)
+        transfer = _Transfer(Work(port, [tensor]), buffer, peer, tag, dtype, False)
         with self._lock:
             self._sent[peer] += 1
             payload_tag = 1 + self._sent[peer] % PAYLOAD_TAGS
-            header = np.array([(tag, payload_tag, buffer.array.size, dtype)], HEADER).view(np.uint8)
+            fields = port.group_id, tag, payload_tag, buffer.array.size, dtype
+            header = np.array([fields], HEADER).view(np.uint8)
             transfer.arrays.append(header)
             transfer.requests.append(self._comm.Isend(header, peer, HEADER_TAG))
             self._post(transfer, self._comm.Isend, buffer.array, peer, payload_tag)
         return self._started(transfer)
 
-    def receive(self, tensor: Any, peer: int | None, tag: int) -> Work:
-        """Start receiving a tensor from `peer`, or from any rank if `peer` is None."""
+    def receive(self, port: Port, tensor: Any, peer: int | None, tag: int) -> Work:
+        """Start receiving a tensor from a rank of the world, or from any rank if `peer` is None."""
         buffer, dtype = TensorBuffer(tensor, load=False, host=True), str(tensor.dtype).encode()
-        transfer = _Transfer(Work(self, [tensor]), buffer, peer, tag, dtype, True)
+        transfer = _Transfer(Work(port, [tensor]), buffer, peer, tag, dtype, True)
         with self._lock:
             header = next((header for header in self._headers if _matches(transfer, header)), None)
             if header is None:
@@ -135,7 +146,7 @@ class Mailbox:
     def _accept(self, transfer: _Transfer, header: _Header) -> None:
         """Receive a payload into the tensor, or discard it if it does not fit the tensor."""
         array = transfer.buffer.array
-        transfer.work.source = header.source
+        transfer.work.source = transfer.work.owner.members.index(header.source)
         if (header.nbytes, header.dtype) != (array.size, transfer.dtype):
             transfer.error = ProcessGroupError(
                 f"rank {header.source} sent {header.nbytes} bytes of {header.dtype.decode()}, but "
@@ -184,9 +195,8 @@ class Mailbox:
                 time.sleep(BACKGROUND_NAP)
                 self._poll()
 
-    def wait(self, work: Work, timeout: float | None) -> None:
-        """Poll until `work` has finished. A receive that is unmatched after the timeout fails."""
-        limit = timeout or self.timeout
+    def wait(self, work: Work, limit: float | None) -> None:
+        """Poll until `work` has finished. A receive that is unmatched after `limit` s fails."""
         start, polls = time.monotonic(), 0
         while not work.finished:
             self._poll()
@@ -217,20 +227,41 @@ class Mailbox:
         raise error
 
     def close(self) -> None:
-        """End the thread, and free the communicator unless a transfer still uses it."""
+        """End the background thread."""
         self._closed = True
         self._wanted.set()
-        if self._thread is not None and self._thread is not threading.current_thread():
+        if self._thread is not None:
             self._thread.join()
-        self._poll()
-        for transfer in self._unmatched:
-            transfer.work.finish(ProcessGroupError("the process group was destroyed during recv"))
-        self._unmatched = []
-        if self._posted:
-            mpi.before_finalize(self._poll)  # keeps the buffers alive while MPI can access them
-        else:
-            self._comm.Free()
+
+
+@dataclass
+class Port:
+    """One group's access to the mailbox. Its methods take ranks of the group.
+
+    Attributes:
+        group_id: Number that separates the group's messages from those of other groups.
+        members: The group's ranks in the world.
+        timeout: Seconds after which a wait fails by default, or None.
+    """
+
+    mailbox: Mailbox
+    group_id: int
+    members: Sequence[int]
+    timeout: float | None = None
+
+    def send(self, tensor: Any, peer: int, tag: int) -> Work:
+        """Start sending a tensor."""
+        return self.mailbox.send(self, tensor, self.members[peer], tag)
+
+    def receive(self, tensor: Any, peer: int | None, tag: int) -> Work:
+        """Start receiving a tensor from `peer`, or from any rank if `peer` is None."""
+        return self.mailbox.receive(self, tensor, None if peer is None else self.members[peer], tag)
+
+    def wait(self, work: Work, timeout: float | None) -> None:
+        """Wait for a send or receive, and raise ProcessGroupError if it times out."""
+        self.mailbox.wait(work, timeout or self.timeout)
 
 
 def _matches(receive: _Transfer, header: _Header) -> bool:
-    return receive.tag == header.tag and receive.peer in (None, header.source)
+    is_addressed = (receive.work.owner.group_id, receive.tag) == (header.group_id, header.tag)
+    return is_addressed and receive.peer in (None, header.source)

@@ -33,7 +33,7 @@ class Work(c10d.Work):  # type: ignore[misc]
     """An operation in progress.
 
     Args:
-        owner: The `WorkQueue` or `Mailbox` that completes the operation.
+        owner: The `WorkQueue` or `Port` that completes the operation.
         outputs: The result: a list of tensors, or the value that a callback returns.
 
     Attributes:
@@ -174,15 +174,17 @@ class _OrderedFuture(torch.futures.Future):  # type: ignore[misc]
         self._work = work
 
     def wait(self) -> Any:
-        return self._work.result()
+        self._work.wait()
+        return super().wait()
 
     def then(self, callback: Callable[[Any], Any]) -> Any:
         queue = self._work.owner
-        if not isinstance(queue, WorkQueue):
+        if not isinstance(queue, WorkQueue) or (self.done() and queue.is_idle()):
             return super().then(callback)
         chained = Work(queue, None)
 
         def run() -> None:
+            queue.wait(self._work, None)  # pending only if another callback has attached this one
             try:
                 chained.outputs = callback(self)
             except Exception as error:
@@ -222,6 +224,11 @@ class WorkQueue:
         self._wanted = threading.Event()  # wakes the background thread
         self._waiters = 0
         self._closed = False
+
+    def is_idle(self) -> bool:
+        """Return whether no operation is pending or running."""
+        with self._lock:
+            return self._runner is None and not self._pending
 
     def submit(self, work: Work, operation: Callable[[], None], *, is_async: bool) -> None:
         """Enqueue an operation that completes `work`, and wait for it unless `is_async` is set."""

@@ -76,7 +76,8 @@ assert model.module.weight.grad.item() == 0.5
 @pytest.mark.full
 @checks(LOOPS, loop='hvd.State("runs/loop"', loader="use_all_ranks")
 @checks(LOOPS, save="save_model", commands="loop.onnx")
-@checks(LOOPS, group="init_process_group()", limit="should_stop()")
+@checks(LOOPS, limit="should_stop()")
+@checks("docs/how-to/loops/torch-distributed.md", group="mpidl.torch.init_process_group()")
 @checks(PAGE, conversion="from_torch(net")
 def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import random
 import sys
-import time
 import threading
 import time
 from collections.abc import Iterator
