@@ -21,7 +21,7 @@ from mpidl.torch.backend import arguments, operations
 from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense
 from mpidl.torch.backend.untraced import untraced
-from mpidl.torch.backend.work import StreamWork, Work, WorkQueue, seconds
+from mpidl.torch.backend.work import GroupWork, StreamWork, WorkQueue, seconds
 
 Tensors = Sequence[Any]
 # A validated call: the function that runs it on the group, its inputs and its outputs.
@@ -192,10 +192,10 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             )
         return self._group
 
-    def submit(self, group: Group, call: Call, is_async: bool) -> Work:
+    def submit(self, group: Group, call: Call, is_async: bool) -> GroupWork:
         """Enqueue a validated call. A synchronous call has completed on return, or has raised."""
         operation, inputs, outputs = call
-        work = Work(self._queue, list(outputs))
+        work = GroupWork(self._queue, list(outputs))
         tensors = inputs or outputs
         if tensors and not tensors[0].is_cpu:
             return self._submit_on_device(group, call, work, is_async)
@@ -204,7 +204,9 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             raise work.error
         return work
 
-    def _submit_on_device(self, group: Group, call: Call, work: Work, is_async: bool) -> Work:
+    def _submit_on_device(
+        self, group: Group, call: Call, work: GroupWork, is_async: bool
+    ) -> GroupWork:
         """Enqueue a call on accelerator tensors, after the work of the current stream.
 
         The caller enqueues NCCL calls itself. Other transports block a thread until they complete.
@@ -215,7 +217,9 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             self._side_streams[tensor.device] = devices.stream_module(tensor).Stream(tensor.device)
         order = StreamOrder(tensor, self._side_streams[tensor.device] if is_async else None)
         if group.route is None and devices.is_read_by_cupy(tensor) and group.size > 1:
-            self._run_on_stream(Work(self._queue, None), order, lambda: uses_nccl(tensor, group))
+            self._run_on_stream(
+                GroupWork(self._queue, None), order, lambda: uses_nccl(tensor, group)
+            )
         route = group.route
         if route is not None and route.by_nccl is not None:
             self._run_on_stream(work, order, partial(operation, group))
@@ -233,7 +237,9 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             work.wait()
         return work
 
-    def _run_on_stream(self, work: Work, order: StreamOrder, enqueue: Callable[[], Any]) -> None:
+    def _run_on_stream(
+        self, work: GroupWork, order: StreamOrder, enqueue: Callable[[], Any]
+    ) -> None:
         """Call `enqueue` on the stream of `order`, after the group's pending operations."""
 
         def run() -> None:
@@ -249,7 +255,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
             return  # NCCL calls are not compared
         compare = partial(operations.compare_calls, group, "invalid call", error.what)
         is_async = getattr(options, "asyncOp", True)
-        self._queue.submit(Work(self._queue, None), compare, is_async=is_async)
+        self._queue.submit(GroupWork(self._queue, None), compare, is_async=is_async)
 
     @_collective(_c10d.AllreduceOptions)
     def allreduce(self, tensors: Any, opts: Any) -> Call:
@@ -395,15 +401,15 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         return run, [], []
 
     @untraced
-    def send(self, tensors: Tensors, dstRank: int, tag: int) -> Work:
+    def send(self, tensors: Tensors, dstRank: int, tag: int) -> GroupWork:
         return self._port_for("send", tensors, dstRank).send(tensors[0], dstRank, tag)
 
     @untraced
-    def recv(self, tensors: Tensors, srcRank: int, tag: int) -> Work:
+    def recv(self, tensors: Tensors, srcRank: int, tag: int) -> GroupWork:
         return self._port_for("recv", tensors, srcRank).receive(tensors[0], srcRank, tag)
 
     @untraced
-    def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
+    def recv_anysource(self, tensors: Tensors, tag: int) -> GroupWork:
         return self._port_for("recv", tensors, 0).receive(tensors[0], None, tag)
 
     def _port_for(self, what: str, tensors: Tensors, peer: int) -> Port:

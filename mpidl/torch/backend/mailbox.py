@@ -21,7 +21,7 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm import mpi, transport
 from mpidl.comm.protected import clone, is_protected
 from mpidl.torch.backend.tensors import ProcessGroupError, TensorBuffer
-from mpidl.torch.backend.work import Work
+from mpidl.torch.backend.work import GroupWork
 
 HEADER_TAG, PAYLOAD_TAGS = 0, 32_000  # payloads cycle through the tags from 1
 HEADER = np.dtype("u8, i8, i8, i8, S32")  # the fields of `_Header` after `source`
@@ -50,7 +50,7 @@ class _Transfer:
         error: The error to raise when the requests have completed.
     """
 
-    work: Work
+    work: GroupWork
     buffer: TensorBuffer
     peer: int | None
     tag: int
@@ -97,10 +97,10 @@ class Mailbox:
         digest = blake2b(f"{label} {self._groups[label]}".encode(), digest_size=8).digest()
         return Port(self, int.from_bytes(digest), members)
 
-    def send(self, port: Port, tensor: Any, peer: int, tag: int) -> Work:
+    def send(self, port: Port, tensor: Any, peer: int, tag: int) -> GroupWork:
         """Start sending a tensor to a rank of the world."""
         buffer, dtype = TensorBuffer(tensor, host=True), str(tensor.dtype).encode()
-        transfer = _Transfer(Work(port, [tensor]), buffer, peer, tag, dtype, False)
+        transfer = _Transfer(GroupWork(port, [tensor]), buffer, peer, tag, dtype, False)
         with self._lock:
             self._sent[peer] += 1
             payload_tag = 1 + self._sent[peer] % PAYLOAD_TAGS
@@ -111,10 +111,10 @@ class Mailbox:
             self._post(transfer, self._comm.Isend, buffer.array, peer, payload_tag)
         return self._started(transfer)
 
-    def receive(self, port: Port, tensor: Any, peer: int | None, tag: int) -> Work:
+    def receive(self, port: Port, tensor: Any, peer: int | None, tag: int) -> GroupWork:
         """Start receiving a tensor from a rank of the world, or from any rank if `peer` is None."""
         buffer, dtype = TensorBuffer(tensor, load=False, host=True), str(tensor.dtype).encode()
-        transfer = _Transfer(Work(port, [tensor]), buffer, peer, tag, dtype, True)
+        transfer = _Transfer(GroupWork(port, [tensor]), buffer, peer, tag, dtype, True)
         with self._lock:
             header = next((header for header in self._headers if _matches(transfer, header)), None)
             if header is None:
@@ -124,7 +124,7 @@ class Mailbox:
                 self._accept(transfer, header)
         return self._started(transfer)
 
-    def _started(self, transfer: _Transfer) -> Work:
+    def _started(self, transfer: _Transfer) -> GroupWork:
         self._poll()
         if self._threads and not transfer.work.finished:
             with self._lock:
@@ -195,7 +195,7 @@ class Mailbox:
                 time.sleep(BACKGROUND_NAP)
                 self._poll()
 
-    def wait(self, work: Work, limit: float | None) -> None:
+    def wait(self, work: GroupWork, limit: float | None) -> None:
         """Poll until `work` has finished. A receive that is unmatched after `limit` s fails."""
         start, polls = time.monotonic(), 0
         while not work.finished:
@@ -207,7 +207,7 @@ class Mailbox:
             if polls > SPINS:
                 time.sleep(NAP)
 
-    def _expire(self, work: Work, limit: float) -> None:
+    def _expire(self, work: GroupWork, limit: float) -> None:
         with self._lock:
             transfers = [entry for entry in self._unmatched + self._posted if entry.work is work]
             is_cancelled = bool(transfers) and transfers[0] in self._unmatched
@@ -249,15 +249,15 @@ class Port:
     members: Sequence[int]
     timeout: float | None = None
 
-    def send(self, tensor: Any, peer: int, tag: int) -> Work:
+    def send(self, tensor: Any, peer: int, tag: int) -> GroupWork:
         """Start sending a tensor."""
         return self.mailbox.send(self, tensor, self.members[peer], tag)
 
-    def receive(self, tensor: Any, peer: int | None, tag: int) -> Work:
+    def receive(self, tensor: Any, peer: int | None, tag: int) -> GroupWork:
         """Start receiving a tensor from `peer`, or from any rank if `peer` is None."""
         return self.mailbox.receive(self, tensor, None if peer is None else self.members[peer], tag)
 
-    def wait(self, work: Work, timeout: float | None) -> None:
+    def wait(self, work: GroupWork, timeout: float | None) -> None:
         """Wait for a send or receive, and raise ProcessGroupError if it times out."""
         self.mailbox.wait(work, timeout or self.timeout)
 

@@ -29,7 +29,7 @@ def seconds(timeout: timedelta | None) -> float | None:
     return timeout.total_seconds() if timeout and timeout > timedelta(0) else None
 
 
-class Work(c10d.Work):  # type: ignore[misc]
+class GroupWork(c10d.Work):  # type: ignore[misc]
     """An operation in progress.
 
     Args:
@@ -119,7 +119,7 @@ class Work(c10d.Work):  # type: ignore[misc]
     synchronize = block_current_stream = wait
 
 
-class StreamWork(Work):
+class StreamWork(GroupWork):
     """An operation that is enqueued on a stream. Waiting blocks a stream, not the host."""
 
     finished = True
@@ -169,7 +169,7 @@ class _Failure:
 class _OrderedFuture(torch.futures.Future):  # type: ignore[misc]
     """A future whose callbacks run in the order of the group's operations."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: GroupWork) -> None:
         super().__init__()
         self._work = work
 
@@ -181,7 +181,7 @@ class _OrderedFuture(torch.futures.Future):  # type: ignore[misc]
         queue = self._work.owner
         if not isinstance(queue, WorkQueue) or (self.done() and queue.is_idle()):
             return super().then(callback)
-        chained = Work(queue, None)
+        chained = GroupWork(queue, None)
 
         def run() -> None:
             queue.wait(self._work, None)  # pending only if another callback has attached this one
@@ -216,7 +216,7 @@ class WorkQueue:
 
     def __init__(self, *, threads: bool) -> None:
         self._threads = threads
-        self._pending: deque[tuple[Work, Callable[[], None]]] = deque()
+        self._pending: deque[tuple[GroupWork, Callable[[], None]]] = deque()
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._runner: int | None = None  # id of the thread that runs an operation
@@ -230,7 +230,7 @@ class WorkQueue:
         with self._lock:
             return self._runner is None and not self._pending
 
-    def submit(self, work: Work, operation: Callable[[], None], *, is_async: bool) -> None:
+    def submit(self, work: GroupWork, operation: Callable[[], None], *, is_async: bool) -> None:
         """Enqueue an operation that completes `work`, and wait for it unless `is_async` is set."""
         if self._runner == threading.get_ident():  # called from a callback
             _execute(work, operation)
@@ -248,7 +248,7 @@ class WorkQueue:
                     self._thread.start()
         self._wanted.set()
 
-    def wait(self, work: Work, timeout: float | None) -> None:
+    def wait(self, work: GroupWork, timeout: float | None) -> None:
         """Wait until `work` has finished, or until `timeout` seconds have passed."""
         if self._runner == threading.get_ident():  # a callback waits for a later operation
             while not work.finished and self._pending:
@@ -294,14 +294,14 @@ class WorkQueue:
 
     def close(self) -> None:
         """Complete the pending operations and end the thread."""
-        self.submit(Work(self, None), lambda: None, is_async=False)
+        self.submit(GroupWork(self, None), lambda: None, is_async=False)
         self._closed = True
         self._wanted.set()
         if self._thread is not None and self._runner != threading.get_ident():
             self._thread.join()
 
 
-def _execute(work: Work, operation: Callable[[], None]) -> None:
+def _execute(work: GroupWork, operation: Callable[[], None]) -> None:
     try:
         operation()
     except BaseException as error:

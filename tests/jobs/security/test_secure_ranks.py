@@ -16,7 +16,7 @@ import h5py
 import pytest
 
 from tests.hosts import Hosts
-from tests.jobs.helpers import Job, finish, has_line, start
+from tests.jobs.helpers import Job, finish, has_line, require, start
 from tests.unit.security.site import Site, make_site
 
 pytest.importorskip("cryptography")
@@ -275,3 +275,35 @@ print("fine")
 """
     done = hosts.run(8, "python", "-c", code, MPIDL_CHANNEL="nodes", **keys)
     assert done.status == 0 and done.out.count("fine") == 8, done.err
+
+
+TORCH_BACKEND = """
+import pytest, torch
+import torch.distributed as c10d
+import mpidl.torch
+from mpidl.errors import ConfigError
+from tests.ranks.c10d import test_operations as operations, test_ordering as ordering
+mpidl.torch.init_process_group()
+world = c10d.group.WORLD
+assert world.connected().protected and world.connected().fast is None
+operations.test_mismatches_raise_on_all_ranks(world)
+operations.test_uneven_lists(world)
+operations.test_float16_overflows_to_infinity(world)
+ordering.test_callbacks_issue_collectives_in_program_order(world)
+ordering.test_a_posted_receive_progresses_during_a_collective(world)
+ordering.test_tags_and_any_source(world)
+block, whole = torch.empty(3), torch.arange(6.0)
+c10d.reduce_scatter(block, list(whole.split(3)), c10d.ReduceOp.AVG)
+c10d.all_gather(list(whole.zero_().split(3)), block)
+assert whole.tolist() == list(range(6))
+with pytest.raises(ConfigError, match="encrypted"):
+    c10d.new_group(backend="gloo")
+"""
+
+
+@pytest.mark.full
+def test_torch_distributed_over_encrypted_messages(keys: dict[str, str]) -> None:
+    """Without shared memory, the backend also takes the paths that it takes between nodes."""
+    require("torch")
+    ended = script(2, TORCH_BACKEND, MPIDL_CHANNEL="all", **keys)
+    assert ended.status == 0, ended.err
