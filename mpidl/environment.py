@@ -15,6 +15,7 @@ RANK_VARIABLES = (
     "OMPI_COMM_WORLD_RANK",
     "PMI_RANK",
     "PMIX_RANK",
+    "PALS_RANKID",
     "SLURM_PROCID",
     "FLUX_TASK_RANK",
     "JSM_NAMESPACE_RANK",
@@ -26,7 +27,7 @@ _JOB_PREFIXES = (
     *("OMPI_COMM", "OMPI_UNIVERSE", "OMPI_WORLD", "OMPI_NUM", "OMPI_ARGV", "OMPI_FIRST_RANKS"),
     *("OMPI_APP_CTX", "OMPI_FILE_LOCATION", "OMPI_MCA_num_procs", "OMPI_MCA_initial_wdir"),
     *("OMPI_MCA_ess", "OMPI_MCA_orte_", "PRTE_LAUNCHED", "PMIX_", "PMI_"),
-    *("MPI_LOCAL", "HYDI_", "HYDRA_BSTRAP"),
+    *("MPI_LOCAL", "HYDI_", "HYDRA_BSTRAP", "PALS_"),
 )
 
 

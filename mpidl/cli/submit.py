@@ -143,5 +143,6 @@ def describe(plan: PlannedJob) -> str:
         f"{request.nodes} node(s) with {request.ranks} rank(s) of "
         f"{request.cores or 'the default number of'} core(s) and {request.gpus} GPU(s)"
         f"{spares if request.spares else ''}, "
+        f"{f'started by {plan.launcher}, ' if plan.launcher else ''}"
         f"{clock(request.seconds)}; saves {request.notice} s before that"
     )

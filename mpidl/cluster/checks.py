@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.backend.select import backend_name
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
@@ -139,21 +140,33 @@ def check_space(config: Config, checkpoint: int, runs: int) -> None:
         )
 
 
-def check_fault(configs: Sequence[Config], launcher: str) -> None:
-    """Check that the tasks have the same `[fault]` settings and that `launcher` supports them."""
-    fault = configs[0].fault
-    if any(config.fault != fault for config in configs):
+def check_fault(configs: Sequence[Config]) -> None:
+    """Check that the tasks of a job array have the same `[fault]` settings."""
+    if any(config.fault != configs[0].fault for config in configs):
         remedy = "give all tasks the same section [fault], or submit them one by one"
         what = "all tasks of a job array must have the same [fault] settings"
         raise ConfigError(what, setting="fault", remedy=remedy)
-    if fault.mode != "off" and "--with-ft" not in launcher:
+
+
+def check_gpus(request: JobRequest, configs: Sequence[Config]) -> bool:
+    """Return whether a job has GPUs on which `mpidl train` can compute.
+
+    Raises:
+        ConfigError: A task requires a GPU, and the job has no NVIDIA GPU.
+    """
+    vendor = request.gpu_vendor
+    # Options of the site, such as --gres, may request GPUs too.
+    lacks_gpus = vendor or (request.cores and not request.gpus and not request.options)
+    if lacks_gpus and any(backend_name(config.backend.name) == "cupy" for config in configs):
         raise ConfigError(
-            f"jobs start with {launcher.split()[0]!r}, which does not report rank failures",
-            where=f'fault.mode = "{fault.mode}"',
-            remedy="set cluster.launcher in cluster.toml to 'mpirun --with-ft ulfm ...' "
-            '(Open MPI 5), or fault.mode = "off"',
-            setting="fault.mode",
+            f"the cupy backend needs NVIDIA GPUs, but the job has {vendor or 'no'} GPUs",
+            setting="backend.name",
+            remedy="request NVIDIA GPUs (--partition, --gpus-per-node), or set backend.name = "
+            '"numpy"',
         )
+    if vendor and request.gpus:
+        logger.info(f"mpidl train has no backend for {vendor} GPUs: this job computes on the CPUs")
+    return request.gpus > 0 and not vendor
 
 
 def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
@@ -169,9 +182,12 @@ def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
     spare = (
         f", {request.all_nodes - request.nodes} of them for spare ranks" if request.spares else ""
     )
+    reserved = f" without the {partition.reserved} reserved for the system" * bool(
+        partition.reserved
+    )
     rows = (
         ("--nodes", request.all_nodes, partition.nodes, f"nodes{spare}"),
-        ("--ranks-per-node", cores, partition.cores, "cores a node"),
+        ("--ranks-per-node", cores, partition.cores, f"cores a node{reserved}"),
         ("--gpus-per-node", request.gpus, partition.gpus, "GPUs a node"),
         ("--time", request.seconds, partition.seconds, "time"),
     )
@@ -182,9 +198,10 @@ def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
         known = limit or (option == "--gpus-per-node" and partition.cores)
         if wanted > limit and known:
             shown = [clock(value) if what == "time" else str(value) for value in (wanted, limit)]
+            lower = "--ranks-per-node or --cores-per-rank" if option == rows[1][0] else option
             raise ConfigError(
                 f"the job asks for {shown[0]} ({what}), but {where} has {shown[1]}",
                 option=option,
-                remedy="ask for less, or choose another --partition "
+                remedy=f"lower {lower}, or choose another --partition "
                 "('mpidl doctor --cluster' lists them)",
             )

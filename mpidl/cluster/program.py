@@ -10,9 +10,10 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
+from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers import find_scheduler
-from mpidl.cluster.script import check_mpirun, set_arguments
+from mpidl.cluster.script import set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
 from mpidl.cluster.submit import PlannedJob, new_submission, plan_request, write_job
 from mpidl.errors import ConfigError, os_remedy
@@ -57,13 +58,12 @@ def plan_program(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     check_program(wish.config)
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, JobWorkload())
-    launcher = profile.cluster.launcher or scheduler.launch(request)
-    check_mpirun(launcher, profile.cluster.setup)
+    launcher = check_job_launcher(scheduler, profile.cluster)
     submission = new_submission(wish, scheduler, ())
     arguments = set_arguments(
         [wish.config, *wish.arguments], [words_of(task) for task in wish.sweep]
     )
-    return write_job(scheduler, request, submission, arguments, profile.cluster)
+    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher)
 
 
 def _check_options(wish: JobOptions) -> None:

@@ -1,90 +1,21 @@
-"""Generates batch scripts, and checks the mpirun that they will use.
+"""Generates batch scripts.
 
 scripts/document.py also generates scripts/slurm/train.sbatch with this module.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from importlib.resources import files
-from pathlib import Path
 
+from mpidl.cluster.launching import (
+    is_custom_launcher,
+    prepare_setup,
+    read_template,
+    write_choice,
+)
 from mpidl.cluster.schedulers import JobRequest, Scheduler
-from mpidl.cluster.schedulers.base import answer
-from mpidl.comm import mpi, vendor
-from mpidl.errors import ConfigError, PlatformError
-from mpidl.log import logger
-
-MARK = "mpidl asks for mpirun"  # lines of the setup may print too
-LOAD = "add a line that loads an MPI to cluster.setup in cluster.toml, as 'module load openmpi'"
-
-
-def check_mpirun(launcher: str, setup: Sequence[str]) -> None:
-    """Check that the job's mpirun exists, matches mpi4py's MPI and supports the job's options.
-
-    Args:
-        launcher: Command that starts the job's ranks.
-        setup: Shell lines that run before it, to load modules and activate Python.
-
-    Raises:
-        ConfigError: The job would fail at start-up.
-    """
-    program = launcher.split()[0]
-    if not re.search(r"mpirun|mpiexec", program):
-        return  # srun, flux and others belong to the batch system
-    lines = [*setup, f"echo '{MARK}'", 'echo "$(command -v python)"', f"{program} --version"]
-    try:
-        done = answer(["bash", "-c", "\n".join(lines)])
-    except PlatformError as error:
-        logger.info(f"the mpirun of the job is not checked: {error.what}")
-        return
-    python, _, text = done.stdout.rpartition(f"{MARK}\n")[2].partition("\n")
-    if done.returncode == 127:  # of Bash: there is no such command
-        what = f"jobs would not find {program!r}: this node has none after cluster.setup has run"
-        remedy = f"{LOAD}; if only compute nodes have the program, load it there as well"
-        raise ConfigError(what, setting="cluster.setup", remedy=remedy)
-    version = vendor.read_launcher(text)
-    _check_survival(launcher, version, text)
-    if version is not None and Path(python).parent == Path(sys.executable).parent:
-        _check_library(version)
-    if version is not None and version.crashes:
-        raise ConfigError(
-            f"ranks are known to crash with {version}",
-            setting="cluster.setup",
-            remedy=f"load a newer MPI (tested: {vendor.list_tested()})",
-        )
-    if advice := vendor.advise(version):
-        logger.info(f"{version or f'the MPI of {program!r}'} is {advice}")
-
-
-def _check_survival(launcher: str, version: vendor.MpiVersion | None, text: str) -> None:
-    """Reject `--with-ft` if mpirun does not support it."""
-    if "--with-ft" not in launcher or (version is not None and version.survives):
-        return
-    shown = version or text.strip().partition("\n")[0] or "unknown"
-    raise ConfigError(
-        f"fault tolerance requires Open MPI 5, but the job's mpirun is {shown}",
-        setting="fault.mode",
-        remedy='load Open MPI 5 in cluster.setup, or set fault.mode = "off": the job then starts '
-        "again from its last checkpoint",
-    )
-
-
-def _check_library(version: vendor.MpiVersion) -> None:
-    """Raise ConfigError if mpirun cannot connect ranks that use mpi4py's MPI library."""
-    library = vendor.MpiVersion(*mpi.load().get_vendor())
-    if not version.starts(library):
-        raise ConfigError(
-            f"the job's mpirun belongs to {version}, but mpi4py uses {library}: each rank would be "
-            "a job of its own",
-            setting="cluster.setup",
-            remedy=f"load one MPI only; 'mpidl doctor' shows both (tested: {vendor.list_tested()})",
-        )
-
 
 CHAINED = 'echo "time limit: saved; the next job of the chain continues"\nexit 0'
 RESTARTED = """\
@@ -120,7 +51,7 @@ class Script:
         setup: Shell lines that make mpidl and MPI available.
         arguments: Shell lines that set "$@" to the arguments of `mpidl train` or of a Python
             script.
-        launcher: Command that starts the ranks; empty for the scheduler's default.
+        launcher: The setting `cluster.launcher`.
         body: Template that launches the ranks: "train.sh", or "program.sh" for a Python script.
     """
 
@@ -139,15 +70,14 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
         notice=request.notice,
         seconds=max(1, request.seconds - request.notice),
     )
-    templates = files("mpidl.cluster")
-    body = templates.joinpath(script.body).read_text()
-    common = templates.joinpath("common.sh").read_text()
-    text = body.replace("@COMMON@\n", common)
+    launcher, command = render_launcher(scheduler, request, script.launcher)
+    common = f"{launcher}\n\n{read_template('common.sh')}"
+    text = read_template(script.body).replace("@COMMON@\n", common)
     # Flux signals only ranks that it has started itself
     uses_scheduler = not script.launcher or scheduler.COMMAND in script.launcher.split()
     pieces = {
         "@SIGNAL@": scheduler.SIGNAL if uses_scheduler else Scheduler.SIGNAL,
-        "@LAUNCH@": script.launcher or scheduler.launch(request),
+        "@LAUNCH@": command,
         "@PATH@": shlex.quote(script.path),
         "@OVER@\n": "" if request.resubmits else OVER,
         "@LOST@\n": LOST if request.all_nodes > 1 else "",
@@ -160,12 +90,27 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     return render_head(scheduler, request, script) + text
 
 
+def render_launcher(scheduler: Scheduler, request: JobRequest, launcher: str) -> tuple[str, str]:
+    """Return the shell lines that choose a job's launcher, and the command that starts its ranks.
+
+    Args:
+        launcher: The setting `cluster.launcher`.
+    """
+    options = " --with-ft ulfm" if request.survives else ""
+    lines = (
+        read_template("launcher.sh"),
+        f'nodes={scheduler.NODES or request.all_nodes} hostfile="{scheduler.HOSTFILE}"',
+        write_choice(scheduler, launcher),
+        f"set_launch {scheduler.placement(request)}{options}",
+    )
+    return "\n".join(lines), launcher if is_custom_launcher(launcher) else '"${launch[@]}"'
+
+
 def render_head(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     """Return the part of a job script that precedes launching the ranks."""
-    prepare = scheduler.prepare(script.launcher)
     blocks = (
         ["#!/bin/bash", *(f"# {line}" for line in script.intro), *scheduler.directives(request)],
-        [*([prepare] if prepare else []), *script.setup],
+        [*filter(None, [scheduler.PREPARE]), *prepare_setup(script.setup)],
         [f"task={scheduler.TASK}", *script.arguments],
     )
     return "\n\n".join("\n".join(block) for block in blocks if block) + "\n"
@@ -203,7 +148,7 @@ def sample_script(scheduler: Scheduler) -> str:
         "is made from the same text: mpidl/cluster/train.sh.",
     )
     setup = (
-        "# On a cluster with modules:  module load openmpi hdf5-parallel python",
+        "# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).",
         'source "${MPIDL_VENV:-.venv}/bin/activate"',
     )
     arguments = ("[ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml",)

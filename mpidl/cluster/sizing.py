@@ -140,22 +140,26 @@ def has_cupy() -> bool:
     return "cupy" in sys.modules or find_spec("cupy") is not None
 
 
-def wanted_gpus(wish: JobOptions, work: JobWorkload) -> int | None:
+def wanted_gpus(wish: JobOptions, limits: Partition, work: JobWorkload) -> int | None:
     """Return the number of GPUs per node to request, or None for all."""
     if wish.gpus is not None:
         return wish.gpus
-    unused = work.backend == "numpy" or (work.backend == "auto" and not has_cupy())
+    is_usable = not limits.gpu_vendor and has_cupy()
+    unused = work.backend == "numpy" or (work.backend == "auto" and not is_usable)
     return 0 if unused else None
 
 
 def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Partition:
     """Return a partition's limits for the node type that best suits a job."""
-    gpus = wanted_gpus(wish, work)
+    gpus = wanted_gpus(wish, limits, work)
     if limits.gpus and gpus == 0 and wish.gpus is None and work.backend == "auto":
-        logger.info(
-            "the job asks for no GPUs, since CuPy is not installed here: install it "
-            f"({pip_install('cuda12')}), or give --gpus-per-node if jobs have it"
+        reason = (
+            f"mpidl train has no backend for {limits.gpu_vendor} GPUs"
+            if limits.gpu_vendor
+            else f"CuPy is not installed here: for NVIDIA GPUs, {pip_install('cuda12')}, or give "
+            "--gpus-per-node if jobs have it; there is no backend for AMD or Intel GPUs"
         )
+        logger.info(f"the job asks for no GPUs, since {reason}")
     if not limits.cores and not wish.cores:
         logger.info(
             "it is not known how many cores and GPUs a node has: give --ranks-per-node, "
@@ -169,7 +173,7 @@ def size_job(
     wish: JobOptions, profile: ClusterProfile, name: str, limits: Partition, work: JobWorkload
 ) -> JobRequest:
     """Return the resource request for a job on partition `name` (empty for the default)."""
-    wanted = wanted_gpus(wish, work)
+    wanted = wanted_gpus(wish, limits, work)
     gpus = limits.gpus if wanted is None else wanted
     most = max(1, work.batch // SAMPLES_A_RANK // wish.nodes) if work.batch else limits.cores or 1
     physical = limits.cores // limits.threads
@@ -189,6 +193,7 @@ def size_job(
         resubmits=wish.chain == 1,
         survives=work.survives,
         spares=work.spares,
+        gpu_vendor=limits.gpu_vendor,
     )
 
 

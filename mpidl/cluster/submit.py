@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mpidl.backend.select import backend_name
-from mpidl.cluster.checks import check_fault, check_limits, check_run, check_space
+from mpidl.cluster.checks import check_fault, check_gpus, check_limits, check_run, check_space
+from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterConfig, ClusterProfile
 from mpidl.cluster.records import (
     Submission,
@@ -21,7 +22,7 @@ from mpidl.cluster.records import (
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import ask
-from mpidl.cluster.script import Script, check_mpirun, render, set_arguments
+from mpidl.cluster.script import Script, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
 from mpidl.config.load import check_inputs
@@ -46,12 +47,14 @@ class PlannedJob:
 
     Attributes:
         text: Script of the job.
+        launcher: Name of the program that starts the ranks; empty if unknown.
     """
 
     scheduler: Scheduler
     request: JobRequest
     submission: Submission
     text: str
+    launcher: str = ""
 
 
 def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
@@ -66,10 +69,9 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     scheduler = find_scheduler(profile.cluster.scheduler)
     configs = _read_configs(wish)
     request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]))
-    launcher = profile.cluster.launcher or scheduler.launch(request)
-    check_fault(configs, launcher)
-    check_mpirun(launcher, profile.cluster.setup)
-    on_gpus = request.gpus > 0
+    check_fault(configs)
+    launcher = check_job_launcher(scheduler, profile.cluster, survives=request.survives)
+    on_gpus = check_gpus(request, configs)
     largest = max(
         check_run(config, request.training, on_gpus=on_gpus, reads_data=wish.reads_data)
         for config in configs
@@ -89,7 +91,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
         arguments = [*REQUIRE_GPUS, *arguments]
     outputs = tuple(config.train.output for config in configs)
     submission = new_submission(wish, scheduler, outputs)
-    return write_job(scheduler, request, submission, arguments, profile.cluster)
+    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher)
 
 
 def plan_request(
@@ -132,6 +134,7 @@ def write_job(
     submission: Submission,
     arguments: Sequence[str],
     cluster: ClusterConfig,
+    launcher: str,
 ) -> PlannedJob:
     """Render the job script. `arguments` are the shell lines of `Script.arguments`."""
     script = Script(
@@ -142,7 +145,7 @@ def write_job(
         cluster.launcher,
         "program.sh" if submission.is_program else "train.sh",
     )
-    return PlannedJob(scheduler, request, submission, render(scheduler, request, script))
+    return PlannedJob(scheduler, request, submission, render(scheduler, request, script), launcher)
 
 
 def _set(texts: Sequence[str]) -> list[str]:

@@ -19,6 +19,8 @@ SIZE_VARIABLES = (
     "FLUX_JOB_SIZE",
     "JSM_NAMESPACE_SIZE",
 )
+# With PMIx, PALS exports only the number of ranks on the node, which is a lower bound.
+COUNT_VARIABLES = (*SIZE_VARIABLES, "PALS_LOCAL_SIZE")
 # Launchers of batch systems, which may not support the MPI library's PMI protocol
 STARTERS = {
     "SLURM_STEP_NUM_TASKS": "srun",
@@ -28,9 +30,15 @@ STARTERS = {
 LOCAL_SIZE_VARIABLES = (
     "OMPI_COMM_WORLD_LOCAL_SIZE",
     "MPI_LOCALNRANKS",
+    "PALS_LOCAL_SIZE",
     "SLURM_STEP_TASKS_PER_NODE",
 )
-LOCAL_RANK_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
+LOCAL_RANK_VARIABLES = (
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "MPI_LOCALRANKID",
+    "PALS_LOCAL_RANKID",
+    "SLURM_LOCALID",
+)
 # Ignored in the shell of `srun -n 4 --pty bash`, as they describe srun's four tasks, not this job
 STEP_VARIABLES = frozenset(
     {"SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_PROCID", "SLURM_LOCALID"}
@@ -107,7 +115,7 @@ def check(size: int, library: str) -> None:
     Raises:
         PlatformError: The launcher started more than one process, and MPI sees one.
     """
-    if size == 1 and read_count(SIZE_VARIABLES, 1) > 1:
+    if size == 1 and read_count(COUNT_VARIABLES, 1) > 1:
         raise singletons_error(library)
 
 
@@ -127,7 +135,7 @@ def can_connect(library: str) -> bool:
 def singletons_error(library: str) -> PlatformError:
     """Return the error for processes that MPI failed to connect into one job."""
     name = library.splitlines()[0].strip("\0 ,")
-    count = read_count(SIZE_VARIABLES, 1)
+    count = read_count(COUNT_VARIABLES, 1)
     batch = (
         []
         if "OMPI_COMM_WORLD_SIZE" in os.environ
@@ -154,7 +162,8 @@ def _remedy(starter: str, library: str, count: int) -> str:
 
 def _srun_remedy(library: str, count: int) -> str:
     offered = srun_types()
-    usable = ("pmix",) if "Open MPI" in library else ("pmi2", "cray_shasta", "pmix")
+    usable = ["pmix"] if "Open MPI" in library else ["pmi2", "cray_shasta", "pmix"]
+    usable = ["cray_shasta", *usable] if "CRAY" in library else usable
     kind = next((kind for kind in usable if kind in offered), None)
     direct = f"srun --mpi={kind} -n {count} mpidl ..., or " if kind else ""
     return (
@@ -179,10 +188,14 @@ def srun_types() -> list[str]:
         )
     except (OSError, subprocess.TimeoutExpired):
         return []
+    return parse_srun_types(done.stdout + done.stderr)
+
+
+def parse_srun_types(output: str) -> list[str]:
+    """Return the plugins in the output of `srun --mpi=list`."""
     # "MPI plugin types are..." and one type a line, or "srun: pmix" of older versions; a last line
     # lists versions of pmix
-    listed = (done.stdout + done.stderr).splitlines()
-    lines = [line.strip().removeprefix("srun: ") for line in listed]
+    lines = [line.strip().removeprefix("srun: ") for line in output.splitlines()]
     return [line for line in lines if re.fullmatch(r"\w+", line)]
 
 

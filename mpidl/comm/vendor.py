@@ -16,11 +16,12 @@ TESTED = {
 CRASHING = {"Intel MPI": ((2021, 6),)}
 STANDARD = 3, 0  # the oldest version of the MPI standard that has what mpidl calls
 SURVIVES = 5  # the first Open MPI whose mpirun has --with-ft
-# What `mpirun --version` prints; Hydra is also the launcher of MVAPICH and of Cray's MPICH
+# What `mpirun --version` prints; Hydra is also the launcher of MVAPICH
 _LAUNCHERS = {
-    "Open MPI": r"\(Open MPI\) (\d+(?:\.\d+)*)",
+    "Open MPI": r"\((?:Open MPI|OpenRTE)\) (\d+(?:\.\d+)*)",
     "Intel MPI": r"Intel\(R\) MPI Library.*?Version (\d+(?:\.\d+)*)",
     "MPICH": r"HYDRA build details:\s*Version:\s*(\d+(?:\.\d+)*)",
+    "HPE PALS": r"mpiexec version (\d+(?:\.\d+)*)",
 }
 
 
@@ -61,6 +62,19 @@ class MpiVersion:
         Open MPI uses the PMIx protocol; MPICH and its derivatives use PMI.
         """
         return (self.name == "Open MPI") == (library.name == "Open MPI")
+
+
+def identify_library(name: str, version: Sequence[int], text: str) -> MpiVersion:
+    """Return an MPI library. mpi4py reports Cray MPICH as the MPICH that it derives from.
+
+    Args:
+        name: Vendor name from `mpi4py.MPI.get_vendor`.
+        version: Version numbers from the same function.
+        text: Result of `MPI_Get_library_version`.
+    """
+    if match := re.search(r"CRAY MPICH version (\d+)\.(\d+)\.(\d+)", text):
+        return MpiVersion("Cray MPICH", tuple(map(int, match.groups())))
+    return MpiVersion(name, tuple(version))
 
 
 def read_launcher(text: str) -> MpiVersion | None:

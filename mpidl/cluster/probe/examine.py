@@ -14,28 +14,27 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl.cluster.jobs import read_reason
+from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system
 from mpidl.cluster.probe.facts import Report, look_at_folders
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, ask, clock
-from mpidl.cluster.script import Script, render_head
-from mpidl.comm.launcher import srun_types
+from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.doctor.finding import Finding
-from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.log import logger
+from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
+from mpidl.log import logger, route_notes
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)
 SHOWN = 12  # modules
 
 
 def check_login(scheduler: Scheduler, partitions: dict[str, Partition]) -> list[Finding]:
-    """Return findings on the scheduler, partitions, launchers and modules."""
+    """Return findings on the scheduler, partitions and modules."""
     return [
         _batch_system(scheduler),
         *(_partition(name, limits) for name, limits in partitions.items()),
-        *_launchers(scheduler),
         _modules(),
     ]
 
@@ -61,7 +60,8 @@ def _partition(name: str, partition: Partition) -> Finding:
     limits = (
         (partition.nodes, f"{partition.nodes} node(s)"),
         (partition.cores, f"{partition.cores // partition.threads} cores a node{threads}"),
-        (partition.gpus, f"{partition.gpus} GPU(s) a node"),
+        (partition.reserved, f"{partition.reserved // partition.threads} more are reserved"),
+        (partition.gpus, f"{f'{partition.gpus} {partition.gpu_vendor}'.rstrip()} GPU(s) a node"),
         (partition.memory_mb, f"{partition.memory_mb / 1024:,.0f} GiB a node"),
         (partition.seconds, f"at most {clock(partition.seconds)}"),
     )
@@ -69,16 +69,15 @@ def _partition(name: str, partition: Partition) -> Finding:
     return Finding(f"partition {name}", f"{known}{' (default)' if partition.default else ''}")
 
 
-def _launchers(scheduler: Scheduler) -> list[Finding]:
-    """Report srun's MPI plugins, and warn if PMIx, which Open MPI requires, is missing."""
-    if scheduler.NAME != "slurm":
-        return []
-    kinds = srun_types()
-    if "pmix" in kinds or any(kind.startswith("pmix") for kind in kinds):
-        return [Finding("srun --mpi", ", ".join(kinds))]
-    advice = "start Open MPI with mpirun, as 'mpidl submit' does; srun can start MPICH (--mpi=pmi2)"
-    value = f"{', '.join(kinds) or 'nothing'}; no PMIx"
-    return [Finding("srun --mpi", value, "note", advice)]
+def _launcher(scheduler: Scheduler, profile: ClusterProfile) -> Finding:
+    """Report the program that starts the ranks of jobs, and whether it can."""
+    notes: list[str] = []
+    try:
+        with route_notes(notes.append):
+            program = check_job_launcher(scheduler, profile.cluster)
+    except ConfigError as error:
+        return Finding("launcher", f"{error.what} ({error.setting})", "problem", error.remedy)
+    return Finding("launcher", program or "unknown", "note" if notes else "ok", "; ".join(notes))
 
 
 def _modules() -> Finding:
@@ -128,9 +127,11 @@ def examine_cluster(
 ) -> tuple[list[Finding], ClusterProfile]:
     """Check the login node and compute nodes; return the findings and the updated profile."""
     scheduler = find_scheduler(profile.cluster.scheduler)
-    findings = check_login(scheduler, profile.partitions)
-    skipped = Finding("compute nodes", "not examined (--nodes 0)")
-    if order.nodes:
+    launcher = _launcher(scheduler, profile)
+    findings = [*check_login(scheduler, profile.partitions), launcher]
+    reason = "jobs cannot start" if order.nodes else "--nodes 0"
+    skipped = Finding("compute nodes", f"not examined ({reason})")
+    if order.nodes and launcher.state != "problem":
         try:
             report = _run_job(scheduler, profile, order)
             return [*findings, *advise_cluster(report)], add_measured(
@@ -179,12 +180,12 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
         account=order.account or profile.cluster.account,
         options=profile.cluster.options,
     )
-    launch = profile.cluster.launcher or scheduler.launch(request)
+    choice, launch = render_launcher(scheduler, request, profile.cluster.launcher)
     mark = Path(order.data) / f".{script.stem}"
     words = [str(report), order.data, *_mark(mark)]
     command = shlex.join(["python", "-m", "mpidl.cluster.probe.job", *words])
     setup = (f"exec >{shlex.quote(str(log))} 2>&1", *profile.cluster.setup)
-    intro, lines = ["mpidl doctor --cluster"], [f"{launch} {command}"]
+    intro, lines = ["mpidl doctor --cluster"], [choice, f"{launch} {command}"]
     head = Script(str(script), intro, setup, lines, profile.cluster.launcher)
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     script.write_text(render_head(scheduler, request, head))

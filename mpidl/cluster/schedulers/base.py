@@ -6,7 +6,7 @@ import re
 import subprocess
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -46,6 +46,7 @@ class JobRequest:
         resubmits: Whether the job requeues itself at the time limit.
         survives: Whether the job continues after rank and node failures.
         spares: Number of spare ranks. They get separate nodes, so they can replace a failed node.
+        gpu_vendor: Vendor of the partition's GPUs, if it is known not to be NVIDIA.
     """
 
     name: str
@@ -63,6 +64,7 @@ class JobRequest:
     resubmits: bool = True
     survives: bool = False
     spares: int = 0
+    gpu_vendor: str = ""
 
     @property
     def training(self) -> int:
@@ -92,6 +94,8 @@ class Partition(Section, frozen=True):
         default: Whether this is the default partition.
         kinds: For a heterogeneous partition, [number of nodes, cores, GPUs] of each node type.
         threads: Hardware threads per core, if the scheduler counts each thread as a core.
+        reserved: Cores per node that the site reserves for the system; `cores` excludes them.
+        gpu_vendor: Vendor of the GPUs, such as "AMD", if it is known not to be NVIDIA.
     """
 
     nodes: NotNegative = 0
@@ -102,6 +106,8 @@ class Partition(Section, frozen=True):
     default: bool = False
     kinds: tuple[tuple[NotNegative, NotNegative, NotNegative], ...] = ()
     threads: Annotated[int, Meta(ge=1)] = 1
+    reserved: NotNegative = 0
+    gpu_vendor: str = ""
 
     def with_nodes(self, nodes: Counter[tuple[int, int]]) -> Partition:
         """Return a copy with the node, core and GPU counts filled in from the partition's nodes.
@@ -119,16 +125,20 @@ class Partition(Section, frozen=True):
             kinds=tuple((nodes[kind], *kind) for kind in sorted(nodes)) if len(nodes) > 1 else (),
         )
 
+    def with_cores(self, convert: Callable[[int], int]) -> Partition:
+        """Return a copy in which `convert` is applied to the core count of each node type."""
+        kinds = tuple((number, convert(cores), gpus) for number, cores, gpus in self.kinds)
+        return replace(self, cores=convert(self.cores), kinds=kinds)
+
     def with_one_thread(self) -> Partition:
         """Return these limits for jobs that use one hardware thread per core."""
-        return replace(
-            self,
-            cores=self.cores // self.threads,
-            kinds=tuple(
-                (number, cores // self.threads, gpus) for number, cores, gpus in self.kinds
-            ),
-            threads=1,
-        )
+        limits = self.with_cores(lambda cores: cores // self.threads)
+        return replace(limits, threads=1, reserved=self.reserved // self.threads)
+
+    def with_reserved(self, reserved: int) -> Partition:
+        """Return these limits for jobs that reserve another number of cores for the system."""
+        limits = self.with_cores(lambda cores: cores and max(1, cores + self.reserved - reserved))
+        return replace(limits, reserved=reserved)
 
     def suited(self, nodes: int, cores: int, gpus: int | None) -> Partition:
         """Return these limits for the node type that best suits a job.
@@ -188,12 +198,16 @@ class Gap:
 class Scheduler(ABC):
     """Base class of batch schedulers.
 
-    `TASK`, `RESTARTED` and `SIGNAL` are Bash fragments for the job script
-    (`mpidl/cluster/train.sh`).
+    `NODES`, `HOSTFILE`, `PREPARE`, `TASK`, `RESTARTED` and `SIGNAL` are Bash fragments for the job
+    script (`mpidl/cluster/train.sh`).
     """
 
     NAME: ClassVar[str]
     COMMAND: ClassVar[str]  # submit command, also used to detect the scheduler
+    LAUNCHER: ClassVar[str] = ""  # the scheduler's own launcher, if it has one
+    NODES: ClassVar[str] = ""  # expands to the number of nodes of a job, if supported
+    HOSTFILE: ClassVar[str] = ""  # expands to the host file, for MPI libraries that need one
+    PREPARE: ClassVar[str] = ""  # runs first in a job
     TASK: ClassVar[str]  # expands to the array index, or to nothing
     RESTARTED: ClassVar[str] = ""  # tests whether the job was requeued, if supported
     SIGNAL: ClassVar[str] = "signal_ranks $job || kill -USR1 $job"  # asks all ranks to save
@@ -220,9 +234,9 @@ class Scheduler(ABC):
                 return f"{self.NAME} {version} is old: {gap.what}"
         return ""
 
-    def prepare(self, launcher: str) -> str:
-        """Return shell lines that run first in a job whose ranks are started by `launcher`."""
-        return ""
+    def placement(self, request: JobRequest) -> str:
+        """Return the number of ranks and the ranks per node, as arguments of `set_launch`."""
+        return f"{request.total} {request.ranks}"
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
         """Return a partition's limits, adjusted for the site's scheduler `options`."""
@@ -250,10 +264,6 @@ class Scheduler(ABC):
             job: Job ID; empty to get the pattern for a directive.
             task: Array index; "*" for the pattern of an array.
         """
-
-    @abstractmethod
-    def launch(self, request: JobRequest) -> str:
-        """Return the launcher command, which starts all ranks without core binding."""
 
     @abstractmethod
     def again(self, script: str) -> str:
@@ -362,15 +372,3 @@ def parse_clock(text: str) -> int:
         return int(days or 0) * DAY + hours * HOUR + minutes * MINUTE + seconds
     minutes, seconds = (*given, 0)[:2]
     return minutes * MINUTE + seconds
-
-
-def mpirun(request: JobRequest, *more: str, count: str = "") -> str:
-    """Return the mpirun command that starts a job's ranks.
-
-    Args:
-        more: Additional mpirun options.
-        count: Bash expression for the number of ranks; empty for `request.total`.
-    """
-    survives = ["--with-ft ulfm"] if request.survives else []
-    options = (*survives, *more, f"-n {count or request.total}")
-    return " ".join(("${MPIRUN:-mpirun} --bind-to none", *options))

@@ -61,6 +61,7 @@ class Flux(Scheduler):
 
     NAME = "flux"
     COMMAND = "flux"
+    LAUNCHER = "flux"
     TASK = "${MPIDL_TASK:-}"
     SIGNAL = "flux job killall --force --signal=SIGUSR1"  # of this instance: the ranks
     ARRAYS = False
@@ -90,13 +91,6 @@ class Flux(Scheduler):
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
         return f"{name}-{job or '{{id}}'}.out"
-
-    def launch(self, request: JobRequest) -> str:
-        """Launch with Flux's built-in PMI. For Open MPI, select PMIx through `cluster.launcher`."""
-        return (
-            f"flux run --nodes={request.nodes} --tasks-per-node={request.ranks} --exclusive "
-            "-o cpu-affinity=off -o gpu-affinity=off"
-        )
 
     def again(self, script: str) -> str:
         """Submit a new job to the parent Flux instance."""

@@ -17,7 +17,6 @@ from mpidl.cluster.schedulers.base import (
     Phase,
     Scheduler,
     ask,
-    mpirun,
 )
 from mpidl.errors import PlatformError
 
@@ -44,6 +43,8 @@ class Lsf(Scheduler):
 
     NAME = "lsf"
     COMMAND = "bsub"
+    HOSTFILE = "$LSB_DJOB_HOSTFILE"
+    PREPARE = "export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off"  # for the launcher of a user
     # LSF counts from 1, and says 0 where there is no array
     TASK = '$([ "${LSB_JOBINDEX:-0}" = 0 ] || echo $((LSB_JOBINDEX - 1)))'
     READS = True
@@ -55,10 +56,6 @@ class Lsf(Scheduler):
             "site's own -R in cluster.options",
         ),
     )
-
-    def prepare(self, launcher: str) -> str:
-        """Return shell lines that make Intel MPI respect the requested number of ranks per node."""
-        return "export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off"
 
     def directives(self, request: JobRequest) -> list[str]:
         slots = request.ranks * max(1, request.cores)
@@ -85,11 +82,6 @@ class Lsf(Scheduler):
         else:
             index = str(int(task) + 1) if task else ""
         return f"{name}-{job}{f'_{index}' if task else ''}.out"
-
-    def launch(self, request: JobRequest) -> str:
-        """Return a launch command that sets the ranks per node, as LSF's host file lists cores."""
-        nodes = f'--hostfile "$LSB_DJOB_HOSTFILE" $(per_node {request.ranks})'
-        return mpirun(request, nodes)
 
     def again(self, script: str) -> str:
         """Return a line that only logs: the `-Q 75` directive requeues jobs that exit with 75."""

@@ -24,7 +24,6 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
-    mpirun,
     parse_clock,
 )
 from mpidl.errors import PlatformError
@@ -50,6 +49,8 @@ class Pbs(Scheduler):
 
     NAME = "pbs"
     COMMAND = "qsub"
+    HOSTFILE = "$PBS_NODEFILE"
+    PREPARE = 'cd "$PBS_O_WORKDIR" || exit\nexport I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off'
     # qsub rejects single-task arrays, so a resubmitted task is a plain job with MPIDL_TASK set
     TASK = "${MPIDL_TASK:-${PBS_ARRAY_INDEX:-}}"
     VERSION = ("qstat", "--version")
@@ -61,14 +62,6 @@ class Pbs(Scheduler):
             "given",
         ),
     )
-
-    def prepare(self, launcher: str) -> str:
-        """Return the shell lines that run first in a job.
-
-        They change to the submission directory, and make Intel MPI respect the requested number of
-        ranks per node.
-        """
-        return 'cd "$PBS_O_WORKDIR" || exit\nexport I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off'
 
     def check(self) -> None:
         """Reject Torque and Grid Engine, which also provide qsub and qstat."""
@@ -102,13 +95,6 @@ class Pbs(Scheduler):
         """Return PBS's default log name. Each task of an array (12[].server) has a separate log."""
         number = job.partition(".")[0]
         return f"{name}.o{number.removesuffix('[]')}{f'.{task}' if '[]' in number else ''}"
-
-    def launch(self, request: JobRequest) -> str:
-        """Pass the host file explicitly, for MPI libraries built without PBS support.
-
-        Intel MPI ignores repeated host names, so the ranks per node are passed too.
-        """
-        return mpirun(request, f'--hostfile "$PBS_NODEFILE" $(per_node {request.ranks})')
 
     def again(self, script: str) -> str:
         """Return shell lines that submit a new job, since only PBS operators can requeue a job."""

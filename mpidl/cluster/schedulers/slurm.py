@@ -9,6 +9,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from mpidl.cluster.schedulers.base import (
     Gap,
     JobRequest,
@@ -19,7 +21,6 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
-    mpirun,
     parse_clock,
 )
 from mpidl.errors import PlatformError
@@ -47,12 +48,9 @@ PHASES: dict[str, Phase] = {
     "TIMEOUT": "time limit",
 }
 ONE_THREAD = re.compile(r"--hint[ =]nomultithread|--threads-per-core[ =]1\b")
-# mpirun starts a process on each node by srun, and that process starts the ranks there
-UNCONFINED = """\
-# With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
-case $(srun --version 2>/dev/null) in
-    *\\ 21.08*) unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT ;;
-esac"""
+CORE_SPEC = re.compile(r"(?:^|\s)(?:--core-spec[ =]|-S ?)(\d+)")
+# GPU types in GRES names, such as gpu:mi250:8
+VENDORS = {"AMD": r"gpu:(amd|instinct|radeon|mi\d)", "Intel": r"gpu:(intel|pvc|max_?1\d)"}
 SHORT = 600  # seconds
 
 
@@ -61,6 +59,12 @@ class Slurm(Scheduler):
 
     NAME = "slurm"
     COMMAND = "sbatch"
+    LAUNCHER = "srun"
+    NODES = "$SLURM_JOB_NUM_NODES"
+    PREPARE = (
+        "# Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.\n"
+        ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"'
+    )
     TASK = "${SLURM_ARRAY_TASK_ID:-}"
     RESTARTED = '[ "${SLURM_RESTART_COUNT:-0}" -gt 0 ]'
     VERSION = ("sinfo", "--version")
@@ -72,21 +76,14 @@ class Slurm(Scheduler):
         ),
     )
 
-    def prepare(self, launcher: str) -> str:
-        count = (
-            "# Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.\n"
-            ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"\n'
-        )
-        if "srun" in launcher.split():
-            return (
-                f"{count}# srun of SLURM 22.05 and 23.02 reads this one only.\n"
-                '[ -z "${SLURM_CPUS_PER_TASK:-}" ] || '
-                "export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK"
-            )
-        return f"{count}{UNCONFINED}"
+    def placement(self, request: JobRequest) -> str:
+        """Follow the allocation, so that options of sbatch can override those of the script."""
+        return f"{request.total} ''" if request.spares else "\"$SLURM_NTASKS\" ''"
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
-        """Adjust the limits for sites that give jobs one hardware thread per core."""
+        """Adjust the limits for options that reserve cores or give one hardware thread per core."""
+        if match := CORE_SPEC.search(" ".join(options)):
+            limits = limits.with_reserved(int(match[1]) * limits.threads)
         hints = [os.environ.get(name) for name in ("SBATCH_HINT", "SLURM_HINT")]
         if "nomultithread" in hints or ONE_THREAD.search(" ".join(options)):
             return limits.with_one_thread()
@@ -125,9 +122,6 @@ class Slurm(Scheduler):
         if not job:
             job, task = ("%A", "%a") if task else ("%j", "")
         return f"{name}-{job}{f'_{task}' if task else ''}.out"
-
-    def launch(self, request: JobRequest) -> str:
-        return mpirun(request, count="" if request.spares else '"$SLURM_NTASKS"')
 
     def again(self, script: str) -> str:
         """Return shell lines that requeue this job.
@@ -174,20 +168,57 @@ class Slurm(Scheduler):
         """Query sinfo with --exact, which prints one line per partition and node type."""
         partitions: dict[str, Partition] = {}
         kinds: defaultdict[str, Counter[tuple[int, int]]] = defaultdict(Counter)
+        vendors: defaultdict[str, set[str]] = defaultdict(set)
+        reservations = read_reserved_cores()
         for line in ask(["sinfo", "-h", "-e", "-o", "%P|%l|%D|%c|%m|%G|%a|%z"]).splitlines():
             name, limit, nodes, cores, memory, gres, state, *more = (*line.split("|"), *[""] * 7)
             if state != "up":
                 continue
             plain = name.rstrip("*")
-            kinds[plain][count(cores), gpus_of(gres)] += count(nodes)
+            reserved = max(reservations.get((key, count(cores)), 0) for key in (plain, ""))
+            kinds[plain][count(cores) - reserved, gpus_of(gres)] += count(nodes)
             before = partitions.get(plain, Partition())
             partitions[plain] = Partition(
                 memory_mb=max(before.memory_mb, memory_of(memory)),
                 seconds=parse_clock(limit),
                 default=name.endswith("*"),
                 threads=max(before.threads, threads_of(count(cores), more[0])),
+                reserved=max(before.reserved, reserved),
             )
+            if gpus_of(gres):
+                vendors[plain].add(vendor_of(gres))
+        for name in (name for name, kind in vendors.items() if len(kind) == 1):
+            partitions[name] = replace(partitions[name], gpu_vendor=vendors[name].pop())
         return {name: limits.with_nodes(kinds[name]) for name, limits in partitions.items()}
+
+
+def read_reserved_cores() -> dict[tuple[str, int], int]:
+    """Return the CPUs per node that jobs cannot get (core specialization), which sinfo includes.
+
+    The keys are a partition ("" if scontrol names none) and the total number of CPUs of a node.
+    """
+    reservations: dict[tuple[str, int], int] = {}
+    with suppress(PlatformError):  # some sites hide the nodes
+        for line in ask(["scontrol", "--oneliner", "show", "node"]).splitlines():
+            node = defaultdict(str, re.findall(r"(\w+)=(\S*)", line))
+            total = count(node["CPUTot"])
+            if node["CPUEfctv"]:  # SLURM 22.05 and newer
+                reserved = total - count(node["CPUEfctv"])
+            elif node["CoreSpecCount"]:
+                layout = f"{node['Sockets']}:{node['CoresPerSocket']}"
+                reserved = count(node["CoreSpecCount"]) * threads_of(total, layout)
+            else:
+                spans = re.findall(r"(\d+)(?:-(\d+))?", node["CPUSpecList"])
+                reserved = sum(int(last or first) - int(first) + 1 for first, last in spans)
+            for key in ((name, total) for name in node["Partitions"].split(",")):
+                if 0 < reserved < total:
+                    reservations[key] = max(reservations.get(key, 0), reserved)
+    return reservations
+
+
+def vendor_of(gres: str) -> str:
+    """Return "AMD" or "Intel" if a GRES string names one of their GPU types, else ""."""
+    return next((name for name, types in VENDORS.items() if re.search(types, gres.lower())), "")
 
 
 def count(text: str) -> int:

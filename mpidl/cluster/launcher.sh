@@ -1,0 +1,96 @@
+# mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.
+mpi_library() {
+    MPI4PY_RC_INITIALIZE=0 python -c \
+        'from mpi4py import MPI; print(MPI.Get_library_version().splitlines()[0].strip("\0"))'
+} 2>/dev/null
+
+# choose_launcher SCHEDULER [PROGRAM]: set $program to the command that starts ranks, and $launcher
+# to its type. Under SLURM, choose srun if there is no mpirun or if the library is Cray MPICH.
+choose_launcher() {
+    program=${2:-${MPIRUN:-}}
+    if [ "$1" = flux ] && [ -z "${2:-}" ]; then
+        program=flux
+    elif [ -z "$program" ]; then
+        if type -P mpirun; then program=mpirun; elif type -P mpiexec; then program=mpiexec; fi
+        if [ "$1" = slurm ] && [[ -z $program || $(mpi_library) = *CRAY* ]]; then program=srun; fi
+    fi >/dev/null
+    : "${program:=mpirun}"
+    case ${program%% *} in
+    srun | */srun) launcher=srun ;;
+    flux) launcher=flux ;;
+    *)
+        case $($program --version 2>&1 </dev/null) in
+        *"Open MPI"* | *OpenRTE*) launcher=openmpi ;;
+        *Intel*) launcher=intel ;;
+        *HYDRA*) launcher=hydra ;; # MPICH and MVAPICH
+        *"mpiexec version"*) launcher=pals ;; # HPE's Parallel Application Launch Service
+        *) launcher=unknown ;;
+        esac
+        ;;
+    esac
+    # By default, Intel MPI ignores --bind-to none.
+    export I_MPI_PIN=${I_MPI_PIN:-off}
+    if [ "$launcher" = srun ]; then # srun of SLURM 22.05 and 23.02 reads only this variable
+        [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+    elif [ -n "${SLURM_JOB_ID:-}" ] && [[ $(srun --version 2>/dev/null) = *\ 21.08* ]]; then
+        # With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
+        unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT
+    fi
+}
+
+# srun_plugin: print the PMI plugin with which srun connects the ranks of this MPI library.
+srun_plugin() {
+    local default='' pattern='MpiDefault *= *([a-z0-9_]+)'
+    if [[ $(scontrol show config 2>/dev/null) =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
+    case $(mpi_library):$default in
+    *CRAY*) echo cray_shasta ;;
+    "Open MPI"*) echo pmix ;;
+    *: | *:none | *:cray_shasta) echo pmi2 ;;
+    *) echo "$default" ;;
+    esac
+}
+
+# set_launch RANKS PER_NODE [OPTION...]: set the array $launch to the command that starts RANKS
+# ranks without CPU binding. An empty PER_NODE keeps the placement of the allocation.
+set_launch() {
+    local ranks=$1 each=$2 placement=()
+    shift 2
+    case $launcher in
+    srun)
+        # Without --kill-on-bad-exit, the other ranks would wait for a rank that has died.
+        launch=($program --mpi="${SLURM_MPI_TYPE:-$(srun_plugin)}" --cpu-bind=none
+            --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
+        ;;
+    flux)
+        launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
+            -o cpu-affinity=off -o gpu-affinity=off)
+        ;;
+    pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
+    *)
+        if [ -n "$each" ]; then placement=(--map-by "ppr:$each:node"); fi
+        if [[ -n $each && $launcher =~ hydra|intel ]]; then
+            placement=(-ppn "$each")
+            export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off # otherwise Intel MPI ignores -ppn
+        fi
+        launch=($program --bind-to none "$@" ${hostfile:+--hostfile "$hostfile"}
+            "${placement[@]}" -n "$ranks")
+        ;;
+    esac
+}
+
+# signal_ranks PROCESS: ask all ranks to save and stop. The launcher forwards SIGUSR1 to them. If it
+# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
+# blocks or handles SIGUSR1 instead.
+signal_ranks() {
+    local mask child found=1
+    for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
+        if ((16#$mask >> ($(kill -l USR1) - 1) & 1)); then
+            kill -USR1 "$1"
+            return 0 # in a trap, `return` alone gives the status of what the signal has interrupted
+        fi
+    done
+    for child in $(cat "/proc/$1/task/"*/children 2>/dev/null); do
+        signal_ranks "$child" && found=0
+    done
+    return $found
+}
