@@ -1,13 +1,16 @@
 """Builds the C kernels of kernels/cpu as shared libraries, one for each instruction-set level.
 
 The libraries do not depend on Python; mpidl.backend.kernels loads the best one for the processor.
-Where no compiler is found the package installs without them and mpidl runs on NumPy alone.
+CC names the compiler. The installation fails if no library can be built, unless MPIDL_KERNELS is
+"optional"; mpidl then runs on NumPy alone.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import platform
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -16,6 +19,7 @@ from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.errors import SetupError
 
 HERE = Path(__file__).parent
 SOURCES = sorted(str(p.relative_to(HERE)) for p in (HERE / "kernels" / "cpu").glob("*.c"))
@@ -23,12 +27,22 @@ TEMPLATE = "kernels/cpu/kernels.c"
 FAMILIES = sorted(
     p.name for p in (HERE / "kernels" / "cpu").glob("*_impl.h") if p.name != "math_impl.h"
 )
+COMPILER = shlex.split(os.environ.get("CC", "")) or ["cc"]
+# Single features, since GCC before 11 and Clang before 12 do not know -march=x86-64-v2
+V2 = ["-msse4.2", "-mpopcnt", "-mcx16"]
+V3 = [*V2, "-mavx2", "-mfma", "-mbmi", "-mbmi2", "-mf16c", "-mlzcnt", "-mmovbe"]
+V4 = [*V3, "-mavx512f", "-mavx512bw", "-mavx512cd", "-mavx512dq", "-mavx512vl"]
+WIDE = "-mprefer-vector-width=512"
+# For each level, alternative flags in order of preference
 X86_LEVELS = {
-    "v2": ["-march=x86-64-v2"],
-    "v3": ["-march=x86-64-v3"],
-    "v4": ["-march=x86-64-v4", "-mprefer-vector-width=512"],
+    "v2": [["-march=x86-64-v2"], ["-march=x86-64", *V2]],
+    "v3": [["-march=x86-64-v3"], ["-march=x86-64", *V3]],
+    "v4": [["-march=x86-64-v4", WIDE], ["-march=x86-64", *V4, WIDE], ["-march=x86-64", *V4]],
 }
-LEVELS = X86_LEVELS if platform.machine() in ("x86_64", "AMD64") else {"generic": []}
+# The baseline comes last: on x86-64 it is built only if v2 cannot be.
+LEVELS = (X86_LEVELS if platform.machine() in ("x86_64", "AMD64") else {}) | {"generic": [[]]}
+# A compiler without OpenMP still gives kernels, for one thread.
+THREADS = (["-fopenmp", "-Wl,--wrap=GOMP_parallel"], [])
 FLAGS = [
     "-std=gnu11",
     "-O3",
@@ -58,16 +72,19 @@ def build_library(target: Path, flags: list[str]) -> None:
     jobs = [(TEMPLATE, [f'-DFAMILY="{family}"'], Path(family).stem) for family in FAMILIES]
     jobs += [(source, [], Path(source).stem) for source in SOURCES if source != TEMPLATE]
     with tempfile.TemporaryDirectory() as folder:
+        # Fail at once if the compiler or the linker rejects a flag.
+        Path(folder, "trial.c").write_text("int trial(void) { return 0; }\n")
+        run(*COMPILER, *flags, "-shared", f"{folder}/trial.c", "-o", f"{folder}/trial.so")
 
         def compile_one(job: tuple[str, list[str], str]) -> str:
             source, defines, name = job
             made = f"{folder}/{name}.o"
-            run("cc", *flags, *defines, "-c", source, "-o", made)
+            run(*COMPILER, *flags, *defines, "-c", source, "-o", made)
             return made
 
         with ThreadPoolExecutor(os.cpu_count()) as pool:
             objects = list(pool.map(compile_one, jobs))
-        run("cc", *flags, "-shared", "-o", str(target), *objects, "-lm")
+        run(*COMPILER, *flags, "-shared", "-o", str(target), *objects, "-lm")
 
 
 def run(*command: str) -> None:
@@ -77,6 +94,21 @@ def run(*command: str) -> None:
 class BuildKernels(build_ext):
     """Compile the sources into one library per level, beside the sources' package."""
 
+    def build_extensions(self) -> None:
+        self.failures: dict[str, str] = {}
+        self.parallel = None  # the baseline depends on the outcome of v2
+        super().build_extensions()
+        for level, detail in self.failures.items():
+            print(f"mpidl: no C kernels of level {level}: {detail}", file=sys.stderr)
+        if self.failures.keys() == LEVELS.keys() and os.environ.get("MPIDL_KERNELS") != "optional":
+            raise SetupError(
+                f"mpidl: the compiler {shlex.join(COMPILER)!r} (CC) cannot build the C kernels:\n"
+                f"{self.failures['generic'].strip()[-1000:]}\n"
+                "what to do: set CC to GCC 7 or newer, or to Clang (module load gcc; export "
+                "CC=gcc). To install without kernels, which is several times slower on CPUs, "
+                "export MPIDL_KERNELS=optional"
+            )
+
     def build_extension(self, ext: Extension) -> None:
         if not ext.name.rsplit(".", 1)[1].startswith("lib"):
             # Optional: without Python.h mpidl calls the kernels through ctypes
@@ -85,18 +117,16 @@ class BuildKernels(build_ext):
         level = ext.name.rsplit("_", 1)[1]
         target = Path(self.get_ext_fullpath(ext.name)).resolve()
         target.parent.mkdir(parents=True, exist_ok=True)
-        detail = ""
-        # A compiler without OpenMP still gives kernels, for one thread
-        for threads in (["-fopenmp", "-Wl,--wrap=GOMP_parallel"], []):
+        target.unlink(missing_ok=True)  # a library of an earlier build
+        if level == "generic" and "v2" in LEVELS.keys() - self.failures.keys():
+            return
+        for threads, features in itertools.product(THREADS, LEVELS[level]):
             try:
-                build_library(target, [*FLAGS, *threads, *LEVELS[level]])
+                build_library(target, [*FLAGS, *threads, *features])
                 return
             except (OSError, subprocess.CalledProcessError) as error:
                 detail = getattr(error, "stderr", "") or str(error)
-        print(
-            f"mpidl: no C kernels of level {level}, NumPy will be used instead: {detail}",
-            file=sys.stderr,
-        )
+        self.failures[level] = detail
 
     def get_ext_filename(self, fullname: str) -> str:
         if not fullname.rsplit(".", 1)[-1].startswith("lib"):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import importlib
 import os
-import platform
 import re
 from functools import cache
 from pathlib import Path
@@ -107,14 +106,10 @@ def supported_levels() -> list[str]:
     """
     wanted = environment.CPU_LEVEL.value
     flags = cpu_flags()
-    x86 = platform.machine() in ("x86_64", "AMD64")
     return [
         level
         for level, needed in LEVELS.items()
-        if needed <= flags
-        and (level == "generic") != x86
-        and library_path(level).exists()
-        and wanted in ("", level)
+        if needed <= flags and library_path(level).exists() and wanted in ("", level)
     ]
 
 

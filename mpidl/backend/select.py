@@ -16,7 +16,8 @@ from mpidl.errors import BackendError
 from mpidl.extras import GPU_EXTRAS, pip_install
 from mpidl.log import logger
 
-DEVICES = Path("/dev")
+DEVICES, DRM = Path("/dev"), Path("/sys/class/drm")
+_PCI_VENDORS = {"0x1002": "AMD", "0x8086": "Intel"}  # NVIDIA is 0x10de
 # Lists of GPU ids in which schedulers report an allocation
 _ID_VARIABLES = ("SLURM_JOB_GPUS", "SLURM_STEP_GPUS")
 _NO_DEVICES = ("", "-1", "NoDevFiles")  # values of CUDA_VISIBLE_DEVICES
@@ -122,6 +123,27 @@ def find_problem() -> BackendError | None:
 
     The check allocates no GPU memory.
     """
+    problem = _find_cuda_problem()
+    if problem is None or not (vendor := find_other_gpus()):
+        return problem
+    return type(problem)(
+        f"this node has {vendor} GPUs, for which mpidl train has no backend",
+        remedy='compute on the CPUs (backend.name = "numpy"), or use a node with NVIDIA GPUs',
+    )
+
+
+def find_other_gpus() -> str:
+    """Return "AMD" or "Intel" if this node has GPUs of that vendor and none of NVIDIA, else ""."""
+    try:
+        vendors = {path.read_text().strip() for path in DRM.glob("renderD*/device/vendor")}
+    except OSError:
+        return ""
+    if not vendors or "0x10de" in vendors or (DEVICES / "nvidiactl").exists():
+        return ""
+    return next((name for number, name in _PCI_VENDORS.items() if number in vendors), "")
+
+
+def _find_cuda_problem() -> BackendError | None:
     try:
         import cupy
     except Exception as error:

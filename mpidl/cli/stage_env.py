@@ -15,7 +15,7 @@ class StageEnvCommand(Command, frozen=True):
 
     Attributes:
         folder: Node-local destination folder, the same path on all nodes.
-        environment: Folder of the environment (default: the one in use).
+        environment: Virtual environment or conda environment (default: the one in use).
         packs: Folder for packed environments (default: .packs in the environment).
     """
 

@@ -41,7 +41,7 @@ class SubmitCommand(Command, frozen=True):
         after: Start after this job has ended.
         cluster: The cluster.toml to use instead of MPIDL_CLUSTER.
         dry_run: Run all checks and print the batch script without submitting it.
-        read_data: Construct custom datasets on this node, and read two samples of each.
+        read_data: Open the datasets on this node, so that all of the job's start-up checks can run.
     """
 
     ACCESS = NOTHING

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -14,18 +14,23 @@ from mpidl.backend.select import backend_name
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
+from mpidl.data import LaneSampler
+from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError, SecurityError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.custom.settings import check_settings, check_standard
-from mpidl.modeling.datasets import check_supported, open_collate, open_reader, open_split
+from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.modeling.inputs import choose_task
+from mpidl.storage import site_security
 from mpidl.task import regrid
+from mpidl.task.spec import CUSTOM
+from mpidl.train.rehearsal import plan_mesh, rehearse
 
 FLOAT = 4  # bytes: parameters and optimizer state stay float32
 MIB = 1 << 20
@@ -38,11 +43,11 @@ def check_run(
     on_gpus: bool = False,
     reads_data: bool = True,
 ) -> int:
-    """Validate the datasets, model and strategy for `ranks` ranks, as the run itself will.
+    """Run the start-up checks of a job of `ranks` training ranks.
 
     Args:
         on_gpus: Whether the ranks will have GPUs, which support every precision.
-        reads_data: Whether to construct custom datasets and read two samples of each.
+        reads_data: Whether this node may open the datasets.
 
     Returns:
         The estimated size of a checkpoint in bytes.
@@ -50,47 +55,87 @@ def check_run(
     Raises:
         MpidlError: The error with which the run would fail at start-up.
     """
-    has_step, data = is_custom(config), config.data
-    precision = "float32" if on_gpus else config.train.precision
+    config = config.within(site_security())
+    data = config.data
+    check_output(config)
     check_supported(config)
-    if reads_data:
-        for split in data.custom_splits:
-            _check_custom(config, split, has_step=has_step)
     manifests = {place: _check_data(place) for place in data.stored}
+    is_staged = bool(config.stage.folder) and any(map(is_remote, data.stored))
+    needs_scan = "train" in data.custom_splits and not is_custom(config)
+    try:
+        if not reads_data or is_staged or needs_scan:
+            count = _check_unread(config, ranks, manifests, on_gpus=on_gpus, reads=reads_data)
+        else:
+            with rehearse(config, ranks, on_gpus=on_gpus) as parts:
+                for reader in (parts.data.train, *parts.data.held_out.values()):
+                    if isinstance(reader, CustomReader):
+                        _read_ends(reader, has_step=parts.task.spec.task == CUSTOM)
+                count = parts.model.parameters.whole.count
+    except (MpidlError, MemoryError) as error:
+        if _is_out_of_memory(error):
+            logger.info("the run is not fully checked: this node lacks the memory for its model")
+            return 0
+        custom = [f"data.{split}" for split in data.custom_splits]
+        if reads_data and (
+            isinstance(error, SecurityError)
+            or (isinstance(error, DataError) and error.setting in custom)
+        ):
+            remedy = f"{error.remedy}; if only compute nodes can read the data, add --no-read-data"
+            raise error.replace(remedy=remedy) from error
+        raise
+    return FLOAT * count * (1 + config.optim.buffer_count)
+
+
+def _is_out_of_memory(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, MemoryError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+def _check_unread(
+    config: Config, ranks: int, manifests: Mapping[str, Manifest], *, on_gpus: bool, reads: bool
+) -> int:
+    """Check a run from its manifests alone, and return its number of parameters (0 if unknown).
+
+    Args:
+        reads: Whether to construct custom datasets and read two samples of each.
+    """
+    has_step, data, sync = is_custom(config), config.data, config.sync
+    config = replace(config, parallel=config.parallel.over(ranks), data=replace(data, workers=0))
+    mesh, model = plan_mesh(config, ranks), None
+    precision = "float32" if on_gpus else config.train.precision
+    samples = sum(manifests[place].samples for place in data.folders if place in manifests)
+    for split in data.custom_splits if reads else ():
+        reader = open_reader(config, open_split(config, split), collates=has_step)
+        _read_ends(reader, has_step=has_step)
+        samples = len(reader.dataset) if split == "train" else samples
     if has_step:
         check_settings(config)
         model = build_step_model(config.model, NumpyOps(), precision)
-        if reads_data:
-            open_collate(config)
     elif "train" in data.custom_splits:
         logger.info(
             f"the model is not checked: its sizes follow from reading all of {data.folders[0]}"
         )
-        return 0
     else:
-        manifest = pool(data.folders, [manifests[place] for place in data.folders])
-        task = choose_task(manifest, config)
+        task = choose_task(pool(data.folders, [manifests[place] for place in data.folders]), config)
         model = build_for_data(config.model, task, NumpyOps(), precision)
         check_standard(config, model)
         for place in manifests.keys() & data.held_out.values():
             shapes = {name: field.shape for name, field in manifests[place].fields.items()}
             regrid(task, shapes).check(manifests[place], place)
-    config.sync.chosen.check(
-        config.sync.options,
-        config.run_info(ranks=ranks, needs_collective=model.needs_collective, host_memory=True),
-    )
-    return FLOAT * model.parameters.count * (1 + config.optim.buffer_count)
+    is_collective = model is not None and model.needs_collective
+    run = config.run_info(ranks=mesh.data, needs_collective=is_collective, host_memory=not on_gpus)
+    sync.chosen.check(sync.options, run)
+    batch = config.train.global_batch
+    readers = sync.chosen.training_ranks(sync.options, mesh.data * mesh.expert)
+    LaneSampler(data.epoch_samples or samples or batch, batch, 0, readers)  # validates the batch
+    return 0 if model is None else model.parameters.count
 
 
-def _check_custom(config: Config, split: str, *, has_step: bool) -> None:
-    """Construct a custom dataset, and read and collate its first and last sample."""
-    config = replace(config, data=replace(config.data, workers=0))
-    try:
-        dataset = open_reader(config, open_split(config, split), collates=has_step).dataset
-        (dataset.batch if has_step else dataset.read)([0, len(dataset) - 1])
-    except DataError as error:
-        remedy = f"{error.remedy}; if only compute nodes can read it, add --no-read-data"
-        raise error.replace(remedy=remedy) from error
+def _read_ends(reader: CustomReader, *, has_step: bool) -> None:
+    """Read and collate the first and the last sample of a custom dataset."""
+    dataset = reader.dataset
+    (dataset.batch if has_step else dataset.read)([0, len(dataset) - 1])
 
 
 def _check_data(place: str) -> Manifest:
@@ -108,13 +153,8 @@ def _check_data(place: str) -> Manifest:
     return manifest
 
 
-def check_space(config: Config, checkpoint: int, runs: int) -> None:
-    """Check that the output folder is writable and has space for the checkpoints.
-
-    Args:
-        checkpoint: Size of one checkpoint in bytes.
-        runs: Number of tasks that write to the folder.
-    """
+def check_output(config: Config) -> Path:
+    """Check that the output folder is writable, and return it or its nearest existing parent."""
     output = Path(config.train.output).absolute()
     existing = next(path for path in (output, *output.parents) if path.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
@@ -126,6 +166,17 @@ def check_space(config: Config, checkpoint: int, runs: int) -> None:
             remedy="choose another train.output",
             setting="train.output",
         )
+    return existing
+
+
+def check_space(config: Config, checkpoint: int, runs: int) -> None:
+    """Check that the output folder has space for the checkpoints.
+
+    Args:
+        checkpoint: Size of one checkpoint in bytes.
+        runs: Number of tasks that write to the folder.
+    """
+    existing = check_output(config)
     # the newest ones, the best one, and the one that is being written
     needed = runs * checkpoint * (config.checkpoint.keep + 2)
     free = shutil.disk_usage(existing).free
@@ -182,9 +233,7 @@ def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
     spare = (
         f", {request.all_nodes - request.nodes} of them for spare ranks" if request.spares else ""
     )
-    reserved = f" without the {partition.reserved} reserved for the system" * bool(
-        partition.reserved
-    )
+    reserved = f"; {partition.reserved} are reserved for the system" if partition.reserved else ""
     rows = (
         ("--nodes", request.all_nodes, partition.nodes, f"nodes{spare}"),
         ("--ranks-per-node", cores, partition.cores, f"cores a node{reserved}"),

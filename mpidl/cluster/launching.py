@@ -28,7 +28,9 @@ NAME_IT = (
     "this site"
 )
 # Batch shells of PBS and LSF do not read the profile that defines `module`.
-DEFINE_MODULE = "type module >/dev/null 2>&1 || source /etc/profile"
+DEFINE_MODULE = (
+    "type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }"
+)
 # Launchers that some sites install only on the nodes that run batch scripts
 BATCH_ONLY = ("jsrun", "lrun", "blaunch", "aprun", "ibrun")
 

@@ -91,7 +91,7 @@ class JobOptions:
         after: ID of a job that must end first.
         simulate: Faults to inject, as in `mpidl train --simulate`, or None.
         arguments: Arguments of the Python script.
-        reads_data: Whether to check custom datasets by constructing them and reading two samples.
+        reads_data: Whether the checks may open the datasets.
     """
 
     config: str

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from msgspec import structs
+
 from mpidl.backend.select import backend_name
 from mpidl.cluster.checks import check_fault, check_gpus, check_limits, check_run, check_space
 from mpidl.cluster.launching import check_job_launcher
@@ -72,9 +74,10 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     check_fault(configs)
     launcher = check_job_launcher(scheduler, profile.cluster, survives=request.survives)
     on_gpus = check_gpus(request, configs)
+    runs = [*map(_in_task_folder, range(len(configs)), configs)] if wish.sweep else configs
     largest = max(
         check_run(config, request.training, on_gpus=on_gpus, reads_data=wish.reads_data)
-        for config in configs
+        for config in runs
     )
     check_space(configs[0], largest, len(configs))
     faults = []
@@ -146,6 +149,12 @@ def write_job(
         "program.sh" if submission.is_program else "train.sh",
     )
     return PlannedJob(scheduler, request, submission, render(scheduler, request, script), launcher)
+
+
+def _in_task_folder(task: int, config: Config) -> Config:
+    """Return a configuration with the output folder that the job script gives a task."""
+    output = str(Path(config.train.output, f"task-{task}"))
+    return structs.replace(config, train=structs.replace(config.train, output=output))
 
 
 def _set(texts: Sequence[str]) -> list[str]:

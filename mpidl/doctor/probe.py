@@ -16,8 +16,11 @@ from mpidl.comm import mpi
 from mpidl.comm.device import gpu_aware
 from mpidl.comm.vendor import MpiVersion
 from mpidl.environment import outside_job
+from mpidl.errors import PlatformError
 
 PROBE_SECONDS = 60
+LIBMPI = r"/libmpi(ch)?\.so|/libmpi_(gnu|cray|nvidia|intel|amd|aocc)\w*\.so"
+GTL = r"/libmpi_gtl_"
 MARK = "PROBE"  # before the JSON: MPI libraries print to stdout too
 
 
@@ -40,8 +43,9 @@ def run_probe() -> dict[str, Any]:
         return {"error": f"initializing MPI did not finish within {PROBE_SECONDS} s"}
     line = next((line for line in done.stdout.splitlines() if line.startswith(MARK)), None)
     if line is None:
-        last = (done.stderr.strip() or f"exit status {done.returncode}").splitlines()
-        return {"error": next((text for text in reversed(last) if text.strip()), "no output")}
+        lines = [line.strip() for line in done.stderr.splitlines() if line.strip()]
+        causes = [line for line in lines if "GTL" in line] or lines[-1:]  # Cray MPICH aborts
+        return {"error": causes[0] if causes else f"exit status {done.returncode}"}
     report: dict[str, Any] = json.loads(line.removeprefix(MARK))
     return report
 
@@ -59,6 +63,7 @@ def examine_process() -> dict[str, Any]:
         - gpu: whether MPI is GPU-aware
         - h5py: h5py version, HDF5 version and whether it is parallel; or h5py_error
         - libmpi: paths of the MPI libraries loaded in this process
+        - gtl: paths of the loaded GPU transport layers of Cray MPICH
     """
     MPI = mpi.initialize()
     levels = {
@@ -84,7 +89,7 @@ def examine_process() -> dict[str, Any]:
         report["h5py"] = [h5py.version.version, h5py.version.hdf5_version, parallel]
     except ImportError as error:
         report["h5py_error"] = str(error)
-    return report | {"libmpi": mapped_libraries(r"/libmpi\.so|/libmpich?\.so")}
+    return report | {"libmpi": mapped_libraries(LIBMPI), "gtl": mapped_libraries(GTL)}
 
 
 def mapped_libraries(pattern: str) -> list[str]:
@@ -108,4 +113,7 @@ def _has_ulfm(MPI: Any) -> bool:
 
 
 if __name__ == "__main__":
-    print(MARK + json.dumps(examine_process()))
+    try:
+        print(MARK + json.dumps(examine_process()))
+    except PlatformError as error:
+        print(MARK + json.dumps({"error": " ".join(error.what.split())}))

@@ -51,6 +51,7 @@ def shard_modules(config: Config, context: Context) -> AbstractContextManager[No
     """Return a context in which PyTorch modules are built sharded, for ZeRO-3. Collective."""
     options: Any = config.sync.options
     is_sharded = config.sync.strategy == "zero" and options.stage == 3 and context.size > 1
+    is_sharded = is_sharded and context.is_connected
     if not (is_sharded and is_code(config.model.name)) or config.parallel.divides_model:
         return nullcontext()
     group = Group(context.comm, name="sharded module")
@@ -164,7 +165,14 @@ def model_of_layers(
 def _building(config: ModelConfig) -> Iterator[None]:
     try:
         yield
-    except (ValueError, OverflowError, MemoryError) as error:
+    except MemoryError as error:
+        raise ConfigError(
+            f"cannot build {config.name!r}: out of memory{f' ({error})' if str(error) else ''}",
+            setting="model.name",
+            remedy="start fewer ranks per node, request more memory, choose a smaller model, or "
+            "shard it (docs/how-to/large-models.md)",
+        ) from error
+    except (ValueError, OverflowError) as error:
         what = f"cannot build {config.name!r}: {error}"
         raise ConfigError(what, setting="model.name", remedy="check the options") from error
 
@@ -348,14 +356,8 @@ def build_optimizer(config: OptimConfig, parameters: Parameters, ops: Ops) -> Op
     return optimizer
 
 
-def build_strategy(
-    config: SyncConfig, parameters: FlatParameters, context: Context, run: RunInfo
-) -> AnyStrategy:
-    """Return the strategy. Collective.
-
-    Raises:
-        ConfigError: It would compress float64 gradients; on all ranks.
-    """
+def check_compression(config: SyncConfig, parameters: FlatParameters) -> None:
+    """Raise ConfigError if the strategy would compress float64 gradients."""
     compressor = getattr(getattr(config.options, "compression", None), "name", "none")
     if compressor != "none" and parameters.dtype == np.float64:
         raise ConfigError(
@@ -364,6 +366,13 @@ def build_strategy(
             remedy="remove sync.compression, or convert the module with .float()",
             agreed=True,
         )
+
+
+def build_strategy(
+    config: SyncConfig, parameters: FlatParameters, context: Context, run: RunInfo
+) -> AnyStrategy:
+    """Return the strategy. Collective."""
+    check_compression(config, parameters)
     strategy: AnyStrategy = config.chosen(parameters, context, config.options, run)
     return strategy
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
-from mpidl.config import Config, LossConfig
+from mpidl.config import Config, LossConfig, SyncConfig
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import Admission, readers_of
 from mpidl.data.loading.training import (
@@ -43,7 +43,7 @@ from mpidl.modeling.custom_loss import (
 )
 from mpidl.modeling.inputs import Inputs, choose_task
 from mpidl.models.summary import say_remarks
-from mpidl.nn import Forward, Loss, Model
+from mpidl.nn import FlatParameters, Forward, Loss, Model
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
@@ -121,10 +121,33 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
     Raises:
         MpidlError: An input is missing, or settings and data do not match; on all ranks.
     """
-    data, has_step = _open_data(config, context)
+    data, has_step = open_data(config, context)
     division = _divide_ranks(config, context)
+    ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
+    return assemble_on(config, data, division, ops, observers, build_strategy, has_step=has_step)
+
+
+def assemble_on(
+    config: Config,
+    data: DataSets,
+    division: Division | None,
+    ops: Ops,
+    observers: Observers,
+    connect: Callable[[SyncConfig, FlatParameters, Context, RunInfo], AnyStrategy],
+    *,
+    has_step: bool,
+) -> Parts:
+    """Build the components of a run on open datasets and a backend. Collective.
+
+    `mpidl submit` runs this function without MPI (see `rehearsal`). Code that it calls must check
+    `Context.is_connected` before it uses a communicator directly.
+
+    Args:
+        connect: Builds the strategy.
+    """
+    context = data.context
     data_ranks = division.data_ranks if division else context
-    task, inputs, run = _build_model(config, data, division, has_step=has_step)
+    task, inputs, run = _build_model(config, data, division, ops, has_step=has_step)
     model = inputs.model
     teacher = private = None
     if config.task.distill.run:
@@ -136,7 +159,7 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
     feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete(run, feed, context, division)
     replicas = division.replicas if division else context
-    strategy = build_strategy(config.sync, model.parameters, replicas, run)
+    strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
     options = StepOptions(
@@ -275,7 +298,7 @@ def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_priv
         evaluator.afterwards = replicas.synchronize
 
 
-def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
+def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     """Return the datasets, and whether the run has a custom step. Collective."""
     with context.fail_together("preparing the keys"):
         config.security.apply()
@@ -297,11 +320,10 @@ def _open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 
 
 def _build_model(
-    config: Config, data: DataSets, division: Division | None, *, has_step: bool
+    config: Config, data: DataSets, division: Division | None, ops: Ops, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
     """Return the task, the `Inputs` that hold this rank's model, and a preliminary `RunInfo`."""
     reader, context = data.train, data.context
-    ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)

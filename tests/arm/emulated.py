@@ -24,7 +24,7 @@ SHARED_BYTES, ALIGNMENT = 256 << 20, 64
 
 def cross_compile(folder: Path) -> tuple[Path, Path]:
     """Build the kernels as setup.py does, and the program that calls them."""
-    with mock.patch("setuptools.setup"):
+    with mock.patch("setuptools.setup"), mock.patch.dict(os.environ, CC=""):
         setup = runpy.run_path(str(ROOT / "setup.py"))
     (folder / "cc").write_text(f'#!/bin/sh\nexec {shutil.which(COMPILER)} "$@"\n')
     (folder / "cc").chmod(0o755)

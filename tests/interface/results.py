@@ -50,6 +50,7 @@ subjects = ["person:ada"]
 SECURITY = '[security]\nidentity = "ada"\naudit = {folder = "logs"}\n'
 SINFO = "cpu*|2:00:00|4|16|1000|(null)|up"
 TOOLS = {"sbatch": "echo 101", "sinfo": f"echo '{SINFO}'", "sacct": "", "squeue": ""}
+TOOLS |= {"scontrol": "", "srun": ""}
 
 
 def make_inputs(folder: Path) -> dict[str, str]:

@@ -242,7 +242,7 @@ def _broadcast_arrays(source: Buffers | None, context: Context) -> Buffers:
     local = {name: (array.shape, array.dtype.str) for name, array in (source or {}).items()}
     shapes = context.bcast_object(local, dict[str, tuple[tuple[int, ...], str]])
     arrays = source or {name: np.empty(shape, dtype) for name, (shape, dtype) in shapes.items()}
-    for array in arrays.values():
+    for array in arrays.values() if context.is_connected else ():
         flat = array.reshape(-1)
         for start, stop in segments((0, flat.size), transport.MOST):
             context.comm.Bcast(flat[start:stop], root=0)

@@ -13,8 +13,10 @@ from statistics import median, median_high
 from mpidl.cluster.probe.facts import LOCAL, MEMORY, ComputeNode, FileSystem, Report
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm import mpi
+from mpidl.comm.vendor import MpiVersion, identify_library
 from mpidl.doctor.finding import Finding
 from mpidl.doctor.probe import mapped_libraries
+from mpidl.doctor.site import PAGE
 from mpidl.errors import PlatformError
 
 Version = tuple[int, ...]
@@ -91,14 +93,18 @@ DEFECTS = (
 )
 
 
+def find_mpi_library() -> MpiVersion:
+    """Return the MPI library that mpi4py has loaded."""
+    return identify_library(*mpi.load().get_vendor(), mpi.load().Get_library_version())
+
+
 def find_libraries() -> tuple[str, ...]:
     """Return the loaded libraries and their versions, such as "HDF5 1.14.5". Requires MPI."""
     import h5py
     import mpi4py
 
-    name, version = mpi.load().get_vendor()
     libraries = [
-        f"{name} {'.'.join(map(str, version))}",
+        str(find_mpi_library()),
         f"mpi4py {mpi4py.__version__}",
         f"h5py {h5py.version.version}",
         f"HDF5 {h5py.version.hdf5_version}",
@@ -202,6 +208,9 @@ def _gpus(nodes: tuple[ComputeNode, ...]) -> Iterator[Finding]:
             "for them in cluster.options (SLURM: --gres=gpu:N)"
         )
         yield Finding("GPUs of a node", f"a rank sees {shown}", "problem", advice)
+    elif not kinds and nodes[0].gpu_vendor:
+        advice = "mpidl train has no backend for them, and computes on the CPUs"
+        yield Finding("GPUs of a node", nodes[0].gpu_vendor, "note", advice)
     elif not kinds:
         yield Finding("GPUs of a node", "none")
     elif without:
@@ -274,7 +283,7 @@ def _links(report: Report) -> Iterator[Finding]:
     if fast and latency > SLOW_LATENCY:
         advice = (
             f"there is a fast network ({', '.join(fast)}), but this MPI does not use it: load the "
-            "site's own MPI module, and build mpi4py for it (pip install --no-binary=mpi4py mpi4py)"
+            f"site's own MPI module, and build mpi4py for it ({PAGE})"
         )
         yield Finding("network", value, "problem", advice)
     else:
@@ -341,5 +350,11 @@ def check_file_system(folder: FileSystem) -> Finding:
         return Finding(folder.use, f"{value}, not that of this node", "problem", advice)
     if folder.use == "data" and folder.shared == "unknown" and folder.kind in (*LOCAL, *MEMORY):
         advice = "it looks like a disk of this node only: compute nodes need one that all share"
+        return Finding(folder.use, value, "note", advice)
+    if folder.use == "data" and folder.stripes == 1:
+        advice = (
+            "one stripe suits shards; stripe the run directory, since all ranks write one "
+            f"checkpoint file: lfs setstripe --stripe-count 8 FOLDER ({PAGE})"
+        )
         return Finding(folder.use, value, "note", advice)
     return Finding(folder.use, value)

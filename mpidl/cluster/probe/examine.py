@@ -150,12 +150,13 @@ def add_measured(profile: ClusterProfile, partition: str, report: Report) -> Clu
     """
     wanted, limits = profile.partition(partition)
     cores = min(node.cores for node in report.nodes)
-    if limits.cores or cores == 1:  # a job that asks for no cores may have been given one
+    measured = replace(limits, gpu_vendor=report.nodes[0].gpu_vendor or limits.gpu_vendor)
+    if not limits.cores and cores > 1:  # a job that asks for no cores may have been given one
+        measured = replace(measured, cores=cores, gpus=min(len(n.gpus) for n in report.nodes))
+    if measured == limits:
         return profile
-    gpus = min(len(node.gpus) for node in report.nodes)
     name = wanted.split(",")[0] or profile.default
-    known = {name: replace(limits, cores=cores, gpus=gpus)}
-    return replace(profile, partitions=profile.partitions | known)
+    return replace(profile, partitions=profile.partitions | {name: measured})
 
 
 def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions) -> Report:

@@ -77,6 +77,7 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         clock_error: Error bound of `clock` in seconds.
         gflops: Float32 matmul throughput on all of the job's cores, in GFLOP/s.
         remarks: Findings of `mpidl doctor` on the node.
+        gpu_vendor: "AMD" or "Intel" if the node has such GPUs and none of NVIDIA.
     """
 
     host: str
@@ -93,6 +94,7 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clock_error: float = 0.0
     gflops: float = 0.0
     remarks: tuple[Remark, ...] = ()
+    gpu_vendor: str = ""
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,12 +18,15 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl.cluster.probe.advice import find_libraries
+from mpidl.backend.select import find_other_gpus
+from mpidl.cluster.probe.advice import find_libraries, find_mpi_library
 from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Remark, Report, look_at_folders
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.binding import allowed_cores
 from mpidl.comm.context import Context, clock_offset, init
 from mpidl.doctor.examine import check_blas, check_gpu, check_kernels
+from mpidl.doctor.probe import GTL, LIBMPI, mapped_libraries
+from mpidl.doctor.site import check_site
 from mpidl.errors import PlatformError
 from mpidl.files import write_file
 
@@ -40,7 +43,8 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
         mark: Name of a marker file that the login node created in `data`; empty if none.
         cores: Number of cores that this process had before it was bound.
     """
-    findings = (*check_blas(), *check_kernels(), *check_gpu())
+    site = check_site(find_mpi_library(), mapped_libraries(f"{LIBMPI}|{GTL}"))
+    findings = (*check_blas(), *check_kernels(), *check_gpu(), *site)
     return ComputeNode(
         host=os.environ.get("SLURMD_NODENAME") or os.uname().nodename,  # as --exclude takes it
         cores=cores,
@@ -48,6 +52,7 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
         memory_mb=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") >> 20,
         gpus=find_gpus(),
         all_gpus=len(list(INSTALLED.iterdir())) if INSTALLED.is_dir() else 0,
+        gpu_vendor=find_other_gpus(),
         libraries=find_libraries(),
         fast=tuple(sorted(item.name for kind in FAST if kind.is_dir() for item in kind.iterdir())),
         interfaces=find_interfaces(),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -38,7 +39,7 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
     """Pack an environment once, and unpack it on each node. Collective.
 
     Args:
-        prefix: The virtual environment.
+        prefix: The virtual environment or conda environment.
         packs: Folder for the archives, visible to all nodes.
 
     Returns:
@@ -72,12 +73,12 @@ def pack(prefix: Path, packs: Path) -> Original:
     """Return the environment's archive, creating it if the installed packages have changed.
 
     Raises:
-        ConfigError: `prefix` is not a virtual environment.
+        ConfigError: `prefix` is neither a virtual environment nor a conda environment.
         DataError: The archive cannot be written.
     """
-    if not (prefix / "pyvenv.cfg").is_file():
+    if not (prefix / "pyvenv.cfg").is_file() and not _is_conda(prefix):
         raise ConfigError(
-            "is not a virtual environment",
+            "is not a virtual environment or a conda environment",
             file=prefix,
             option="--environment",
             remedy="activate one, or name it: --environment FOLDER",
@@ -101,6 +102,10 @@ def pack(prefix: Path, packs: Path) -> Original:
     )
 
 
+def _is_conda(prefix: Path) -> bool:
+    return (prefix / "conda-meta").is_dir()
+
+
 def _pack_or_wait(prefix: Path, folder: Path) -> None:
     """Pack an environment, or wait for another job that is packing it.
 
@@ -118,6 +123,8 @@ def _pack_or_wait(prefix: Path, folder: Path) -> None:
     try:
         packs = folder.parent
         exclude = [f"--exclude=./{packs.name}"] if packs.parent == prefix else []
+        if _is_conda(prefix):  # a base environment holds the package cache and other environments
+            exclude += ["--exclude=./pkgs", "--exclude=./envs"]
         _tar("--create", "--file", str(partial / PACK), *exclude, "-C", str(prefix), ".")
         (partial / DIGEST).write_text(_sha256(partial / PACK))
         sync(partial / PACK)
@@ -155,8 +162,12 @@ def _delete_unused(folder: Path) -> None:
 def fingerprint(prefix: Path) -> str:
     """Return a digest that changes with the installed packages, but not with their bytecode."""
     lines = []
-    for folder in (prefix / "bin", *prefix.glob("lib/python*/site-packages")):
-        for path in folder.iterdir():
+    for folder in (
+        prefix / "bin",
+        *prefix.glob("lib/python*/site-packages"),
+        prefix / "conda-meta",
+    ):
+        for path in folder.iterdir() if folder.is_dir() else ():
             compiled = path.is_dir() and not path.name.endswith(("-info", ".egg"))
             time_of_change = 0 if compiled else path.lstat().st_mtime_ns
             if path.name != "__pycache__":
@@ -188,6 +199,12 @@ def _unpack(folder: Path, prefix: Path) -> None:
         content = script.read_bytes()
         if before.search(content) and b"\0" not in content:
             script.write_bytes(before.sub(lambda _: after, content))
+    if _is_conda(partial):
+        # Conda's programs find their libraries by relative paths. Absolute paths in data files
+        # still lead to the original, so the variables of its activation scripts stay valid.
+        activate, quoted = partial / "bin/activate", shlex.quote(str(target))
+        activate.unlink(missing_ok=True)  # it may be a link to the base environment
+        activate.write_text(f'export CONDA_PREFIX={quoted} PATH={quoted}/bin:"$PATH"\nhash -r\n')
     partial.rename(target)
 
 

@@ -88,7 +88,7 @@ class Restorer:
             return snapshots, None
         snapshots = self.files.load(file)
         meta = snapshots[0].meta
-        self._check(meta, set(snapshots[0].datasets), str(self.files.saved))
+        self.check(meta, set(snapshots[0].datasets), str(self.files.saved))
         if self.files.go_on(meta.step, former=bool(meta.numbers)) and self.private:
             logger.info(
                 f"epsilon does not count the steps after step {meta.step} that were taken "
@@ -107,7 +107,7 @@ class Restorer:
         )
         if snapshots:
             step = snapshots[0].meta.step
-            self._check(
+            self.check(
                 snapshots[0].meta, set(snapshots[0].datasets), f"the state of step {step} in memory"
             )
             note = partial(ckpt.note_restart, self.folder / ckpt.name_in_memory(step))
@@ -194,7 +194,7 @@ class Restorer:
                 "others not at all"
             )
 
-    def _check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
+    def check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
         """Reject a checkpoint of a different run. All ranks reach the same result."""
         if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
             what = "the set of frozen parameters differs from that of the run to resume"

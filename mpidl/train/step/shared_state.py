@@ -34,7 +34,9 @@ class SharedState:
         self.context = context
         model.runtime.seed = seed
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
-        self.group = Group(context.comm, name="statistics") if several else None
+        self.group = (
+            Group(context.comm, name="statistics") if several and context.is_connected else None
+        )
         self._has_local_statistics = any(layer.state_differs for layer in model.walk())
         self.python = PythonReplicas(model, context, self.group)
         if self.group is not None and model.needs_collective:

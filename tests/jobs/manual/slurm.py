@@ -27,7 +27,7 @@ class MockSlurm:
 
     def __init__(self, terminal: Terminal) -> None:
         self.terminal = terminal
-        for name in ("sbatch", "scancel", "sinfo", "squeue", "sacct", "srun"):
+        for name in ("sbatch", "scancel", "sinfo", "squeue", "sacct", "srun", "scontrol"):
             terminal.install(name, f"#!{sys.executable} -SE\n{Path(__file__).read_text()}")
 
     def hold(self) -> None:

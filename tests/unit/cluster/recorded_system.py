@@ -13,6 +13,10 @@
   the variables in `job`: texts, or regular expressions whose group is taken from the options.
 * starts: it starts ranks, which note their environment in the file `ranks`. `confined_by` are
   variables with which this version would give all ranks of a node the cores of one.
+* launches: it checks its options, and then starts ranks if a command follows them.
+
+A record of a site also has `library`, the version string of its MPI, and `absent`, the commands
+that it lacks.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ def install(name: str, folder: Path) -> Record:
     (folder / RECORD).write_text(json.dumps(record))
     (folder / "recorded_system.py").write_text(Path(__file__).read_text())  # is compiled once
     commands = {key.split()[0] for key, value in record.items() if isinstance(value, dict)}
-    for command in commands:
+    for command in commands - set(record.get("absent", "").split()):
         path = folder / command
         path.write_text(f"#!{sys.executable} -SE\nimport recorded_system\nrecorded_system.run()\n")
         path.chmod(0o755)
@@ -170,7 +174,10 @@ def main(words: list[str], folder: Path) -> None:
     if "starts" in about:
         start_ranks(about, words, folder)
         return
-    given, rest = read_options(words, about, refusal)
+    given, rest = read_options(list(words), about, refusal)
+    if "launches" in about and rest:
+        start_ranks(about, words, folder)
+        return
     if "directives" in about:
         text = Path(rest[0]).read_text() if rest else sys.stdin.read()
         found = re.findall(rf"^{about['directives']} (.*)", text, re.MULTILINE)

@@ -98,7 +98,7 @@ esac
 def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """No batch system but what a test makes."""
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
-    for name in ("sinfo", "squeue", "sacct", "sbatch"):  # a real one may be installed
+    for name in ("sinfo", "squeue", "sacct", "sbatch", "scontrol"):  # a real one may be installed
         make(tmp_path, name, "", status=1)
     return tmp_path
 

@@ -80,6 +80,7 @@ def folder(tmp_path: Path) -> Path:
         note = f'echo {name} "$@" >>"$FOLDER/calls"; echo 124.server\n'
         executable(tmp_path / name, f"#!/bin/bash\n{note}")
     executable(tmp_path / "mpirun", TRAINER)
+    executable(tmp_path / "srun", "#!/bin/sh\n")
     flux = (
         '#!/bin/bash\ncase "$*" in\n    run*) exec mpirun "$@" ;;\n'
         '    "job killall"*) kill -USR1 "$(cat "$FOLDER/pid")" ;;\n'
@@ -185,7 +186,7 @@ def test_a_job_that_never_began_to_train_does_not_run_in_circles(folder: Path) -
 
 def test_a_job_that_loses_ranks_starts_again_at_once(folder: Path) -> None:
     """Until mpidl refuses, as it does after several starts that came no further."""
-    starts = '#!/bin/bash\necho >>"$FOLDER/started"; '
+    starts = '#!/bin/bash\n[ "$1" = --version ] && exit\necho >>"$FOLDER/started"; '
     ends = 'exit "$(sed -n "$(wc -l <"$FOLDER/started")p" "$FOLDER/statuses")"\n'
     executable(folder / "mpirun", starts + ends)
     (folder / "statuses").write_text("137\n14\n76\n139\n1\n0\n")
@@ -221,7 +222,7 @@ def test_a_lost_rank_is_known_by_the_status_of_each_mpirun(
 def test_exit_status_0_without_a_result_is_a_lost_node(folder: Path) -> None:
     """mpirun of Open MPI 5.0 ends so when a node is cut off or loses its power."""
     trainer = (
-        '#!/bin/bash\necho >>"$FOLDER/started"\n'
+        '#!/bin/bash\n[ "$1" = --version ] && exit\necho >>"$FOLDER/started"\n'
         '[ "$(wc -l <"$FOLDER/started")" = 1 ] || echo \'{"accuracy": 0.9}\'\n'
     )
     executable(folder / "mpirun", trainer)

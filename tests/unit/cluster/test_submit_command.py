@@ -26,6 +26,8 @@ TOOLS = {
     "sinfo": f"printf '{SINFO}'",
     "sacct": "cat states 2>/dev/null",
     "squeue": "",
+    "scontrol": "",
+    "srun": "",
 }
 
 
@@ -307,13 +309,11 @@ def test_a_job_that_is_to_survive_lost_nodes(
     command = ["submit", "run.toml", "--ranks-per-node=2", "--dry-run", "--set"]
     assert main([*command, "fault.mode=shrink"]) == 0
     text = capsys.readouterr().out
-    assert (
-        "#SBATCH --no-kill" in text and 'mpirun} --bind-to none --with-ft ulfm -n "$SLURM' in text
-    )
+    assert "#SBATCH --no-kill" in text and "\"$SLURM_NTASKS\" '' --with-ft ulfm\n" in text
     spare = [*command, "fault.mode=spare", "--set", "fault.spares=2"]
     assert main([*spare, "--nodes=3"]) == 0
     text = capsys.readouterr().out
-    assert "#SBATCH --nodes=4\n" in text and "--with-ft ulfm -n 8 " in text
+    assert "#SBATCH --nodes=4\n" in text and "set_launch 8 '' --with-ft ulfm" in text
     assert main([*spare, "--nodes=4"]) == 1
     assert re.search("--nodes: .* 5 .* 1 .*spare", capsys.readouterr().err)
     (folder / "cluster.toml").write_text('[cluster]\nlauncher = "srun --mpi=pmix"')

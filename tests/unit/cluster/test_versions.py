@@ -27,7 +27,7 @@ OLD = {
     "pbs-14.1": r"pbs 14\.1\.2 .*qstat .*JSON",
     "slurm-18.08": r"slurm 18\.08\.9 .*sbatch .*--gpus-per-node",
 }
-VERSIONS = sorted({path.stem for path in RECORDS.glob("*.toml")} - OLD.keys())
+VERSIONS = sorted({path.stem for path in RECORDS.glob("*-[0-9]*.toml")} - OLD.keys())
 
 
 @pytest.fixture

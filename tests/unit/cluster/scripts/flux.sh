@@ -8,6 +8,7 @@
 #flux: --setattr=system.bank=me
 #flux: --output=sweep-{{id}}.out
 
+type module >/dev/null 2>&1 || source /etc/profile
 module load openmpi
 
 task=${MPIDL_TASK:-}
@@ -22,26 +23,87 @@ if [ -n "$task" ]; then # a folder for each task of an array
     arguments=("${arguments[@]//%a/$task}" --subfolder "task-$task")
 fi
 
-# The job may have inherited a TMPDIR that exists only on the login node.
-[ -d "${TMPDIR:-/tmp}" ] || export TMPDIR=/tmp
+# mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.
+mpi_library() {
+    MPI4PY_RC_INITIALIZE=0 python -c \
+        'from mpi4py import MPI; print(MPI.Get_library_version().splitlines()[0].strip("\0"))'
+} 2>/dev/null
 
-# mpirun_is REGEX: match the version text of mpirun. "HYDRA" identifies MPICH and MVAPICH.
-mpirun_is() { [[ $(${MPIRUN:-mpirun} --version 2>/dev/null) =~ $1 ]]; }
-# per_node N: print the mpirun options for N ranks per node.
-per_node() {
-    if mpirun_is 'HYDRA|Intel'; then echo "-ppn $1"; else echo "--map-by ppr:$1:node"; fi
+# choose_launcher SCHEDULER [PROGRAM]: set $program to the command that starts ranks, and $launcher
+# to its type. Under SLURM, choose srun if there is no mpirun or if the library is Cray MPICH.
+choose_launcher() {
+    program=${2:-${MPIRUN:-}}
+    if [ "$1" = flux ] && [ -z "${2:-}" ]; then
+        program=flux
+    elif [ -z "$program" ]; then
+        if type -P mpirun; then program=mpirun; elif type -P mpiexec; then program=mpiexec; fi
+        if [ "$1" = slurm ] && [[ -z $program || $(mpi_library) = *CRAY* ]]; then program=srun; fi
+    fi >/dev/null
+    : "${program:=mpirun}"
+    case ${program%% *} in
+    srun | */srun) launcher=srun ;;
+    flux) launcher=flux ;;
+    *)
+        case $($program --version 2>&1 </dev/null) in
+        *"Open MPI"* | *OpenRTE*) launcher=openmpi ;;
+        *Intel*) launcher=intel ;;
+        *HYDRA*) launcher=hydra ;; # MPICH and MVAPICH
+        *"mpiexec version"*) launcher=pals ;; # HPE's Parallel Application Launch Service
+        *) launcher=unknown ;;
+        esac
+        ;;
+    esac
+    # By default, Intel MPI ignores --bind-to none.
+    export I_MPI_PIN=${I_MPI_PIN:-off}
+    if [ "$launcher" = srun ]; then # srun of SLURM 22.05 and 23.02 reads only this variable
+        [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+    elif [ -n "${SLURM_JOB_ID:-}" ] && [[ $(srun --version 2>/dev/null) = *\ 21.08* ]]; then
+        # With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
+        unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT
+    fi
 }
-# By default, Intel MPI ignores --bind-to none, and inside batch jobs also -ppn.
-export I_MPI_PIN=${I_MPI_PIN:-off}
 
-# Set MPIDL_NODE_DISK=/tmp to run Python from a copy on each node's local disk. This helps if
-# imports from the shared file system make start-up slow.
-if [ -n "${MPIDL_NODE_DISK:-}" ]; then
-    eval "$(I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off ${MPIRUN:-mpirun} $(per_node 1) \
-        mpidl stage-env --folder "$MPIDL_NODE_DISK")"
-fi
+# srun_plugin: print the PMI plugin with which srun connects the ranks of this MPI library.
+srun_plugin() {
+    local default='' pattern='MpiDefault *= *([a-z0-9_]+)'
+    if [[ $(scontrol show config 2>/dev/null) =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
+    case $(mpi_library):$default in
+    *CRAY*) echo cray_shasta ;;
+    "Open MPI"*) echo pmix ;;
+    *: | *:none | *:cray_shasta) echo pmi2 ;;
+    *) echo "$default" ;;
+    esac
+}
 
-# signal_ranks PROCESS: ask all ranks to save and stop. mpirun forwards SIGUSR1 to them. If mpirun
+# set_launch RANKS PER_NODE [OPTION...]: set the array $launch to the command that starts RANKS
+# ranks without CPU binding. An empty PER_NODE keeps the placement of the allocation.
+set_launch() {
+    local ranks=$1 each=$2 placement=()
+    shift 2
+    case $launcher in
+    srun)
+        # Without --kill-on-bad-exit, the other ranks would wait for a rank that has died.
+        launch=($program --mpi="${SLURM_MPI_TYPE:-$(srun_plugin)}" --cpu-bind=none
+            --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
+        ;;
+    flux)
+        launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
+            -o cpu-affinity=off -o gpu-affinity=off)
+        ;;
+    pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
+    *)
+        if [ -n "$each" ]; then placement=(--map-by "ppr:$each:node"); fi
+        if [[ -n $each && $launcher =~ hydra|intel ]]; then
+            placement=(-ppn "$each")
+            export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off # otherwise Intel MPI ignores -ppn
+        fi
+        launch=($program --bind-to none "$@" ${hostfile:+--hostfile "$hostfile"}
+            "${placement[@]}" -n "$ranks")
+        ;;
+    esac
+}
+
+# signal_ranks PROCESS: ask all ranks to save and stop. The launcher forwards SIGUSR1 to them. If it
 # is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
 # blocks or handles SIGUSR1 instead.
 signal_ranks() {
@@ -58,14 +120,27 @@ signal_ranks() {
     return $found
 }
 
+nodes=4 hostfile=""
+choose_launcher flux
+set_launch 8 2
+
+# The job may have inherited a TMPDIR that exists only on the login node.
+[ -d "${TMPDIR:-/tmp}" ] || export TMPDIR=/tmp
+
+# Set MPIDL_NODE_DISK=/tmp to run Python from a copy on each node's local disk. This helps if
+# imports from the shared file system make start-up slow.
+if [ -n "${MPIDL_NODE_DISK:-}" ]; then
+    eval "$(set_launch "$nodes" 1; "${launch[@]}" mpidl stage-env --folder "$MPIDL_NODE_DISK")"
+fi
+
 # status_of STATUS: normalize mpirun's exit status to 128 + N if signal N killed a rank. MPICH omits
 # the 128. Intel MPI 2021.10 returns 255 for any lost rank: treat that as SIGKILL before the time
 # limit signal, and as SIGUSR1 after it.
 status_of() {
     local status=$1
     case $status in
-    6 | 7 | 9 | 10 | 11) ! mpirun_is HYDRA || status=$((128 + status)) ;;
-    255) ! mpirun_is Intel || status=$((${limit:+1} + 137)) ;;
+    6 | 7 | 9 | 10 | 11) [ "$launcher" != hydra ] || status=$((128 + status)) ;;
+    255) [ "$launcher" != intel ] || status=$((${limit:+1} + 137)) ;;
     esac
     echo "$status"
 }
@@ -86,7 +161,7 @@ export PRTE_MCA_oob_tcp_keepalive_intvl=10 PRTE_MCA_oob_tcp_keepalive_probes=8
 trap 'kill $timer 2>/dev/null' EXIT
 file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file" # for results
 while
-    flux run --nodes=4 --tasks-per-node=2 --exclusive -o cpu-affinity=off -o gpu-affinity=off \
+    "${launch[@]}" \
         mpidl train "${arguments[@]}" --auto-resume --json >&3 &
     job=$!
     while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job

@@ -1,0 +1,115 @@
+"""`mpidl submit` raises the error that the job would raise, at the job's number of ranks."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.cluster.checks import check_run
+from mpidl.config import load_config
+from mpidl.errors import MpidlError
+from tests.jobs.conftest import run_folder  # noqa: F401
+from tests.raising import raises
+
+
+@pytest.fixture
+def check(run_folder, monkeypatch):
+    monkeypatch.chdir(run_folder)
+
+    def run_check(settings, ranks, **options):
+        return check_run(load_config("run.toml", settings.split()), ranks, **options)
+
+    return run_check
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "train.global_batch=100000",
+        "task.best=acuracy",
+        "optim.schedule=plateau optim.plateau.metric=acuracy",
+        'optim.groups=[{params="nothing*",lr=0.5}]',
+        "train.shares=[1,2]",
+        "data.driver=mpio",
+        "data.epoch_samples=2000000000",
+        "augment.mixup={} data.window_bytes=1",
+        "sync.strategy=parameter_server",
+        "parallel.tensor=2",
+        "task.distill.run=train",
+    ],
+)
+def test_error_equals_that_of_the_job(check, capsys, settings):
+    config = load_config("run.toml", settings.split())
+    with pytest.raises(MpidlError) as caught:
+        check_run(config, 1)
+    assert main(["train", "run.toml", *(f"--set={text}" for text in settings.split())]) == 1
+    assert caught.value.what in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("reads_data", [True, False])
+@pytest.mark.parametrize(
+    ("settings", "fits", "fails", "setting"),
+    [
+        ("train.global_batch=64", 64, 65, "train.global_batch"),
+        ("train.global_batch=64 parallel.tensor=2", 128, 130, "train.global_batch"),
+        ("train.global_batch=64 sync.strategy=parameter_server", 65, 66, "train.global_batch"),
+        ("parallel.data=4", 4, 8, "parallel.data"),
+        ("sync.strategy=gossip sync.graph=custom sync.edges=[[0,1],[1,2]]", 3, 4, "sync.edges"),
+    ],
+)
+def test_rank_count_decides(check, settings, fits, fails, setting, reads_data):
+    assert check(settings, fits, reads_data=reads_data) > 0
+    with raises(MpidlError, setting=setting):
+        check(settings, fails, reads_data=reads_data)
+
+
+@pytest.mark.parametrize(
+    ("settings", "ranks"),
+    [
+        ("train.shares=[1,2,3]", 3),
+        ("train.shares=measured optim.ema=0.9 data.balance=classes", 3),
+        ("sync.strategy=zero sync.stage=3", 4),
+        ("sync.strategy=hogwild", 2),
+        ("sync.strategy=local_sgd augment.mixup={}", 2),
+        ("model.name=resnet18", 2),
+        ("parallel.pipeline=2 train.micro_batches=4", 4),
+        ("train.global_batch=256 parallel.tensor=-1 parallel.data=256", 512),
+    ],
+)
+def test_valid_run_is_accepted_and_nothing_is_written(check, run_folder, settings, ranks):
+    before = set(run_folder.rglob("*"))
+    assert check(settings, ranks) > 0
+    assert set(run_folder.rglob("*")) == before
+
+
+def test_model_must_fit_the_parallel_layout_and_the_device(check):
+    with raises(MpidlError, setting="parallel.pipeline"):
+        check("parallel.pipeline=32", 32)
+    with raises(MpidlError, setting="sync.strategy"):
+        check("sync.strategy=hogwild", 2, on_gpus=True)
+    with raises(MpidlError, setting="train.shares"):
+        check("sync.strategy=zero sync.stage=3 train.shares=measured", 2)
+
+
+def test_checkpoint_must_match(check):
+    assert main(["train", "run.toml", "--set=train.max_steps=1"]) == 0
+    assert check("optim.lr=0.001 sync.strategy=zero", 4) > 0
+    assert check("train.output=student task.distill.run=run", 2) > 0
+    assert check("train.output=tuned model.weights=run", 2) > 0
+    for setting, value in ("train.seed", 99), ("train.global_batch", 8), ("optim.name", "lamb"):
+        with raises(MpidlError, setting=setting):
+            check(f"{setting}={value}", 2)
+
+
+@pytest.mark.full
+def test_mpi_is_not_initialized(run_folder):
+    """MPI_Init fails on the login nodes of some sites."""
+    code = (
+        "from mpidl.cluster.checks import check_run, Config; from mpidl import load_config\n"
+        "check_run(load_config('run.toml', ['parallel.tensor=2']), 8)\n"
+        "from mpidl.comm import mpi; assert not mpi.load().Is_initialized()"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=run_folder, check=True, timeout=120)
