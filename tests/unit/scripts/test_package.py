@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -32,3 +34,34 @@ def test_each_module_and_kernel_is_installed(tmp_path: Path) -> None:
     ]
     missing += [path for path in kernels if not (lib / "_kernels" / path).is_file()]
     assert kernels and listed and missing == []
+
+
+# Rejects the flags that match a pattern, and otherwise creates its output file
+COMPILER = """#!/bin/bash
+[[ $* =~ $REJECTED ]] && echo "unknown option" >&2 && exit 1
+while [ "$1" != -o ]; do shift; done; : >"$2"
+"""
+
+
+@pytest.mark.full
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the levels are those of x86-64")
+@pytest.mark.parametrize(
+    ("rejected", "kernels", "levels"),
+    [
+        ("x86-64-v", "", ["v2", "v3", "v4"]),
+        ("-march|-fopenmp", "", ["generic"]),
+        (".", "optional", []),
+        (".", "", None),
+    ],
+)
+def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels, levels):
+    (tmp_path / "old-cc").write_text(COMPILER)
+    folders = ["--build-lib", str(tmp_path / "lib"), "--build-temp", str(tmp_path / "temp")]
+    variables = {"CC": f"bash {tmp_path}/old-cc", "REJECTED": rejected, "MPIDL_KERNELS": kernels}
+    done = subprocess.run(
+        [sys.executable, "setup.py", "-q", "build_ext", *folders],
+        cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, timeout=100,
+    )  # fmt: skip
+    built = sorted(path.stem.rpartition("_")[2] for path in tmp_path.rglob("libmpidl_cpu_*.so"))
+    assert (built if done.returncode == 0 else None) == levels, done.stderr
+    assert ("MPIDL_KERNELS" in done.stderr) == (levels is None)

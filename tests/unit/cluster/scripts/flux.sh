@@ -8,7 +8,7 @@
 #flux: --setattr=system.bank=me
 #flux: --output=sweep-{{id}}.out
 
-type module >/dev/null 2>&1 || source /etc/profile
+type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
 module load openmpi
 
 task=${MPIDL_TASK:-}

@@ -12,7 +12,7 @@
 #BSUB -Q "75"
 
 export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off
-type module >/dev/null 2>&1 || source /etc/profile
+type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
 module load openmpi
 
 task=$([ "${LSB_JOBINDEX:-0}" = 0 ] || echo $((LSB_JOBINDEX - 1)))

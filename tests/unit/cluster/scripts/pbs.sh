@@ -11,7 +11,7 @@
 
 cd "$PBS_O_WORKDIR" || exit
 export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off
-type module >/dev/null 2>&1 || source /etc/profile
+type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
 module load openmpi
 
 task=${MPIDL_TASK:-${PBS_ARRAY_INDEX:-}}

@@ -15,7 +15,7 @@
 
 # Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.
 : "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"
-type module >/dev/null 2>&1 || source /etc/profile
+type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
 module load openmpi
 
 task=${SLURM_ARRAY_TASK_ID:-}

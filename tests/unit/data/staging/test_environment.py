@@ -55,6 +55,24 @@ def test_scripts_run_from_the_copy(tmp_path: Path, prefix: Path, context: Any) -
     hold_environment("/usr")  # which is no copy
 
 
+def test_conda_environment(tmp_path, context):
+    prefix = tmp_path / "conda"
+    for folder in ("bin", "conda-meta", "pkgs", "envs"):
+        (prefix / folder).mkdir(parents=True)
+    (prefix / "bin/where").write_text(f"#!/bin/sh\necho {prefix} $CONDA_PREFIX\n")
+    (prefix / "bin/where").chmod(0o755)
+    (tmp_path / "activate").write_text("of the base environment")
+    (prefix / "bin/activate").symlink_to(tmp_path / "activate")
+    config, packs = StageConfig(folder=str(tmp_path / "disk")), prefix / ".packs"
+    copy = stage_environment(prefix, packs, config, context)
+    printed = subprocess.check_output(["bash", "-c", f"source {copy}/bin/activate && where"])
+    assert printed.decode().split() == [str(copy)] * 2
+    assert {path.name for path in copy.iterdir()} == {"bin", "conda-meta"}
+    assert (tmp_path / "activate").read_text() == "of the base environment"
+    (prefix / "conda-meta/library-1.0.json").touch()  # a package without Python modules
+    assert stage_environment(prefix, packs, config, context) != copy
+
+
 def test_programs_of_users_hold_their_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     monkeypatch.setattr("mpidl.comm.context.hold_environment", lambda: calls.append("held"))
