@@ -93,7 +93,8 @@ class BatchPeers:
         before: Callable[[], None] = lambda: None,
     ) -> None:
         self._before = before
-        self._context = context if context is not None and context.size > 1 else None
+        has_peers = context is not None and context.size > 1 and context.is_connected
+        self._context = context if has_peers else None
         self._group = Group(self._context.comm, name="custom step") if self._context else None
         self._exact = exact
         self.is_expected = False

@@ -35,7 +35,7 @@ NO_PMIX = "MPI plugin types are...\n\tcray_shasta\n\tnone\n\tpmi2"
 
 @pytest.fixture
 def check(tmp_path, monkeypatch):
-    """Return a function that checks a site whose commands print the given texts."""
+    """Return a function that checks a site whose commands have the given output."""
     (tmp_path / "bash").symlink_to(shutil.which("bash"))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))

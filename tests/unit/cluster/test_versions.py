@@ -68,6 +68,7 @@ def test_a_version_takes_what_it_is_asked(
         [on_gpus, [f"--ranks-per-node={ranks}", "--cores-per-rank=4"]]
     ):
         more = ["--set", f"train.output=run{number}", "--account=physics"]
+        more += ["--set", "train.global_batch=32"]
         assert main(["submit", "run.toml", *options, *more]) == 0, capsys.readouterr()
     assert len(started(folder)) == 3
     assert started(folder)[-1]["environment"].get("OMP_NUM_THREADS", "4") == "4"
