@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint.file.format import META
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays
 from mpidl.checkpoint.stores.file import FileStore
@@ -160,12 +161,11 @@ def _check_start(config: Config, parts: Parts, context: Context) -> None:
     for path in ckpt.list_checkpoints(folder):
         try:
             with open_checkpoint(path) as opened:
-                meta = read_meta(opened, path)
+                meta, datasets = read_meta(opened, path), set(opened) - {META}
         except CheckpointError:  # the job skips a damaged checkpoint too
             continue
         arrays = RunArrays(parts.model, parts.step.optimizer, parts.strategy, context)
         files = FileStore(folder, context, CheckpointConfig(), parts.data.gate, (), False)
-        datasets = {part.dataset for part in meta.parts}
         Restorer(config, context, parts, arrays, files).check(meta, datasets, str(path))
         return
     if config.model.weights and parts.model.parameters.count > MAX_WEIGHTS:

@@ -121,14 +121,14 @@ def test_mpi_is_not_initialized(run_folder):
     [
         ("parallel.tensor=2 parallel.pipeline=2 parallel.sequence=2 train.micro_batches=4", 16),
         ("parallel.pipeline=2 parallel.schedule=interleaved parallel.chunks=2", 2),
-        ("model.experts=4 parallel.expert=2 sync.strategy=zero", 4),
+        ("model.name=gpt_moe parallel.expert=2 sync.strategy=zero", 4),
     ],
 )
 def test_model_parallel_transformer_is_accepted(check, run_folder, settings, ranks):
     (run_folder / "text.txt").write_text("the quick brown fox jumps over the lazy dog\n" * 200)
-    assert main(["shard", "text.txt", "--out=tokens", "--context=16"]) == 0
+    assert main(["shard", "text.txt", "--out=tokens", "--window=16"]) == 0
     (run_folder / "run.toml").write_text(
         'data.train = "tokens"\ntrain = {global_batch = 16, micro_batches = 4}\n'
-        'model = {name = "gpt", layers = 4, width = 32, heads = 4}'
+        'model = {name = "gpt", depth = 4, width = 32, heads = 4}'
     )
     assert check(settings, ranks) > 0
