@@ -151,6 +151,10 @@ class Reader:
             if len(self) * self.manifest.sample_bytes > verification.min_bytes:
                 is_job = self.context is None or self.context.is_connected
                 verifier = ShardVerifier(stored, verification.folder if is_job else None)
+                if not is_job and verification.folder is not None:  # unsigned, on a login node
+                    for index, shard in enumerate(shards):
+                        check_size(self.path(index), shard)
+                    return
             if verification.on_first_read and len(shards) >= size and self.driver == "posix":
                 self._deferred = verifier
         for index in range(rank, len(shards), size):

@@ -65,7 +65,7 @@ COMMANDS = {
     "look": Use("look data/train --picture samples.png && look data/train --write plan.toml"),
     "init": Use("init data --out new.toml"),
     "check": Use("check run.toml --steps 2"),
-    "submit": Use(_submit, False),
+    "submit": Use(_submit),
     "train": Use(f"train run.toml {NEW} && train run.toml --resume --set train.epochs=2"),
     "why": Use("why run", False),
     "runs": Use("runs run", False),
