@@ -54,7 +54,8 @@ def _submit():
     profile.parent.mkdir(parents=True, exist_ok=True)
     profile.write_text('cluster.scheduler = "slurm"')
     with mock.patch.dict(os.environ, PATH=str(Path(sys.executable).parent)):  # without SLURM
-        assert main(["submit", "run.toml", "--dry-run", *NEW.split()]) == 0
+        if main(["submit", "run.toml", "--dry-run", *NEW.split()]):
+            raise SecurityError("mpidl submit rejects the job")
 
 
 NEW = "--set train.output=new"
