@@ -30,6 +30,8 @@ _CLOCK = re.compile(
 _SOME, _DAYS = 10, (36_526, 54_788)  # minimum rows, and range of values, for `may_be_days`
 _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
+_CODE = re.compile(r"[A-Z]+\W?\d")  # E11.9, A/5
+_NO_DATA = "skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
 _NO_CODE = re.compile(r"[<>≤≥%#] ?[-=]?\.?\d.*")  # a detection limit, or a commented-out number
 _WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
 
@@ -154,6 +156,7 @@ def _are_codes(profile: Profile) -> bool:
         return False
     has_decimals = not profile.whole or bool(profile.points)
     are_measured = has_decimals or is_number.sum() > 2 * len(words)
+    are_measured = are_measured and not all(map(_CODE.match, words))
     return not all(map(_NO_CODE.fullmatch, words)) and (len(words) > FEW or not are_measured)
 
 
@@ -305,7 +308,8 @@ def _possible_forms(column: Column) -> set[str]:
         return {POINT, COMMA} if point else {COMMA}
     if separator == "," or (point and separator != ";"):
         return {POINT}
-    are_decimals = separator != ";" and profile.grouped in (0, profile.cells)  # unlike 1.234, 345
+    is_uniform = profile.grouped in (0, profile.cells)  # unlike 1.234 beside 345
+    are_decimals = separator == " " or (separator != ";" and is_uniform)
     return {POINT} if not has_commas and (point or said.why or are_decimals) else {POINT, COMMA}
 
 
@@ -332,8 +336,7 @@ def no_number(column: Column) -> DataError:
     remedy = (
         f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; or "
         f"add {column.say(text, '--missing-value')} if it means a missing value, or "
-        f"{column.say('word')} if these are categories; if the line holds no data, skip it with "
-        "--skip-rows N, --skip-footer N or --comment PREFIX"
+        f"{column.say('word')} if these are categories; {_NO_DATA}"
     )
     if not numbers:
         remedy = (
@@ -408,7 +411,8 @@ def _label(column: Column) -> ColumnPlan:
         raise column.error(
             f"the label column {column.name!r} mixes numbers ({number}: {example!r}) and words "
             f"({word}: {other!r})",
-            f"repair these lines; if all values are class names, add {column.say('word')}",
+            f"repair these lines; if all values are class names, add {column.say('word')}; add "
+            f"{column.say(other, '--missing-value')} if it means a missing value; {_NO_DATA}",
         )
     units = [unit for unit in profile.units if not unit.startswith(TIMES)]
     if said is None and any(not _MONEY.fullmatch(unit) for unit in units) and _is_few(profile):

@@ -49,7 +49,8 @@ class Dialect:
             space.
         aligned: The `spans` to use if a later row cannot be split at spaces.
         titles: The lines above a fixed-width table, which `spans` do not apply to.
-        strict: Whether every line with the prefix is a comment, as the user has specified.
+        strict: Whether every line with the prefix is a comment: the user specifies the prefix, or
+            the first column is numeric and the file has other such comments.
     """
 
     separator: str = ","
@@ -188,7 +189,9 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
             best, dialect = score, candidate
     first = [cells[0].strip() for cells in _try(dialect, rows[1:])]
     numbers = sum(re.match(r"[-+.]?\d", cell) is not None or is_missing(cell) for cell in first)
-    return replace(dialect, counted=2 * numbers > len(first))
+    dialect = replace(dialect, counted=2 * numbers > len(first))
+    has_comments = dialect.counted and any(map(dialect.is_skipped, lines))
+    return replace(dialect, strict=dialect.strict or has_comments)
 
 
 _MOSTLY = 0.8  # fraction of consistent lines above which another separator beats the space

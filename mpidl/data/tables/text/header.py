@@ -14,11 +14,12 @@ from mpidl.data.sources.source import LABEL_NAMES, is_missing
 from mpidl.data.tables.columns.names import unit_in
 from mpidl.data.tables.text.dialect import Dialect, Row
 
-_RULE = re.compile(r"\s*[:+|]?[-=]{2,}[:+|]?\s*")  # between names and rows, as of psql
+_RULE = re.compile(r"[:+|]?[-=]{2}[-=:+|]*")  # between names and rows, as of psql
 _BRACKETS = re.compile(r"[\[(].*[\])]")
-# Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s), but not "<0.5"
-_SHORT = re.compile(r"[^\d\s<>≤≥]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
-_DATE = re.compile(r"\d[-/.:]\d")
+# Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s)
+_SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
+# Cells of samples: dates, ids, and measurements below the detection limit
+_DATA = re.compile(r"(?i)\d[-/.:]\d|\d{3}$|^[<>≤≥]|^(n\.?d|b\.?d\.?l?|lo[dq]|trace)\.?$")
 _TOP = 40  # rows among which the header is searched
 _BELOW = 3  # maximum number of lines between the names and the data
 FEW = 100  # rows that are examined to detect a header
@@ -241,7 +242,7 @@ def _units(
 
 def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: set[int]) -> bool:
     """Return whether a row has units above the `numeric` columns, and no data above the others."""
-    if len(row) != len(columns) or any(map(_DATE.search, row)):
+    if len(row) != len(columns) or any(_DATA.search(c) for c in row if not _BRACKETS.fullmatch(c)):
         return False
     if any(
         not is_missing(cell) and cell in cells for cell, cells in zip(row, columns, strict=True)
@@ -250,5 +251,5 @@ def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: se
     words = [row[column] for column in numeric if not is_missing(row[column])]
     others = [cell for column, cell in enumerate(row) if column not in numeric]
     are_short = all(map(_SHORT.fullmatch, words)) and len(words) > 1
-    stand_alone = others and not any(others) and not any(word[0] in "<>≤≥" for word in words)
+    stand_alone = others and not any(others)
     return bool(words and (all(map(_BRACKETS.fullmatch, words)) or are_short or stand_alone))

@@ -116,6 +116,11 @@ AMBIGUOUS = {
     ),
     "two limits": (column(["<5", "<1", "7", "9"]), "<5", {"--read x=word": [0, 0, 1, 0]}),
     "two remarks": (column(["ND", "BDL", "7.5"]), "ND", {"--read x=word": [0, 0, 1]}),
+    "not detected": (
+        "x,z,y\nND,ND,NA\n1,2,.5\n3,4,.7\n",
+        "ND",
+        {"--missing-value x=ND": [NAN, 1, 3]},
+    ),
     "none": (
         column(["Drug", "None"]),
         "None",

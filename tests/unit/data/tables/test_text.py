@@ -81,14 +81,14 @@ SAME: dict[str, str | bytes] = {
     "comments of MATLAB": "% by hand\na,b\n" + BELOW,
     "names in a comment": "# a b\n1 2\n3 4\n5 6\n",
     "names with a mark": "#a,b\n" + BELOW,
-    "comments within": 'a,b\n1,2\n# it broke, 5" long\n3,4\n#7,8,9\n5,6\n',
+    "comments within": 'a,b\n1,2\n# it broke, 5" long\n3,4\n#7,8\n5,6\n',
     "trailing separators": "a,b,\n1,2,\n3,4,\n5,6,\n",
     "trailing separators of rows": "a,b\n1,2,\n3,4,\n5,6,\n",
     "trailing separators of some rows": "a,b\n1,2\n3,4,\n5,6,,\n",
     "empty columns behind": "a,b,,\n1,2,,\n3,4,,\n5,6,,\n",
     "the header in the middle": "a,b\n1,2\na,b\n3,4\na,b\n5,6\n",
     "names of groups above": "both,\na,b\n1,2\n3,4\n5,6\n",
-    "rules of psql": " a | b \n---+---\n 1 | 2\n 3 | 4\n 5 | 6\n".replace("+", "|"),
+    "rules of psql": " a | b \n---+---\n 1 | 2\n 3 | 4\n 5 | 6\n",
     "Markdown": "| a | b |\n|---|---|\n| 1 | 2 |\n| 3 | 4 |\n| 5 | 6 |\n",
 }
 
