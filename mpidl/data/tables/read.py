@@ -90,7 +90,11 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             file = RenamedTable(file, rename_columns(file.names, roles, where))
         elif roles.known or roles.plan.names:
             file = _as_known(file, roles)
-        choice = choose_columns(file.names, roles, where)
+        try:
+            choice = choose_columns(file.names, roles, where)
+        except DataError as error:
+            sheets = "".join(f"; {note}" for note in file.notes if "--sheet" in note)
+            raise error.replace(remedy=error.remedy + sheets) from None
         if isinstance(file, StoredTable):
             numbers = [name for name in file.names if choice.of(name).kind == "number"]
             file = PlainColumns(file, {*numbers, *choice.labels, *choice.features})

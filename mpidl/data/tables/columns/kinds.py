@@ -32,7 +32,8 @@ _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
 _CODE = re.compile(r"[A-Z]+\W?\d")  # E11.9, A/5
 _NO_DATA = "skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
-_NO_CODE = re.compile(r"[<>≤≥%#] ?[-=]?\.?\d.*")  # a detection limit, or a commented-out number
+# A detection limit, "not detected", or a commented-out number
+NO_CODE = re.compile(r"(?i)[<>≤≥%#] ?[-=]?\.?\d.*|(n\.?d|b\.?d\.?l?|<?lo[dq]|trace)\.?")
 _WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
 
 
@@ -154,10 +155,10 @@ def _are_codes(profile: Profile) -> bool:
     words = [text for text, number in zip(strings, is_number, strict=True) if not number]
     if len(words) < 2 or 10 * (profile.words + profile.dates) < profile.cells:
         return False
-    has_decimals = not profile.whole or bool(profile.points)
-    are_measured = has_decimals or is_number.sum() > 2 * len(words)
-    are_measured = are_measured and not all(map(_CODE.match, words))
-    return not all(map(_NO_CODE.fullmatch, words)) and (len(words) > FEW or not are_measured)
+    if (any if len(words) <= FEW else all)(map(NO_CODE.fullmatch, words)):
+        return False
+    are_measured = not profile.whole or profile.points or is_number.sum() > FEW + 2 * len(words)
+    return not are_measured or len(words) > FEW or all(map(_CODE.match, words))
 
 
 def _date_form(column: Column) -> str | None:

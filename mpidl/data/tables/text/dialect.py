@@ -168,24 +168,27 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
     rows = [line for line in lines if not base.is_marked(line)]
     rows = rows if base.strict or len(rows) > 1 else lines  # all ids may start with "#"
     rows = rows[: _TITLES + _LETTERS // max(map(len, rows), default=1)]
-    best, dialect, text = (0.0, 0.0, 0), base, "".join(rows)
+    best, dialect, text = (0.0, 0, 1), base, "".join(rows)
     for separator in told or SEPARATORS:
         candidate = replace(base, separator=separator)
         split = _try(candidate, rows) if separator in text or separator == " " else []
+        split = split[:-1] if len(split) > _TITLES else split  # a quoted cell may be cut off
         width, count = Counter(map(len, split)).most_common(1)[0] if split else (1, 0)
         if width < 2:
             continue
         candidate = replace(candidate, width=width)
         cells = [cell for row in split for cell in row[:_WIDE]]
-        score = count / len(split), sum(map(candidate.is_number, cells)) / len(cells), width
+        score = count / len(split), sum(map(candidate.is_number, cells)), len(cells)
         if separator == " ":
             is_prose = any(cell.endswith((",", ";")) for cell in cells)
-            is_better = score > best and not is_prose and (best[0] < _MOSTLY or score[1] > best[1])
+            has_more = score[1] * best[2] > best[1] * score[2]  # numbers per cell
+            is_better = (score[0], has_more) > (best[0], False) and not is_prose
+            is_better = is_better and (best[0] < _MOSTLY or has_more)
             if is_better or best[0] < _MOSTLY:
                 candidate = _with_spans(candidate, rows)
             is_aligned = candidate.spans and "  " in text and best[0] < _MOSTLY
             dialect = candidate if is_better or is_aligned else dialect
-        elif score > best:
+        elif score[:2] >= best[:2]:  # a comma is more often part of a cell than the others
             best, dialect = score, candidate
     first = [cells[0].strip() for cells in _try(dialect, rows[1:])]
     numbers = sum(re.match(r"[-+.]?\d", cell) is not None or is_missing(cell) for cell in first)

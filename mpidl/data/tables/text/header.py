@@ -11,6 +11,7 @@ from itertools import islice, takewhile
 from unicodedata import normalize
 
 from mpidl.data.sources.source import LABEL_NAMES, is_missing
+from mpidl.data.tables.columns.kinds import NO_CODE
 from mpidl.data.tables.columns.names import unit_in
 from mpidl.data.tables.text.dialect import Dialect, Row
 
@@ -19,7 +20,7 @@ _BRACKETS = re.compile(r"[\[(].*[\])]")
 # Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s)
 _SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
 # Cells of samples: dates, ids, and measurements below the detection limit
-_DATA = re.compile(r"(?i)\d[-/.:]\d|\d{3}$|^[<>≤≥]|^(n\.?d|b\.?d\.?l?|lo[dq]|trace)\.?$")
+_DATA = re.compile(rf"{NO_CODE.pattern}|[^[(]*(\d[-/.:]\d.*|\d{{3}})")
 _TOP = 40  # rows among which the header is searched
 _BELOW = 3  # maximum number of lines between the names and the data
 FEW = 100  # rows that are examined to detect a header
@@ -242,7 +243,7 @@ def _units(
 
 def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: set[int]) -> bool:
     """Return whether a row has units above the `numeric` columns, and no data above the others."""
-    if len(row) != len(columns) or any(_DATA.search(c) for c in row if not _BRACKETS.fullmatch(c)):
+    if len(row) != len(columns) or any(map(_DATA.fullmatch, row)):
         return False
     if any(
         not is_missing(cell) and cell in cells for cell, cells in zip(row, columns, strict=True)

@@ -119,6 +119,9 @@ def test_the_sheet_is_chosen_by_option_label_and_visibility(tmp_path: Path) -> N
     with raises(DataError, option="--sheet") as caught:
         open_source([path], sheet="S9")
     assert "'S3'" in caught.value.remedy
+    with raises(DataError, column="d") as caught:
+        open_source([path], "d")
+    assert "--sheet" in caught.value.remedy
 
 
 def test_cells_keep_their_values(tmp_path: Path) -> None:

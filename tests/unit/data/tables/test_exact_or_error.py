@@ -28,7 +28,8 @@ def read(tmp_path):
         path = tmp_path / name
         path.write_bytes(gzip.compress(text.encode()) if name.endswith("gz") else text.encode())
         words = shlex.split(flags)
-        given = {flag[2:].replace("-", "_"): value for flag, value in zip(words[::2], words[1::2])}  # noqa: B905
+        keys = (flag[2:].replace("-", "_") for flag in words[::2])
+        given = dict(zip(keys, words[1::2], strict=True))
         lists = [[given.pop(key)] if key in given else [] for key in ("read", "missing_value")]
         plan = read_words(lists[0], missing=lists[1])
         options |= {key: int(value) if value.isdigit() else value for key, value in given.items()}
@@ -148,6 +149,11 @@ def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
 
 def test_an_ambiguous_column_that_is_not_needed_is_no_error(read):
     assert read("x,z,y\n1,77K,0\n2,80K,1\n", features=["x"]).samples == 2
+
+
+def test_a_decimal_comma_in_every_row_is_no_separator(tmp_path):
+    (tmp_path / "a.csv").write_text("9,5;oak;wet\n1,25;elm;dry\n")
+    assert first_feature(open_source([tmp_path / "a.csv"], "column3")).tolist() == [9.5, 1.25]
 
 
 def test_codes_with_letters_are_categories(read):
