@@ -123,7 +123,6 @@ def index_files(
     )
     try:
         context.on_root(lambda: _check_options(options), "reading the options")
-        context.on_root(lambda: _check_format(paths[0]), "looking into the files")
         if options.sample_per in ("file", "group"):
             plan = _plan_groups(paths, options.sample_per, options, context)
         else:
@@ -198,6 +197,7 @@ def _check_format(path: Path) -> None:
 
 
 def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
+    _check_format(paths[0])
     wanted = [*options.features, *(options.labels if options.features else ())]
     files = [examine(path, wanted).lacking(options.plan) for path in paths]
     check_alike(files)

@@ -239,6 +239,8 @@ def _to_strings(column: Any) -> Any:
     kind = column.type
     if arrow.types.is_dictionary(kind):
         column = column.dictionary.take(column.indices)
+    if arrow.types.is_struct(kind) and [field.name for field in kind] == ["bytes", "path"]:
+        column = column.field("path")  # an image of a Hugging Face dataset
     try:
         column = column.cast(arrow.string())
     except arrow.ArrowException:  # lists, and bytes that are no text

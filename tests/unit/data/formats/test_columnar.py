@@ -223,10 +223,14 @@ def test_a_corpus_equals_the_text_file_of_its_rows(
         assert open_source([path], known=known, **named).fields["tokens"].shape == (4,)
 
 
+@pytest.mark.full
 def test_images_from_shard_to_predict(tmp_path: Path) -> None:
     path, images, _ = photos(tmp_path / "a.parquet")
     rows = train_and_predict(tmp_path, [path, "--size", "4"], path, "--metrics")
     assert [row["key"] for row in rows] == [f"p{number}" for number in range(12)]
+    joined = tmp_path / "joined.csv"
+    assert main(["predict", str(tmp_path / "run"), str(path), "--out", str(joined), "--join"]) == 0
+    assert "PNG" not in joined.read_text()
     pillow.fromarray(images[5]).save(tmp_path / "new.png")
     out = tmp_path / "new.csv"
     assert (
