@@ -34,7 +34,10 @@ def blocks(language: str, pages: list[Path]) -> list[Any]:
     return found
 
 
-@pytest.mark.parametrize(("page", "texts"), blocks("python", OTHER_PAGES))
+# The recipes need the libraries of `make setup-peers`, and have their own test.
+@pytest.mark.parametrize(
+    ("page", "texts"), blocks("python", [page for page in OTHER_PAGES if page.name != "recipes.md"])
+)
 def test_python_examples_run(
     page: Path, texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
+from mpidl.comm.context import init
 from mpidl.data.formats import open_source
 from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, FormatRecipe
 from mpidl.data.storage.hdf5 import h5py
@@ -34,24 +36,17 @@ def class_files(folder: Path, suffix: str) -> list[Path]:
     return [folder / "ab"[label] / f"{n}{suffix}" for n, label in enumerate(LABELS)]
 
 
-_GRIB = """
-import sys, eccodes, numpy
-values = numpy.load(sys.argv[1])
-with open(sys.argv[2], "wb") as file:
-    for day in (2, 0, 3, 1):
-        for level in (500, 850):
-            message = eccodes.codes_grib_new_from_samples("regular_ll_pl_grib2")
-            keys = {"Ni": 5, "Nj": 6, "level": level, "dataDate": 20240101 + day}
-            eccodes.codes_set_key_vals(message, keys)
-            eccodes.codes_set_values(message, values[day].ravel() + float(level))
-            eccodes.codes_write(message, file)
-"""
-
-
 def write_grib(folder: Path) -> Written:
-    np.save(folder / "values.npy", VALUES)
-    path = folder / "a.grib"
-    subprocess.run([sys.executable, "-c", _GRIB, folder / "values.npy", path], check=True)
+    import eccodes
+
+    with open(path := folder / "a.grib", "wb") as file:
+        for day in (2, 0, 3, 1):
+            for level in (500, 850):
+                message = eccodes.codes_grib_new_from_samples("regular_ll_pl_grib2")
+                keys = {"Ni": 5, "Nj": 6, "level": level, "dataDate": 20240101 + day}
+                eccodes.codes_set_key_vals(message, keys)
+                eccodes.codes_set_values(message, VALUES[day].ravel() + float(level))
+                eccodes.codes_write(message, file)
     fields = VALUES[..., None] + 850
     return path, ["shortName=t", "level=850"], {"x": fields[:-1], "y": fields[1:]}
 
@@ -124,6 +119,7 @@ def write_extxyz(folder: Path) -> Written:
     import ase.io
     from ase.calculators.singlepoint import SinglePointCalculator
 
+    init()  # ASE asks MPI for the number of ranks if mpi4py is imported
     positions = [VALUES[n, : n + 2, :3] / 4 for n in range(4)]
     structures = [ase.Atoms([6] * len(each), each) for each in positions]
     for energy, atoms in enumerate(structures):
@@ -162,15 +158,20 @@ def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatR
 @pytest.mark.full
 @pytest.mark.peer
 @pytest.mark.parametrize("name", [recipe.name for recipe in RECIPES])
-def test_recipe_reads_what_its_library_wrote(
-    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    module, write = WRITERS[name]
-    if find_spec(module) is None:
-        pytest.skip(f"the recipes need {module}: run make setup-peers")
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "raw").mkdir()
-    path, more, fields = write(tmp_path / "raw")
+def test_recipe_reads_what_its_library_wrote(tmp_path: Path, name: str) -> None:
+    if find_spec(WRITERS[name][0]) is None:
+        pytest.skip(f"the recipes need {WRITERS[name][0]}: run make setup-peers")
+    # In a new process: anndata cannot import the mock CuPy, and ecCodes loads its own libraries.
+    program = f"from {__name__} import check_recipe; check_recipe({name!r}, {str(tmp_path)!r})"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def check_recipe(name: str, folder: str) -> None:
+    """Write files, shard them with the recipe, compare the shards, and train and predict."""
+    sys.path.insert(0, str(ROOT))
+    os.chdir(folder)
+    (raw := Path(folder, "raw")).mkdir()
+    path, more, fields = WRITERS[name][1](raw)
     with raises(DataError, match=name):
         open_source([path])
     (code,) = re.findall(r"```python\n(.*?)```", SECTIONS[name], re.DOTALL)
@@ -178,17 +179,14 @@ def test_recipe_reads_what_its_library_wrote(
     dataset = ["data.py:" + re.findall(r"class (\w+):", code)[0]]
     dataset += [word for pair in (f"path={path}", *more) for word in ("--arg", pair)]
     commands = [["shard", *dataset, "--shards", "1", "--out", "data"]]
-    if name not in ("GRIB", "extxyz"):  # which are not classification tasks
+    if name in ("NIfTI", "h5ad"):  # one recipe for class folders, and one for a single file
         Path("run.toml").write_text(
             '[data]\ntrain = "data"\n[model]\nname = "mlp"\nhidden = [4]\n'
             '[train]\nepochs = 1\nglobal_batch = 4\noutput = "run"\n'
         )
         commands += [["train", "run.toml"], ["predict", "run", *dataset, "--out", "p.csv"]]
     for command in commands:
-        if name == "GRIB":  # ecCodes loads its own copies of system libraries into the process
-            subprocess.run([sys.executable, "-m", "mpidl", *command], check=True)
-        else:
-            assert main(command) == 0
+        assert main(command) == 0
     with h5py.File("data/shard-00000.h5") as shard:
         for field, truth in fields.items():
             np.testing.assert_array_equal(shard[field][...], truth)
