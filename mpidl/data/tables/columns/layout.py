@@ -225,6 +225,8 @@ class Planner(NamedTuple):
             remedy += (
                 f"; if the integers are measurements, not classes, add {number} or --real-labels"
             )
+        if place.startswith("line"):
+            remedy += "; skip lines that hold no data with --header-row, --skip-rows, --skip-footer"
         what = f"{place} has no label{shown} in column {name!r}"
         raise DataError(what, file=self.where, column=name, remedy=remedy)
 
