@@ -118,6 +118,7 @@ class ProcessGroup:
             self._group = Group(comm, name=name)
             self._async_group = Group(comm, name=f"{name}, asynchronous") if threads else None
         self._async_channel: Channel | None = None
+        self.negotiator: Any = None  # set by `negotiation.negotiator_of`
         self._freed = False
         self.rank = self._group.rank if self._group is not None else -1
         self.active = np.ones(len(self.ranks), bool)
@@ -171,6 +172,9 @@ class ProcessGroup:
         Raises:
             CollectiveError: An asynchronous operation failed whose handle was never waited for.
         """
+        if self.negotiator is not None:
+            self.negotiator.close()
+            self.negotiator = None
         if self._async_channel is not None:
             self._async_channel.close()
         for group in (self._async_group, self._group):
@@ -196,7 +200,7 @@ def init(
             call `init`.
         watchdog_seconds: Timeout of collectives, after which the job is aborted. 0 disables it.
             Defaults to MPIDL_WATCHDOG or 300.
-        joinable: Allow ranks that run out of data to call `join`. Adds a small all-gather to every
+        joinable: Allow ranks that run out of data to call `join`. Adds a small message to every
             all-reduce.
 
     Example:

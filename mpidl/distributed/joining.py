@@ -1,8 +1,8 @@
 """Support for uneven inputs: a rank that runs out of data calls `join`.
 
 A rank that has joined keeps taking part in all-reduces, and contributes identity elements such as
-zeros for a sum. With `init(joinable=True)`, every all-reduce starts with a small all-gather in
-which each rank announces its next operation.
+zeros for a sum. With `init(joinable=True)`, every all-reduce is first announced to the
+other ranks (see `mpidl.distributed.negotiation`).
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce, checks
-from mpidl.collectives.reduction import CODES, MEAN, NUMBERS, OP_CODES
+from mpidl.collectives.reduction import CODES, MEAN, NUMBERS
 from mpidl.distributed.groups import ProcessGroup, world
+from mpidl.distributed.negotiation import JOIN, Call, CallRequest, negotiator_of, synchronize_ranks
 from mpidl.errors import CollectiveError
 
-JOINED, STEP = 1, 2  # announcement codes; 0 announces an all-reduce
+ALL_REDUCE, STEP = "all_reduce", "optimizer step"  # kinds of requests
 
 
 def join(stand_in: Callable[[int], None] | None = None) -> int:
@@ -36,44 +36,41 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
     Raises:
         CollectiveError: `init` was not called with `joinable=True`.
     """
-    everyone = world()
-    if not everyone.joinable:
+    if not world().joinable:
         raise CollectiveError(
             "this world is not joinable, which join requires",
             where="join",
             remedy="start with init(joinable=True)",
         )
-    group = everyone.group()
-    while True:
-        before = everyone.active
-        table = _exchange(everyone, group, (JOINED, 0, 0, 0))
-        if not everyone.active.any():
-            everyone.active = np.ones(group.size, bool)
-            return int(np.flatnonzero(before).max())
-        row = table[np.flatnonzero(everyone.active)[0]]
-        if row[0] == STEP and stand_in is not None:
-            stand_in(int(row[1]))
-        else:
-            _contribute(group, row, int(everyone.active.sum()))
+    return wait_for_all(stand_in)
 
 
-def announce_step(number: int) -> None:
-    """Announce a training step, so that ranks waiting in `join` run their `stand_in` callback."""
+def wait_for_all(stand_in: Callable[[int], None] | None) -> int:
+    """Run `join` without requiring that all-reduces on arrays are announced."""
     everyone = world()
-    _exchange(everyone, everyone.group(), (STEP, number, 0, 0))
+
+    def take_part(call: Call) -> None:
+        arguments = call.request.arguments
+        active = _count_active(everyone, call.joined)
+        if call.request.kind == ALL_REDUCE:
+            _contribute(everyone.group(), active, **arguments)
+        elif call.request.kind == STEP and stand_in is not None:
+            stand_in(arguments["optimizer"])
+
+    try:
+        return int(negotiator_of(everyone).submit(CallRequest(JOIN), take_part).wait())
+    finally:
+        _count_active(everyone, [])
 
 
-def begin_joining(joins: bool) -> None:
-    """Allow ranks of the world group to call `join` from now on. Collective.
+def announce_step(number: int) -> int:
+    """Announce a training step, so that ranks waiting in `join` run their `stand_in` callback.
 
-    Args:
-        joins: Whether this rank has run out of data.
+    Returns:
+        The number of ranks that have not joined.
     """
-    everyone = world()
-    everyone.joinable = True
-    _exchange(everyone, everyone.group(), (JOINED if joins else 0, 0, 0, 0))
-    if not everyone.active.any():  # all at once
-        everyone.active = np.ones(everyone.size, bool)
+    request = CallRequest(STEP, {"optimizer": number}, allows_join=True)
+    return _count_active(world(), synchronize_ranks(world(), request))
 
 
 def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
@@ -90,8 +87,9 @@ def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
             "this dtype",
             remedy="use a float or integer dtype",
         )
-    _exchange(everyone, everyone.group(), (0, array.size, NUMBERS[array.dtype.num], OP_CODES[op]))
-    return int(everyone.active.sum())
+    arguments = {"length": array.size, "dtype": array.dtype.name, "op": op}
+    request = CallRequest(ALL_REDUCE, arguments, allows_join=True)
+    return _count_active(everyone, synchronize_ranks(everyone, request))
 
 
 def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
@@ -113,21 +111,17 @@ def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
             add(array)
 
 
-def _exchange(everyone: ProcessGroup, group: Group, entry: tuple[int, ...]) -> NDArray[Any]:
-    """All-gather the ranks' announcements into a table, and update `everyone.active`."""
-    table = np.zeros((group.size, len(entry)), np.int64)
-    with group.during("join, or announcement of an all-reduce in a joinable world"):
-        group.comm.Allgather(np.array(entry, np.int64), table)
-    everyone.active = table[:, 0] != JOINED
-    return table
+def _count_active(everyone: ProcessGroup, joined: list[int]) -> int:
+    """Update `everyone.active`, and return the number of ranks that have not joined."""
+    everyone.active = np.ones(everyone.size, bool)
+    everyone.active[joined] = False
+    return everyone.size - len(joined)
 
 
-def _contribute(group: Group, row: NDArray[Any], active: int) -> None:
-    """Contribute identity elements to the all-reduce that `row` announces."""
-    _, length, code, op_code = (int(value) for value in row)
-    dtype = next(dtype for dtype, known in CODES.items() if known == code)
-    op = next(name for name, known in OP_CODES.items() if known == op_code)
-    limits: Any = np.iinfo(dtype) if dtype.kind in "iu" else None
+def _contribute(group: Group, active: int, length: int, dtype: str, op: str) -> None:
+    """Contribute identity elements to an all-reduce of the active ranks."""
+    kind = next(known for known in CODES if known.name == dtype)
+    limits: Any = np.iinfo(kind) if kind.kind in "iu" else None
     low, high = (limits.min, limits.max) if limits is not None else (-np.inf, np.inf)
     neutral = {"product": 1, "min": high, "max": low}.get(op, 0)
-    reduce_among_active(np.full(length, neutral, dtype), op, group, active)
+    reduce_among_active(np.full(length, neutral, kind), op, group, active)

@@ -17,14 +17,12 @@ from mpidl.extras import load_extra
 
 load_extra("torch", "mpidl.torch")
 
-from mpidl.distributed import barrier  # noqa: E402
 from mpidl.errors import STOPPED  # noqa: E402
-from mpidl.errors import MpidlError as HorovodInternalError  # noqa: E402
 from mpidl.fleet import should_stop  # noqa: E402
 from mpidl.torch import elastic  # noqa: E402
 from mpidl.torch.batches.loader import share_batches  # noqa: E402
 from mpidl.torch.batches.norm import SyncBatchNorm  # noqa: E402
-from mpidl.torch.collectives import (  # noqa: E402  # noqa: E402
+from mpidl.torch.collectives import (  # noqa: E402
     Adasum,
     Average,
     Max,
@@ -39,6 +37,7 @@ from mpidl.torch.collectives import (  # noqa: E402  # noqa: E402
     allreduce_async_,
     alltoall,
     alltoall_async,
+    barrier,
     broadcast,
     broadcast_,
     broadcast_async,
@@ -54,9 +53,12 @@ from mpidl.torch.collectives import (  # noqa: E402  # noqa: E402
     poll,
     reducescatter,
     reducescatter_async,
+    sparse_allreduce_async,
     synchronize,
 )
 from mpidl.torch.compression import Compression  # noqa: E402
+from mpidl.torch.horovod.errors import HorovodInternalError  # noqa: E402
+from mpidl.torch.horovod.timeline import start_timeline, stop_timeline  # noqa: E402
 from mpidl.torch.joining import join  # noqa: E402
 from mpidl.torch.optimizer import DistributedOptimizer  # noqa: E402
 from mpidl.torch.parallel import (  # noqa: E402
@@ -173,6 +175,9 @@ __all__ = [
     "should_stop",
     "shutdown",
     "size",
+    "sparse_allreduce_async",
+    "start_timeline",
+    "stop_timeline",
     "synchronize",
     "use_all_ranks",
 ]

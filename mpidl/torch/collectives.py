@@ -1,66 +1,125 @@
 """Horovod's collectives for PyTorch tensors.
 
-The blocking, out-of-place `allreduce`, `allgather` and `broadcast` are differentiable.
+The ranks' calls are matched by `name`, or by their order if they have none. The blocking,
+out-of-place collectives are differentiable, with the gradients that Horovod defines.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Any
 
 import torch
 
 from mpidl import distributed as dist
-from mpidl.distributed import Handle
+from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
-from mpidl.errors import CollectiveError
+from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.compression import Compression
+from mpidl.torch.horovod.calls import (
+    Factors,
+    Later,
+    submit_allgather,
+    submit_alltoall,
+    submit_broadcast,
+    submit_reduction,
+)
+from mpidl.torch.horovod.errors import InvalidArgumentError, with_horovod_errors
+from mpidl.torch.horovod.runners import (
+    ALLGATHER,
+    ALLREDUCE,
+    ALLTOALL,
+    BROADCAST,
+    REDUCESCATTER,
+    Adasum,
+    Average,
+    Max,
+    Min,
+    Product,
+    Sum,
+)
 from mpidl.torch.ranks import ProcessSet, group_of
 
-Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
-Adasum = "adasum"
-_LINEAR = (Average, Sum)
+__all__ = ["Adasum", "Average", "Max", "Min", "Product", "Sum"]
+
+_Map = Callable[[Sequence[Any]], Sequence[Any]]
+_first = itemgetter(0)
+
+
+class _Differentiable(torch.autograd.Function):  # type: ignore[misc]
+    """A collective on several tensors, whose gradient is another collective."""
+
+    @staticmethod
+    def forward(ctx: Any, kind: str, forward: _Map, backward: _Map, *tensors: Any) -> Any:
+        ctx.kind, ctx.gradient = kind, backward
+        return tuple(forward(tensors))
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Any) -> Any:
+        batch_weights.record_collective(ctx.kind)
+        return None, None, None, *ctx.gradient(gradients)
+
+
+@with_horovod_errors
+def _apply(
+    kind: str,
+    forward: _Map,
+    backward: _Map,
+    tensors: Sequence[Any],
+    compression: Any = Compression.none,
+) -> list[Any]:
+    """Compress the tensors, run a blocking collective, and record it for autograd if required."""
+    pairs = [compression.compress(torch.as_tensor(tensor)) for tensor in tensors]
+    packed = [tensor for tensor, _ in pairs]
+    if any(tensor.requires_grad for tensor in packed):
+        results = _Differentiable.apply(kind, forward, backward, *packed)
+    else:
+        results = forward(packed)
+    return [
+        compression.decompress(t, context) for t, (_, context) in zip(results, pairs, strict=True)
+    ]
 
 
 def _operation(average: bool | None, op: str | None) -> str:
     """Return the reduction selected by `op` or by the legacy argument `average`."""
     if average is not None and op is not None:
-        raise CollectiveError("average and op cannot both be given", remedy="pass op only")
+        raise InvalidArgumentError("average and op cannot both be given", remedy="pass op only")
     if average is not None:
         return Average if average else Sum
     return op or Average
 
 
-def _reduce(tensor: Any, op: str, name: str | None, group: Any) -> Any:
-    """All-reduce a tensor in place and return it."""
-    detached = tensor.detach()
-    if op == Adasum:
-        adasum([detached], group)
-    elif op == Average and not (detached.is_floating_point() or detached.is_complex()):
-        dist.all_reduce(detached, Sum, group=group, name=name or "")
-        detached.copy_(torch.div(detached, dist.size(group), rounding_mode="floor"))
-    else:
-        dist.all_reduce(detached, op, group=group, name=name or "")
-    return tensor
+@with_horovod_errors
+def poll(handle: Handle) -> bool:
+    """Return whether an asynchronous operation has completed."""
+    return dist.poll(handle)
 
 
-class _AllReduce(torch.autograd.Function):  # type: ignore[misc]
-    """Differentiable all-reduce; the backward pass all-reduces the gradients."""
+@with_horovod_errors
+def synchronize(handle: Handle) -> Any:
+    """Wait for an asynchronous operation and return its result.
 
-    @staticmethod
-    def forward(ctx: Any, tensor: Any, op: str, name: str | None, group: Any) -> Any:
-        ctx.op, ctx.group = op, group
-        return _reduce(tensor.clone(memory_format=torch.contiguous_format), op, name, group)
-
-    @staticmethod
-    def backward(ctx: Any, dy: Any) -> Any:
-        if ctx.op not in _LINEAR:
-            raise CollectiveError(f"allreduce ({ctx.op}) has no gradient", remedy="detach() first")
-        batch_weights.record_collective("allreduce")
-        return _reduce(dy.contiguous().clone(), ctx.op, None, ctx.group), None, None, None
+    Raises:
+        HorovodInternalError: On all ranks, if their calls do not match.
+    """
+    return dist.synchronize(handle)
 
 
+@with_horovod_errors
+def barrier(process_set: ProcessSet | None = None, *, group: ProcessGroup | None = None) -> None:
+    """Block until every rank has called this function or `join`.
+
+    Args:
+        process_set: The participating ranks; None for all.
+        group: A group of `mpidl.distributed`, instead of a process set.
+    """
+    members = resolve_group(group or group_of(process_set))
+    synchronize_ranks(members, CallRequest("barrier", allows_join=True))
+
+
+# --- allreduce ---
 def allreduce(
     tensor: Any,
     average: bool | None = None,
@@ -71,25 +130,61 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet | None = None,
 ) -> Any:
-    """Reduce a tensor over the ranks and return the result as a new tensor.
+    """Reduce a tensor over the ranks and return the result as a new tensor of the same dtype.
+
+    The gradient is the same all-reduce of the ranks' output gradients.
 
     Args:
         tensor: A tensor with the same shape and dtype on all ranks.
         average: Legacy form of op=Average (True) or op=Sum (False).
-        name: A name for error messages.
+        name: Identifies the call on all ranks. Without a name, calls are matched by their order.
         compression: The compressor applied before sending.
         op: Average (the default), Sum, Min, Max, Product or Adasum.
         prescale_factor: Multiplies the tensor before the reduction.
-        postscale_factor: Multiplies the result.
+        postscale_factor: Multiplies the result. Integers are rounded toward zero.
         process_set: The participating ranks; None for all.
+
+    Raises:
+        HorovodInternalError: On all ranks, if their arguments differ or are invalid.
     """
-    packed, context = compression.compress(torch.as_tensor(tensor))
-    if prescale_factor != 1:
-        packed = packed * prescale_factor
-    reduced = _AllReduce.apply(packed, _operation(average, op), name, group_of(process_set))
-    if postscale_factor != 1:
-        reduced = reduced * postscale_factor
-    return compression.decompress(reduced, context)
+    factors = prescale_factor, postscale_factor
+    return _allreduce([tensor], average, name, compression, op, *factors, process_set)[0]
+
+
+def _allreduce(
+    tensors: Sequence[Any],
+    average: bool | None = None,
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet | None = None,
+) -> list[Any]:
+    chosen, factors = _operation(average, op), (prescale_factor, postscale_factor)
+    return _apply(
+        ALLREDUCE,
+        lambda xs: submit_reduction(ALLREDUCE, xs, name, chosen, factors, process_set).wait(),
+        lambda dys: _allreduce(dys, None, None, Compression.none, chosen, *factors, process_set),
+        tensors,
+        compression,
+    )
+
+
+def _submit_allreduce(
+    in_place: bool,
+    tensors: Sequence[Any],
+    average: bool | None = None,
+    name: str | None = None,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet | None = None,
+) -> Any:
+    chosen, factors = _operation(average, op), (prescale_factor, postscale_factor)
+    return submit_reduction(
+        ALLREDUCE, tensors, name, chosen, factors, process_set, in_place=in_place
+    )
 
 
 def allreduce_(
@@ -102,30 +197,8 @@ def allreduce_(
     process_set: ProcessSet | None = None,
 ) -> Any:
     """Run `allreduce` in place and return the tensor."""
-    with torch.no_grad():
-        if prescale_factor != 1:
-            tensor.mul_(prescale_factor)
-        _reduce(tensor, _operation(average, op), name, group_of(process_set))
-        return tensor.mul_(postscale_factor) if postscale_factor != 1 else tensor
-
-
-def allreduce_async_(
-    tensor: Any,
-    average: bool | None = None,
-    name: str | None = None,
-    op: str | None = None,
-    prescale_factor: float = 1.0,
-    postscale_factor: float = 1.0,
-    process_set: ProcessSet | None = None,
-) -> Handle:
-    """Start an in-place `allreduce`; `synchronize(handle)` returns the tensor."""
-    group, chosen = group_of(process_set), _operation(average, op)
-    plain = prescale_factor == postscale_factor == 1 and chosen != Adasum
-    if plain and tensor.is_floating_point() and not resolve_group(group).joinable:
-        work = dist.all_reduce(tensor.detach(), chosen, group=group, async_op=True, name=name or "")
-        return Later(work, tensor)
     factors = prescale_factor, postscale_factor
-    return Later(None, allreduce_(tensor, average, name, op, *factors, process_set))
+    return grouped_allreduce_([tensor], average, name, op, *factors, process_set)[0]
 
 
 def allreduce_async(
@@ -138,145 +211,169 @@ def allreduce_async(
     process_set: ProcessSet | None = None,
 ) -> Handle:
     """Start an `allreduce`; `synchronize(handle)` returns a new tensor."""
-    copy = tensor.detach().clone(memory_format=torch.contiguous_format)
-    factors = prescale_factor, postscale_factor
-    return allreduce_async_(copy, average, name, op, *factors, process_set)
+    options = average, name, op, prescale_factor, postscale_factor, process_set
+    return Later(_submit_allreduce(False, [tensor], *options), _first)
 
 
-class Later(Handle):
-    """The handle of an operation whose result is a tensor.
-
-    Args:
-        handle: The pending operation, or None if it has completed.
-        tensor: The result.
-    """
-
-    __slots__ = ("_handle", "_tensor")
-
-    def __init__(self, handle: Handle | None, tensor: Any) -> None:
-        self._handle, self._tensor = handle, tensor
-
-    def done(self) -> bool:
-        return self._handle is None or self._handle.done()
-
-    def wait(self) -> Any:
-        if self._handle is not None:
-            self._handle.wait()
-        return self._tensor
-
-
-def poll(handle: Handle) -> bool:
-    """Return whether an asynchronous operation has completed."""
-    return handle.done()
-
-
-def synchronize(handle: Handle) -> Any:
-    """Wait for an asynchronous operation and return its result."""
-    return handle.wait()
+def allreduce_async_(
+    tensor: Any,
+    average: bool | None = None,
+    name: str | None = None,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet | None = None,
+) -> Handle:
+    """Start an in-place `allreduce`; `synchronize(handle)` returns the tensor."""
+    options = average, name, op, prescale_factor, postscale_factor, process_set
+    return Later(_submit_allreduce(True, [tensor], *options), lambda _: tensor)
 
 
 def grouped_allreduce(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """Run `allreduce` on each tensor and return the results."""
-    return [allreduce(tensor, *args, **options) for tensor in tensors]
+    """Run `allreduce` on several tensors in one call, and return the results."""
+    return _allreduce(tensors, *args, **options)
 
 
+@with_horovod_errors
 def grouped_allreduce_(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """Run `allreduce` in place on each tensor and return the tensors."""
-    return [allreduce_(tensor, *args, **options) for tensor in tensors]
+    """Run `allreduce_` on several tensors in one call, and return the tensors."""
+    tensors = list(tensors)
+    _submit_allreduce(True, tensors, *args, **options).wait()
+    return tensors
 
 
-def _lengths(tensor: Any, group: Any) -> list[int]:
-    """Return the length of the first axis on each rank."""
-    local = torch.tensor([tensor.shape[0] if tensor.dim() else 1])
-    return [int(length) for length in dist.all_gather(local, group=group).reshape(-1)]
+def grouped_allreduce_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
+    """Start an `allreduce` of several tensors; `synchronize(handle)` returns a list."""
+    return Later(_submit_allreduce(False, list(tensors), *args, **options), list)
 
 
-class _AllGather(torch.autograd.Function):  # type: ignore[misc]
-    """Differentiable all-gather along the first axis, whose length may differ between ranks."""
+def grouped_allreduce_async_(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
+    """Start an in-place `allreduce` of several tensors; `synchronize(handle)` returns a list."""
+    given = list(tensors)
+    return Later(_submit_allreduce(True, given, *args, **options), lambda _: given)
 
-    @staticmethod
-    def forward(ctx: Any, tensor: Any, group: Any) -> Any:
-        rows = tensor.detach().reshape(-1, *tensor.shape[1:]) if tensor.dim() else tensor.view(1)
-        lengths = _lengths(rows, group)
-        ctx.group, ctx.lengths = group, lengths
-        padded = rows.new_zeros((max(lengths), *rows.shape[1:]))
-        padded[: len(rows)] = rows
-        every = torch.from_dlpack(dist.all_gather(padded, group=group)).to(rows.dtype)
-        return torch.cat([part[:length] for part, length in zip(every, lengths, strict=True)])
 
-    @staticmethod
-    def backward(ctx: Any, dy: Any) -> Any:
-        """Sum the gradients over the ranks and return this rank's rows."""
-        batch_weights.record_collective("allgather")
-        summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
-        return summed.split(ctx.lengths)[dist.rank(ctx.group)], None
+def sparse_allreduce_async(
+    tensor: Any, name: str | None, op: str, process_set: ProcessSet | None = None
+) -> Callable[[], Any]:
+    """Start the sum or average of a sparse COO tensor over the ranks.
+
+    Returns:
+        A function that waits for the result and returns it as an uncoalesced sparse tensor.
+    """
+    if op not in (Average, Sum) or getattr(tensor, "layout", None) != torch.sparse_coo:
+        raise InvalidArgumentError(
+            "sparse_allreduce_async requires a sparse COO tensor, and op=Average or op=Sum",
+            remedy="pass tensor.to_sparse(), or use allreduce_async for a dense tensor",
+        )
+
+    def assemble(results: list[Any]) -> Any:
+        indices, values, _ = _gathered(results)
+        values = values / dist.size(group_of(process_set)) if op == Average else values
+        return torch.sparse_coo_tensor(indices.T, values, tensor.shape, check_invariants=False)
+
+    # The third tensor is empty; it makes the ranks compare their dense shapes.
+    parts = [tensor._indices().T, tensor._values(), tensor._values().new_empty(0, *tensor.shape)]
+    return Later(submit_allgather(parts, name and f"{name}.sparse", process_set), assemble).wait
+
+
+# --- allgather ---
+def _gathered(results: list[Any]) -> list[Any]:
+    return [whole for whole, _ in results]
 
 
 def allgather(tensor: Any, name: str | None = None, process_set: ProcessSet | None = None) -> Any:
-    """Concatenate the tensors of all ranks along the first axis, whose length may differ."""
-    return _AllGather.apply(torch.as_tensor(tensor), group_of(process_set))
+    """Concatenate the tensors of all ranks along the first axis, whose length may differ.
+
+    The gradient is this rank's rows of the average of the ranks' output gradients.
+    """
+    return _allgather([tensor], name, process_set)[0]
 
 
-def grouped_allgather(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """Run `allgather` on each tensor and return the results."""
-    return [allgather(tensor, *args, **options) for tensor in tensors]
+def _allgather(
+    tensors: Sequence[Any], name: str | None = None, process_set: ProcessSet | None = None
+) -> list[Any]:
+    local_parts: list[tuple[int, Any]] = []  # the first row and the shape of each local tensor
+
+    def forward(inputs: Sequence[Any]) -> list[Any]:
+        results = submit_allgather(inputs, name, process_set).wait()
+        local_parts.extend((start, x.shape) for (_, start), x in zip(results, inputs, strict=True))
+        return _gathered(results)
+
+    def backward(gradients: Sequence[Any]) -> list[Any]:
+        means = _allreduce(gradients, process_set=process_set)
+        return [
+            mean.narrow(0, start, shape[0]) if shape else mean[start]
+            for mean, (start, shape) in zip(means, local_parts, strict=True)
+        ]
+
+    return _apply(ALLGATHER, forward, backward, tensors)
 
 
 def allgather_async(
     tensor: Any, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Handle:
-    """Run `allgather`; `synchronize(handle)` returns the result."""
-    return Later(None, allgather(tensor, name, process_set))
+    """Start an `allgather`; `synchronize(handle)` returns the result."""
+    return Later(submit_allgather([tensor], name, process_set), lambda done: _gathered(done)[0])
 
 
-class _Broadcast(torch.autograd.Function):  # type: ignore[misc]
-    """Differentiable broadcast; the root gets the summed gradients, other ranks get zeros."""
-
-    @staticmethod
-    def forward(ctx: Any, tensor: Any, root: int, group: Any) -> Any:
-        ctx.root, ctx.group = root, group
-        copy = tensor.detach().clone(memory_format=torch.contiguous_format)
-        return dist.broadcast(copy, root, group=group)
-
-    @staticmethod
-    def backward(ctx: Any, dy: Any) -> Any:
-        batch_weights.record_collective("broadcast")
-        summed = _reduce(dy.contiguous().clone(), Sum, None, ctx.group)
-        is_root = dist.rank(ctx.group) == ctx.root
-        return summed if is_root else torch.zeros_like(summed), None, None
+def grouped_allgather(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
+    """Run `allgather` on several tensors in one call, and return the results."""
+    return _allgather(tensors, *args, **options)
 
 
+def grouped_allgather_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
+    """Start an `allgather` of several tensors; `synchronize(handle)` returns a list."""
+    return Later(submit_allgather(list(tensors), *args, **options), _gathered)
+
+
+# --- broadcast ---
 def broadcast(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
-    """Return a copy of the tensor of `root_rank` on all ranks."""
-    return _Broadcast.apply(torch.as_tensor(tensor), root_rank, group_of(process_set))
+    """Return a copy of the tensor of `root_rank` on all ranks.
+
+    The gradient is the average of the ranks' output gradients on the root, and zero elsewhere.
+
+    Args:
+        root_rank: The `rank()` of the source, also within a process set.
+    """
+
+    def forward(inputs: Sequence[Any]) -> Any:
+        return submit_broadcast(inputs[0], root_rank, name, process_set).wait()
+
+    def backward(gradients: Sequence[Any]) -> list[Any]:
+        [mean] = _allreduce(gradients, process_set=process_set)
+        return [mean if dist.rank() == root_rank else mean.zero_()]
+
+    return _apply(BROADCAST, forward, backward, [tensor])[0]
 
 
+@with_horovod_errors
 def broadcast_(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
     """Run `broadcast` in place and return the tensor."""
-    dist.broadcast(tensor.detach(), root_rank, group=group_of(process_set))
+    submit_broadcast(tensor, root_rank, name, process_set, in_place=True).wait()
     return tensor
-
-
-def broadcast_async_(
-    tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
-) -> Handle:
-    """Start an in-place `broadcast`; `synchronize(handle)` returns the tensor."""
-    group = group_of(process_set)
-    handle = dist.broadcast(tensor.detach(), root_rank, group=group, async_op=True)
-    return Later(handle, tensor)
 
 
 def broadcast_async(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Handle:
     """Start a `broadcast`; `synchronize(handle)` returns a new tensor."""
-    return broadcast_async_(tensor.detach().clone(), root_rank, name, process_set)
+    return Later(submit_broadcast(tensor, root_rank, name, process_set), _first)
 
 
+def broadcast_async_(
+    tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet | None = None
+) -> Handle:
+    """Start an in-place `broadcast`; `synchronize(handle)` returns the tensor."""
+    call = submit_broadcast(tensor, root_rank, name, process_set, in_place=True)
+    return Later(call, lambda _: tensor)
+
+
+# --- alltoall ---
 def alltoall(
     tensor: Any,
     splits: Any = None,
@@ -285,145 +382,127 @@ def alltoall(
 ) -> Any:
     """Send a slice of the first axis to each rank, and receive a slice from each rank.
 
+    The gradient of each row is sent back to the rank that the row came from.
+
     Args:
         tensor: Shape (n, ...), with the rows for rank 0 first.
         splits: The number of rows for each rank; None for an even split.
-        name: Accepted for compatibility with Horovod.
+        name: Identifies the call on all ranks.
         process_set: The participating ranks; None for all.
 
     Returns:
         The received rows in rank order. If `splits` is given, also the number of rows from each
-        rank.
+        rank, as an int32 tensor.
     """
-    group = group_of(process_set)
-    ranks = dist.size(group)
-    if splits is None and len(tensor) % ranks:
-        raise CollectiveError(
-            f"alltoall cannot divide {len(tensor)} rows among {ranks} ranks", remedy="pass splits"
-        )
-    sent = [len(tensor) // ranks] * ranks if splits is None else [int(count) for count in splits]
-    if len(sent) != ranks or sum(sent) != len(tensor) or min(sent) < 0:
-        raise CollectiveError(
-            f"splits must be {ranks} non-negative counts that sum to {len(tensor)}, got {sent}",
-            remedy="give a number of rows for each rank",
-        )
-    table = torch.from_dlpack(dist.all_gather(torch.tensor(sent), group=group))
-    counts = [int(count) for count in table[:, dist.rank(group)]]
-    longest = max(int(table.max()), 1)
-    rows = tensor.detach().new_zeros((ranks, longest, *tensor.shape[1:]))
-    for index, part in enumerate(tensor.detach().split(sent)):
-        rows[index, : len(part)] = part
-    swapped = torch.from_dlpack(dist.alltoall(rows, group=group)).to(tensor.dtype)
-    received = torch.cat([part[:length] for part, length in zip(swapped, counts, strict=True)])
-    return received if splits is None else (received, torch.tensor(counts))
+    counts, rows = None, 0
+
+    def forward(inputs: Sequence[Any]) -> list[Any]:
+        nonlocal counts, rows
+        [(received, counts)] = submit_alltoall(inputs[0], splits, name, process_set).wait()
+        rows = len(inputs[0])
+        return [received]
+
+    def backward(gradients: Sequence[Any]) -> list[Any]:
+        sent, _ = alltoall(gradients[0], counts, process_set=process_set)
+        unsent = sent.new_zeros((rows - len(sent), *sent.shape[1:]))
+        return [torch.cat([sent, unsent]) if len(unsent) else sent]
+
+    [received] = _apply(ALLTOALL, forward, backward, [tensor])
+    return received if splits is None else (received, torch.clone(counts))
 
 
+def alltoall_async(tensor: Any, *args: Any, **options: Any) -> Handle:
+    """Start an `alltoall`; `synchronize(handle)` returns the rows and the count from each rank."""
+    return Later(submit_alltoall(tensor, *args, **options), _first)
+
+
+# --- reducescatter ---
 def reducescatter(
     tensor: Any,
     name: str | None = None,
     compression: Any = Compression.none,
     op: str = Average,
     process_set: ProcessSet | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
 ) -> Any:
-    """Reduce over the ranks and return this rank's rows; lower ranks get any extra rows."""
-    group = group_of(process_set)
-    packed, context = compression.compress(tensor.detach())
-    summed = _reduce(packed.clone(memory_format=torch.contiguous_format), op, name, group)
-    ranks = dist.size(group)
-    each, rest = divmod(len(summed), ranks)
-    lengths = [each + (index < rest) for index in range(ranks)]
-    return compression.decompress(summed.split(lengths)[dist.rank(group)].clone(), context)
+    """Reduce over the ranks and return this rank's rows; lower ranks get any extra rows.
 
-
-def adasum(tensors: Sequence[Any], group: Any = None) -> None:
-    """Combine each tensor across the ranks with Adasum, in place.
-
-    Args:
-        tensors: The same number of tensors, with the same shapes, on all ranks.
-        group: The participating ranks; None for all.
-
-    Raises:
-        CollectiveError: The number of ranks is not a power of two.
+    The gradient is the concatenation of the ranks' output gradients, multiplied by the scale
+    factors and, for op=Sum, by the number of ranks. The arguments are described in `allreduce`.
     """
-    ranks, rank = dist.size(group), dist.rank(group)
-    if ranks & (ranks - 1):
-        raise CollectiveError(
-            f"Adasum requires a number of ranks that is a power of two, got {ranks} ranks",
-            remedy="use 2, 4, 8, ... ranks, or op=Average",
+    factors = prescale_factor, postscale_factor
+    return _reducescatter([tensor], name, compression, op, process_set, *factors)[0]
+
+
+def _reducescatter(
+    tensors: Sequence[Any],
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: str = Average,
+    process_set: ProcessSet | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> list[Any]:
+    factors: Factors = prescale_factor, postscale_factor
+
+    def forward(inputs: Sequence[Any]) -> Any:
+        return submit_reduction(REDUCESCATTER, inputs, name, op, factors, process_set).wait()
+
+    def backward(gradients: Sequence[Any]) -> list[Any]:
+        if op not in (Average, Sum):
+            raise InvalidArgumentError(
+                f"reducescatter ({op}) has no gradient", remedy="detach() first"
+            )
+        ranks = dist.size(group_of(process_set)) if op == Sum else 1
+        factor = ranks * prescale_factor * postscale_factor
+        return _allgather([gradient * factor for gradient in gradients], None, process_set)
+
+    return _apply(REDUCESCATTER, forward, backward, tensors, compression)
+
+
+def _submit_reducescatter(
+    tensors: Sequence[Any],
+    name: str | None = None,
+    op: str = Average,
+    process_set: ProcessSet | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> Any:
+    factors = prescale_factor, postscale_factor
+    return submit_reduction(REDUCESCATTER, tensors, name, op, factors, process_set)
+
+
+def _start_reducescatter(
+    tensors: Sequence[Any], finish: _Map, *args: Any, **options: Any
+) -> Handle:
+    """Start a reduce-scatter. Unlike Horovod, release 0.3.0 took `compression` before `op`."""
+    compression = options.pop("compression", Compression.none)
+    if len(args) > 1 and hasattr(args[1], "compress"):
+        compression, args = args[1], (args[0], *args[2:])
+    pairs = [compression.compress(tensor) for tensor in tensors]
+
+    def unpack(results: list[Any]) -> Any:
+        return finish(
+            [compression.decompress(t, c) for t, (_, c) in zip(results, pairs, strict=True)]
         )
-    flat = torch.cat([tensor.detach().reshape(-1).double() for tensor in tensors])
-    sizes = [tensor.numel() for tensor in tensors]
-    other, distance = torch.empty_like(flat), 1
-    while distance < ranks:
-        _exchange(flat, other, rank ^ distance, rank, group)
-        for local, remote in zip(flat.split(sizes), other.split(sizes), strict=True):
-            _combine(local, remote)
-        distance *= 2
-    for tensor, part in zip(tensors, flat.split(sizes), strict=True):
-        tensor.copy_(part.reshape(tensor.shape))
 
-
-def _exchange(flat: Any, other: Any, partner: int, rank: int, group: Any) -> None:
-    """Swap vectors with a partner. The lower rank sends first, to avoid a deadlock."""
-    if rank < partner:
-        dist.send(flat, partner, group=group)
-    dist.recv(other, partner, group=group)
-    if rank > partner:
-        dist.send(flat, partner, group=group)
-
-
-def _combine(a: Any, b: Any) -> None:
-    """Store the Adasum of `a` and `b` in `a`. The result is bitwise symmetric in its arguments."""
-    common, ours, theirs = (float(x @ y) for x, y in ((a, b), (a, a), (b, b)))
-    a.mul_(1 - common / (2 * ours) if ours else 1.0)
-    a.add_(b * (1 - common / (2 * theirs) if theirs else 1.0))
-
-
-class _Several(Handle):
-    """The combined handle of several operations, whose result is a list of tensors."""
-
-    __slots__ = ("_handles",)
-
-    def __init__(self, handles: Sequence[Handle]) -> None:
-        self._handles = handles
-
-    def done(self) -> bool:
-        return all(handle.done() for handle in self._handles)
-
-    def wait(self) -> list[Any]:
-        return [handle.wait() for handle in self._handles]
-
-
-def grouped_allreduce_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """Start an `allreduce` of each tensor; `synchronize(handle)` returns a list."""
-    return _Several([allreduce_async(tensor, *args, **options) for tensor in tensors])
-
-
-def grouped_allreduce_async_(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """Start an in-place `allreduce` of each tensor, and return one handle."""
-    return _Several([allreduce_async_(tensor, *args, **options) for tensor in tensors])
-
-
-def grouped_allgather_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """Run `allgather` on each tensor; `synchronize(handle)` returns a list."""
-    return _Several([allgather_async(tensor, *args, **options) for tensor in tensors])
-
-
-def alltoall_async(tensor: Any, *args: Any, **options: Any) -> Handle:
-    """Run `alltoall`; `synchronize(handle)` returns the result."""
-    return Later(None, alltoall(tensor, *args, **options))
+    return Later(_submit_reducescatter([tensor for tensor, _ in pairs], *args, **options), unpack)
 
 
 def reducescatter_async(tensor: Any, *args: Any, **options: Any) -> Handle:
-    """Run `reducescatter`; `synchronize(handle)` returns the result."""
-    return Later(None, reducescatter(tensor, *args, **options))
+    """Start a `reducescatter`; `synchronize(handle)` returns the result.
+
+    The other arguments are `name`, `op`, `process_set`, `prescale_factor` and `postscale_factor`.
+    """
+    return _start_reducescatter([tensor], _first, *args, **options)
 
 
 def grouped_reducescatter(tensors: Sequence[Any], *args: Any, **options: Any) -> list[Any]:
-    """Run `reducescatter` on each tensor and return the results."""
-    return [reducescatter(tensor, *args, **options) for tensor in tensors]
+    """Run `reducescatter` on several tensors in one call, and return the results."""
+    return _reducescatter(tensors, *args, **options)
 
 
 def grouped_reducescatter_async(tensors: Sequence[Any], *args: Any, **options: Any) -> Handle:
-    """Run `reducescatter` on each tensor; `synchronize(handle)` returns a list."""
-    return _Several([reducescatter_async(tensor, *args, **options) for tensor in tensors])
+    """Run `reducescatter_async` on several tensors; `synchronize(handle)` returns a list."""
+    return _start_reducescatter(tensors, list, *args, **options)

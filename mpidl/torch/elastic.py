@@ -7,8 +7,11 @@ submit` restarts it, possibly with another number of ranks. `run` then restores 
 from __future__ import annotations
 
 import functools
+import random
 import sys
+import zlib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,38 +21,108 @@ from mpidl.comm import context as job
 from mpidl.errors import STOPPED
 from mpidl.fleet.stopping import should_stop, stops
 from mpidl.torch import ranks
+from mpidl.torch.resume.contents import LoopContents, OtherNamesError
+from mpidl.torch.resume.files import Entries
 from mpidl.torch.state import State as SavedState
 
 FOLDER = "elastic"  # default parent directory of the commits
+# Keys of a sampler's position. Release 0.3.0 shuffled differently; an epoch that it began keeps
+# its key and its order.
+_POSITION, _FORMER_POSITION = "processed_num", "used"
 
 
 class State(SavedState):
     """The state of an elastic loop.
 
     Args:
-        folder: Directory of the commits. Defaults to `elastic/NAME` for the program NAME.
+        folder: Directory of the commits. Defaults to `elastic/NAME` for the program NAME. If
+            that holds a state with other names, a checksum of the names is appended.
         keep: Number of commits to keep.
         values: The objects and values to save, as for `mpidl.torch.State`.
     """
 
     def __init__(self, folder: str | Path | None = None, *, keep: int = 2, **values: Any) -> None:
-        name = Path(sys.argv[0]).stem or "python"
-        super().__init__(folder or Path(FOLDER) / name, keep=keep, **values)
+        default = Path(FOLDER) / (Path(sys.argv[0]).stem or "python")
+        digest = zlib.crc32(" ".join(sorted(values)).encode())
+        self._alternative = None if folder else Path(f"{default}-{digest:08x}")
+        super().__init__(folder or default, keep=keep, **values)
         self._resets: list[Callable[[], None]] = []
+        self._committed: dict[str, Any] | None = None  # the plain values of the latest commit
+        self._initial: Entries | None = None
+        self._keep_initial()
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute; a module, optimizer or sampler replaces the one that is saved."""
+        super().__setattr__(name, value)
+        contents = vars(self).get("_contents")
+        if contents is not None and contents.parts.get(name, value) is not value:
+            given = contents.parts | contents.loaders | contents.values | {name: value}
+            self._contents = LoopContents(given, self._warn)
+            if self._committed is None:
+                self._keep_initial()
+
+    def _keep_initial(self) -> None:
+        """Copy the current state into memory, for a `restore` before the first commit."""
+        self._initial = None
+        with suppress(Exception):  # a lazy module has no state yet; `commit` reports other causes
+            entries = self._contents.capture(vars(self))
+            self._initial = {name: [a.copy() for a in arrays] for name, arrays in entries.items()}
+
+    def _note_commit(self) -> None:
+        self._initial = None
+        self._committed = {name: vars(self)[name] for name in self._contents.values}
 
     def register_reset_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
-        """Register functions to call after the state has been restored."""
+        """Register functions to call after a restarted job has restored the state."""
         self._resets += callbacks
+
+    def reset(self) -> None:
+        """Do nothing; a subclass may adapt to a new number of ranks here."""
+
+    def on_reset(self) -> None:
+        """Call `reset` and the registered callbacks."""
+        self.reset()
+        for callback in self._resets:
+            callback()
 
     def commit(self, step: int | None = None) -> Path:
         """Save the state, then exit if the batch system has requested a stop."""
         path = super().commit(step)
+        self._note_commit()
         self.check_host_updates()
         return path
 
     def save(self) -> None:
         """Save the state without checking for a stop request."""
         super().commit()
+        self._note_commit()
+
+    def restore(self) -> bool:
+        """Return to the last commit, and return whether there is one. Collective.
+
+        Without a commit, return to the state after `sync`, or else after construction.
+        """
+        if self._resume():
+            return True
+        if self._initial is not None:
+            self._contents.restore(self._initial, vars(self), same_ranks=True)
+        return False
+
+    def _resume(self) -> bool:
+        try:
+            has_commit = super().restore()
+        except OtherNamesError:
+            if self._alternative in (None, self._folder):
+                raise
+            self._warn(
+                f"{self._folder} holds the commits of a state with other names, so this state "
+                f"uses {self._alternative}. To resume from those commits, give it the same names"
+            )
+            self._folder = self._alternative or self._folder
+            has_commit = super().restore()
+        if has_commit:
+            self._note_commit()
+        return has_commit
 
     def check_host_updates(self) -> None:
         """Exit with `STOPPED` if any rank has received a stop request. Collective."""
@@ -57,12 +130,21 @@ class State(SavedState):
             raise SystemExit(STOPPED)
 
     def sync(self) -> None:
-        """Restore the last commit, or broadcast rank 0's values if there is none. Collective."""
-        if self.restore():
-            for callback in self._resets:
-                callback()
+        """Resume from the last commit of an earlier job, or broadcast rank 0's state. Collective.
+
+        As in Horovod, objects keep their current state, and plain values return to their last
+        commit.
+        """
+        if self._committed is None and self._resume():
+            self.on_reset()
             return
+        vars(self).update(self._committed or {})
         self._contents.broadcast(vars(self))
+        for part in self._contents.parts.values():
+            if isinstance(part, ElasticSampler):
+                part.reset()
+        if self._committed is None:
+            self._keep_initial()
 
 
 class TorchState(State):
@@ -73,6 +155,9 @@ class TorchState(State):
         optimizer: The optimizer.
         values: Further objects and values to save, and the options of `State`.
     """
+
+    model: Any = None
+    optimizer: Any = None
 
     def __init__(self, model: Any = None, optimizer: Any = None, **values: Any) -> None:
         parts = {"model": model, "optimizer": optimizer}
@@ -102,42 +187,75 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
         dataset: A dataset with a length.
         shuffle: Whether to use a new random order in each epoch.
         seed: The seed of the order.
+
+    Attributes:
+        epoch: The current epoch.
+        processed_num: The number of samples of this epoch that all ranks together have processed.
     """
 
     def __init__(self, dataset: Any, shuffle: bool = True, seed: int = 0) -> None:
-        self._samples, self._shuffle, self._seed = len(dataset), shuffle, seed
-        self.epoch, self.used = 0, 0
+        self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
+        self.set_epoch(0)
+
+    @property
+    def used(self) -> int:
+        """Return `processed_num`."""
+        return self.processed_num
+
+    @property
+    def num_replicas(self) -> int:
+        """Return the number of ranks."""
+        return ranks.size()
+
+    @property
+    def rank(self) -> int:
+        """Return the rank of this process."""
+        return ranks.rank()
+
+    @property
+    def num_samples(self) -> int:
+        """Return the number of indices that each rank yields."""
+        return -(-len(self.remaining_indices) // self.num_replicas)
+
+    @property
+    def total_size(self) -> int:
+        """Return the number of indices that all ranks together yield."""
+        return self.num_samples * self.num_replicas
 
     def set_epoch(self, epoch: int) -> None:
         """Begin an epoch."""
-        self.epoch, self.used = epoch, 0
+        self.load_state_dict({"epoch": epoch, _POSITION: 0})
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """Record that every rank has processed the batch `batch_idx`."""
-        self.used = min((batch_idx + 1) * batch_size * ranks.size(), self._samples)
+        """Record that every rank has processed one more batch; `batch_idx` is not used."""
+        self.processed_num += batch_size * self.num_replicas
 
-    def _left(self) -> list[int]:
-        order = torch.arange(self._samples)
-        if self._shuffle:
-            generator = torch.Generator().manual_seed(self._seed + self.epoch)
-            order = torch.randperm(self._samples, generator=generator)
-        left: list[int] = order[self.used :].tolist()
-        return left
+    def reset(self) -> None:
+        """Skip the processed samples from the next iteration on."""
+        order = list(range(len(self.dataset)))
+        if self.shuffle and self._position_key == _POSITION:
+            random.Random(self.seed + self.epoch).shuffle(order)
+        elif self.shuffle:
+            generator = torch.Generator().manual_seed(self.seed + self.epoch)
+            order = torch.randperm(len(order), generator=generator).tolist()
+        self.remaining_indices = order[self.processed_num :]
 
     def __iter__(self) -> Iterator[int]:
         """Yield this rank's indices, padded with repeats to the same count on all ranks."""
-        left = self._left()
-        missing = len(self) * ranks.size() - len(left)
-        return iter((left + left[:missing])[ranks.rank() :: ranks.size()])
+        remaining = self.remaining_indices
+        positions = range(self.rank, self.total_size, self.num_replicas)
+        return (remaining[position % len(remaining)] for position in positions)
 
     def __len__(self) -> int:
-        """Return the number of remaining samples per rank."""
-        return -(-(self._samples - self.used) // ranks.size())
+        """Return `num_samples`, which `record_batch` does not change."""
+        return self.num_samples
 
     def state_dict(self) -> dict[str, int]:
         """Return the position in the epoch."""
-        return {"epoch": self.epoch, "used": self.used}
+        return {"epoch": self.epoch, self._position_key: self.processed_num}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Restore the result of `state_dict`."""
-        self.epoch, self.used = state["epoch"], state["used"]
+        self._position_key = _POSITION if _POSITION in state else _FORMER_POSITION
+        self.epoch, self.processed_num = state["epoch"], state[self._position_key]
+        self.reset()

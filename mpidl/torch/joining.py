@@ -1,8 +1,7 @@
 """Horovod's `join`, for ranks that run out of batches before the others.
 
-A joined rank contributes zeros to the steps of the active ranks. Each gradient all-reduce counts
-the ranks that have data, which is how the active ranks detect the first join. From then on they
-announce each operation to the joined ranks, until all ranks have joined.
+Each gradient all-reduce is announced like a named call, so that a joined rank can contribute zeros
+to it.
 """
 
 from __future__ import annotations
@@ -16,6 +15,8 @@ import numpy as np
 from mpidl import distributed as dist
 from mpidl.distributed import joining
 from mpidl.distributed.groups import world
+from mpidl.torch.horovod.errors import with_horovod_errors
+from mpidl.torch.horovod.runners import latest_devices
 
 
 class JoinableExchange(Protocol):
@@ -29,96 +30,71 @@ class JoinableExchange(Protocol):
 
 
 class Members:
-    """The registry of this process's gradient exchanges (`JoinableExchange`) over all ranks.
-
-    Attributes:
-        stepped: The ids of the exchanges that have run since the ranks last joined.
-    """
+    """The registry of this process's gradient exchanges (`JoinableExchange`) over all ranks."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
         self._exchanges: weakref.WeakValueDictionary[int, JoinableExchange] = (
             weakref.WeakValueDictionary()
         )
-        self._next: dict[int, int] = {}  # the exchange that last followed each exchange
-        self._latest = -1
-        self._until_all_have = False  # the world is joinable
-        self.stepped: set[int] = set()
-        self._world: object = None
+        self._uneven: set[int] = set()  # the exchanges that ran while some ranks had joined
+        self._was_joinable = False
 
     def add(self, exchange: JoinableExchange) -> int:
         """Register an exchange and return its id, which is the same on all ranks."""
-        if self._world is not world():  # `shutdown` has freed the earlier communicators
-            self._world = world()
-            self._exchanges.clear()
-            self.stepped.clear()
-            self._next.clear()
         number = next(self._numbers)
         self._exchanges[number] = exchange
         return number
 
+    @with_horovod_errors
     def begin_step(self, number: int) -> None:
-        """Announce the next gradient all-reduce to the ranks that have already called `join`."""
-        if world().joinable:
-            joining.announce_step(number)
-
-    def end_step(self, number: int, ranks: float, joined: bool) -> None:
-        """Record a finished exchange.
-
-        Args:
-            ranks: The number of ranks that had data.
-            joined: Whether this rank had no data.
-        """
-        self._next[self._latest] = self._latest = number
-        self.stepped.add(number)
-        if ranks < dist.size() and not world().joinable:
-            self._until_all_have = True
-            joining.begin_joining(joined)
+        """Announce a gradient all-reduce, and wait until each rank has announced it or joined."""
+        if dist.size() > 1 and joining.announce_step(number) < dist.size():
+            self._record_uneven(number)
 
     def stand_in(self, number: int) -> None:
         """Contribute zeros to the gradient exchange with id `number`, which other ranks run."""
+        self._record_uneven(number)
         self._exchanges[number].stand_in()
 
-    def stand_in_next(self) -> bool:
-        """Contribute zeros to the next expected gradient exchange; False if none has run yet."""
-        if self.stepped:
-            self.stand_in(self._next.get(self._latest, self._latest))
-        return bool(self.stepped)
+    def _record_uneven(self, number: int) -> None:
+        """Make `mpidl.distributed` announce its all-reduces too, such as a closure's loss."""
+        if not self._uneven:
+            self._was_joinable, world().joinable = world().joinable, True
+        self._uneven.add(number)
 
     def share(self, root: int) -> None:
-        """Give the ranks that joined early the parameters and optimizer states of `root`."""
-        if self._until_all_have:
-            self._until_all_have = world().joinable = False
-        numbers = sorted(self.stepped)
+        """Give the ranks that missed steps the parameters and optimizer states of `root`."""
+        numbers, self._uneven = sorted(self._uneven), set()
+        if not numbers:
+            return
+        world().joinable = self._was_joinable
         exchanges = [self._exchanges.get(number) for number in numbers]
-        alive = np.array([exchange is not None for exchange in exchanges], np.int64)
-        dist.all_reduce(alive, "min")
+        alive = dist.all_reduce(np.array([e is not None for e in exchanges], np.int64), "min")
         for exchange, is_alive in zip(exchanges, alive, strict=True):
             if is_alive and exchange is not None:
                 exchange.broadcast_from(root)
-        self.stepped.clear()
 
 
 members = Members()
 
 
+@with_horovod_errors
 def join(device: int = -1) -> int:
     """Wait until all ranks have run out of data.
 
-    Meanwhile, the other ranks may run steps and call `allreduce`. On return, all ranks have the
-    parameters and optimizer states of the last rank to join.
+    Meanwhile, the other ranks may run optimizer steps, `allreduce` and `barrier`. This rank
+    contributes zeros, which count in averages. If it has missed steps, it gets the parameters and
+    optimizer states of the last rank to join.
 
     Args:
-        device: Ignored; accepted for compatibility with Horovod.
+        device: The GPU for the zeros; -1 for the GPU of this rank's latest collective.
 
     Returns:
         The last rank to join.
-
-    Raises:
-        CollectiveError: No optimizer has taken a step yet, and the world is not joinable.
     """
-    if not world().joinable and not members.stand_in_next():
-        return dist.join()  # raises an error that names the missing option
-    last = joining.join(members.stand_in)
+    if device >= 0:
+        latest_devices["cuda"] = f"cuda:{device}"
+    last = joining.wait_for_all(members.stand_in)
     members.share(last)
     return last

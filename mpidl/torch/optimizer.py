@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import warnings
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 
+from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
-from mpidl.torch.collectives import Adasum, Average, Sum, adasum
+from mpidl.torch.collectives import Adasum, Average, Sum, grouped_allreduce_
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
 from mpidl.torch.gradients.tracking import optimized_tensors
+from mpidl.torch.horovod.errors import with_horovod_errors
 from mpidl.torch.ranks import ProcessSet, group_of, init
-from mpidl.torch.values import broadcast_parameters
+from mpidl.torch.values import copy_parameters, keeping_originals, overwritten
 
-# Horovod options that are ignored: gradients are sent in one dense buffer and summed in float32.
-NOT_NEEDED = ("gradient_predivide_factor", "num_groups", "groups", "sparse_as_dense")
+# Horovod's options after `op`, in its order. The first three only tune how gradients are sent.
+_HOROVOD_OPTIONS = ("gradient_predivide_factor", "num_groups", "groups", "sparse_as_dense")
 # Set on the instance by a scheduler or by `use_all_ranks`; they would hide the mixin's methods.
 _INSTANCE_METHODS = (
     *("step", "synchronize", "skip_synchronize"),
     *("set_backward_passes_per_step", "add_param_group"),
+)
+_REPEATED = (
+    "optimizer.step() called without optimizer.skip_synchronize() all-reduces the gradients that "
+    "synchronize() has already reduced; call step() inside that context"
 )
 
 
@@ -33,6 +41,11 @@ class _Distributed:
     _skips: bool
     _is_synchronized: bool
     _opt_called: bool  # read by learning rate schedulers
+
+    @property
+    def _parameter_names(self) -> dict[Any, str]:
+        """Return each parameter's name, where extensions of Horovod's optimizer look for it."""
+        return {tensor: name for name, tensor in self._exchange.tracked.named.items()}
 
     def synchronize(self) -> None:
         """All-reduce the gradients now, for example before clipping."""
@@ -63,11 +76,15 @@ class _Distributed:
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step with the gradients of all ranks."""
         self._opt_called = True
+        overwritten.clear()
         base: Any = super()
         exchange = self._exchange
         if closure is not None:
             return base.step(self._synchronized(closure))
-        is_complete = self._skips or (self._is_synchronized and not exchange.began)
+        is_complete = self._skips
+        if self._is_synchronized and not (self._skips or exchange.began):
+            warnings.warn(_REPEATED, stacklevel=2)
+            is_complete = exchange.is_compressed  # compressing twice would lose more of a gradient
         self._is_synchronized = False
         if exchange.averages_locally:
             results: list[Any] = []
@@ -95,15 +112,30 @@ class _Distributed:
         return compute
 
 
-class _Adasum:
+class _Local:
+    """A mixin that exchanges no gradients, for a rank outside the optimizer's process set."""
+
+    def synchronize(self) -> None:
+        """Do nothing: there are no gradients to all-reduce."""
+
+    @contextmanager
+    def skip_synchronize(self) -> Iterator[None]:
+        yield
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Do nothing: gradients accumulate locally."""
+
+
+class _Adasum(_Local):
     """A mixin that combines the ranks' updates with Adasum, instead of their gradients."""
 
-    _group: Any
+    _process_set: ProcessSet | None
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a local step, and combine the update with the updates of the other ranks."""
         optimizer: Any = self
         optimizer._opt_called = True
+        overwritten.clear()
         tensors = [
             p for group in optimizer.param_groups for p in group["params"] if p.requires_grad
         ]
@@ -111,18 +143,11 @@ class _Adasum:
         base: Any = super()
         result = base.step(closure)
         changes = [p.detach() - old for p, old in zip(tensors, before, strict=True)]
-        adasum(changes, self._group)
+        grouped_allreduce_(changes, op=Adasum, process_set=self._process_set)
         with torch.no_grad():
             for tensor, old, change in zip(tensors, before, changes, strict=True):
                 tensor.copy_(old.add_(change))
         return result
-
-    def synchronize(self) -> None:
-        """Do nothing: the ranks synchronize in `step`."""
-
-    @contextmanager
-    def skip_synchronize(self) -> Iterator[None]:
-        yield
 
 
 _KINDS: tuple[Any, ...] = _Distributed, _Adasum
@@ -131,20 +156,21 @@ for _kind in _KINDS:
     _kind.step.hooked = True  # the base class's step runs the step hooks already
 
 
+@with_horovod_errors
 def DistributedOptimizer(
     optimizer: Any,
     named_parameters: Iterable[tuple[str, Any]] | None = None,
     compression: Any = Compression.none,
     backward_passes_per_step: int = 1,
     op: str = Average,
-    *,
+    *horovod_options: Any,
     process_set: ProcessSet | None = None,
     strategy: str = "allreduce",
     **options: Any,
 ) -> Any:
     """Make an optimizer all-reduce its gradients in each step. Collective.
 
-    All ranks start from rank 0's parameters.
+    All ranks start from the parameters of the first rank.
 
     Args:
         optimizer: Any PyTorch optimizer. It is modified in place and returned, and keeps its state
@@ -154,13 +180,16 @@ def DistributedOptimizer(
             "ratio": 0.01}.
         backward_passes_per_step: Gradient accumulation: the number of backward passes per step.
         op: Average, Sum or Adasum.
-        process_set: The participating ranks; None for all.
+        horovod_options: Horovod's further positional arguments, from `gradient_predivide_factor`
+            to `process_set`.
+        process_set: The participating ranks; None for all. Other ranks take local steps.
         strategy: "allreduce", "local_sgd" or "gossip".
-        options: The strategy's options, as in the [sync] section. Horovod's options for grouping
-            and predividing gradients, and `sparse_as_dense`, are ignored.
+        options: The strategy's options, as in the [sync] section. `sparse_as_dense=True` makes
+            sparse gradients dense. Horovod's options for grouping and predividing are ignored.
 
     Raises:
-        ConfigError: On all ranks, if the strategy or an option is unknown or unsupported.
+        ConfigError: On all ranks, if the strategy or an option is unknown or unsupported, or if
+            parameters have the same name. It is also a `ValueError`.
 
     Example:
         >>> import torch
@@ -179,29 +208,65 @@ def DistributedOptimizer(
             remedy="use Average, Sum or Adasum, and at least one pass",
         )
     init()
-    base = type(optimizer)
-    if op == Adasum:
-        broadcast_parameters(list(optimized_tensors(optimizer)), 0, process_set)
-        optimizer._group = group_of(process_set)
+    options |= zip((*_HOROVOD_OPTIONS, "process_set"), horovod_options, strict=False)
+    process_set = options.pop("process_set", process_set)
+    group = group_of(process_set)
+    mixin: type = _Distributed
+    if group is not None and not group.included():
+        mixin = _Local
+    elif op == Adasum:
+        mixin, optimizer._process_set = _Adasum, process_set
+        named = {str(index): tensor for index, tensor in enumerate(optimized_tensors(optimizer))}
+        with keeping_originals(named.values()):
+            copy_parameters(named, 0, group)
     else:
-        options = {name: value for name, value in options.items() if name not in NOT_NEEDED}
-        if (chosen := settings_of(compression)) != "none":
-            options["compression"] = chosen
         exchange = StepExchange(
-            DistributedStrategy(strategy, options).settings(),
+            _settings(strategy, compression, options),
             process_set,
-            names={id(tensor): name for name, tensor in named_parameters or ()},
+            names=_unique_names(optimizer, named_parameters),
             average=op == Average,
         )
         exchange.passes = backward_passes_per_step
-        exchange.tracked.add_optimizer(optimizer)
+        exchange.sparse_as_dense = options.get("sparse_as_dense", False)
+        exchange.is_compressed = settings_of(compression) != "none"
+        _attach(optimizer, exchange)
+    return _mix_in(optimizer, mixin)
+
+
+def _unique_names(optimizer: Any, named: Iterable[tuple[str, Any]] | None) -> dict[int, str]:
+    """Return the names of parameters by `id`, and reject a name that trained parameters share."""
+    names = {id(tensor): name for name, tensor in named or ()}
+    trained = {id(tensor) for tensor in optimized_tensors(optimizer) if tensor.requires_grad}
+    counts = Counter(name for key, name in names.items() if key in trained)
+    if repeated := [name for name, count in counts.items() if count > 1]:
+        raise ConfigError(
+            f"the names in named_parameters must be unique, but {repeated[0]!r} is repeated",
+            where="DistributedOptimizer",
+            remedy="give each module a prefix: module.named_parameters(prefix='encoder')",
+        )
+    return names
+
+
+def _settings(strategy: str, compression: Any, options: dict[str, Any]) -> SyncConfig:
+    options = {name: value for name, value in options.items() if name not in _HOROVOD_OPTIONS}
+    if (chosen := settings_of(compression)) != "none":
+        options["compression"] = chosen
+    return DistributedStrategy(strategy, options).settings()
+
+
+def _attach(optimizer: Any, exchange: StepExchange) -> None:
+    exchange.tracked.add_optimizer(optimizer)
+    with keeping_originals(optimized_tensors(optimizer) if exchange.context.rank else ()):
         exchange.start()
-        exchange.allow_join()
-        optimizer._exchange = exchange
-        optimizer._skips = optimizer._is_synchronized = False
+    exchange.allow_join()
+    optimizer._exchange = exchange
+    optimizer._skips = optimizer._is_synchronized = False
+
+
+def _mix_in(optimizer: Any, mixin: type) -> Any:
     for name in _INSTANCE_METHODS:
         vars(optimizer).pop(name, None)
-    mixin = _Adasum if op == Adasum else _Distributed
     if not isinstance(optimizer, mixin):
+        base = type(optimizer)
         optimizer.__class__ = type(base.__name__, (mixin, base), {})
     return optimizer

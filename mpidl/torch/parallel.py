@@ -11,6 +11,8 @@ from typing import Any
 import torch
 
 from mpidl import distributed as dist
+from mpidl.distributed.groups import resolve_group
+from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.fleet import DistributedStrategy
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
@@ -18,6 +20,7 @@ from mpidl.torch.compression import settings_of
 from mpidl.torch.gradients.backward import BackwardExchange
 from mpidl.torch.gradients.replica import replicate
 from mpidl.torch.gradients.tracking import is_lazy
+from mpidl.torch.horovod.errors import with_horovod_errors
 from mpidl.torch.ranks import ProcessSet, group_of, init
 
 # Tuning arguments of PyTorch's DDP, which are accepted and ignored
@@ -106,6 +109,13 @@ class _ModuleExchange(BackwardExchange):
     """
 
     broadcasts_buffers = True
+
+    @with_horovod_errors
+    def _announce(self) -> None:
+        """Raise if a rank has called `join`: it would not take part in the buffers' broadcast."""
+        if self.context.size > 1:
+            members = resolve_group(group_of(self.process_set))
+            synchronize_ranks(members, CallRequest("DistributedDataParallel"))
 
     def finish(self, *, everything: bool = False) -> None:
         """Average the new gradients and broadcast the buffers. Collective."""

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
 from mpidl import distributed as dist
 from mpidl.comm import context as job
+from mpidl.comm import objects
+from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context
 from mpidl.distributed import ProcessGroup
-from mpidl.distributed.groups import resolve_group
-from mpidl.errors import ConfigError
+from mpidl.distributed.groups import resolve_group, world
+from mpidl.distributed.negotiation import negotiator_of
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.torch.batches.weights import batch_weights
+from mpidl.torch.horovod.errors import InvalidSetupError, with_horovod_errors
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -25,12 +30,30 @@ class ProcessSet:
     """A subset of the ranks. Register it with `init` or `add_process_set` before using it.
 
     Args:
-        ranks: The global ranks of its members; None for all.
+        ranks: The global ranks of its members, or their mpi4py communicator; None for all.
+
+    Attributes:
+        process_set_id: Its number, which is 0 for all ranks, or None while it is not registered.
+        mpi_comm: The communicator, if one was given.
     """
 
-    def __init__(self, ranks: Iterable[int] | None = None) -> None:
-        self.ranks = None if ranks is None else sorted(ranks)
+    def __init__(self, ranks: Iterable[int] | MPITypes.Comm | None = None) -> None:
+        given: Any = ranks
+        self.mpi_comm = given if hasattr(given, "Get_rank") else None
+        self._ranks = None if given is None or self.mpi_comm is not None else sorted(given)
         self._group: ProcessGroup | None = None
+        self.process_set_id = 0 if given is None else None
+
+    @property
+    def ranks(self) -> list[int] | None:
+        """Return the global ranks of the members, or None while they are not known."""
+        if self.process_set_id == 0 and dist.is_initialized():
+            return list(range(dist.size()))
+        return self._ranks
+
+    def __repr__(self) -> str:
+        """Return the id and the ranks."""
+        return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks})"
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ProcessSet:
         """Return this object: copies of a module communicate over the same group."""
@@ -38,43 +61,68 @@ class ProcessSet:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the ranks without their group, which must be added again."""
-        return ProcessSet, (self.ranks,)
+        return ProcessSet, (self._ranks,)
 
     @property
     def group(self) -> ProcessGroup | None:
         """Return the `mpidl.distributed` group, or None for all ranks."""
-        if self.ranks is not None and self._group is None:
-            raise ConfigError(
+        if self.process_set_id is None:
+            raise InvalidSetupError(
                 f"the process set of ranks {self.ranks} has not been added",
                 where="mpidl.torch",
                 remedy="pass it to add_process_set, or to init(process_sets=[...])",
             )
         return self._group
 
+    @with_horovod_errors
     def add(self) -> None:
         """Create the group. Collective over all ranks."""
-        if self.ranks is not None and self._group is None:
-            self._group = dist.new_group(self.ranks)
+        if self.process_set_id is not None:
+            return
+        if self._ranks is None:
+            self._ranks = _members_of(self.mpi_comm)
+        self._group = dist.new_group(self._ranks)
+        self.process_set_id = next(_ids)
+        if self._group.included():
+            negotiator_of(self._group)
 
     def remove(self) -> None:
         """Free the group. Collective over its members."""
         group, self._group = self._group, None
-        if group is not None and group.included():
-            group.free()
+        if group is not None:
+            self.process_set_id = None
+            if group.included():
+                group.free()
 
-    def size(self) -> int:
-        """Return the number of ranks in the set."""
-        return dist.size(self.group)
+    def size(self) -> int | None:
+        """Return the number of ranks in the set, or None if it is not registered."""
+        return None if self.process_set_id is None else dist.size(self._group)
 
-    def rank(self) -> int:
-        """Return the rank of this process in the set, or -1 if it is not a member."""
-        return dist.rank(self.group)
+    def rank(self) -> int | None:
+        """Return this process's rank in the set: -1 if it is not a member, None if unregistered."""
+        return None if self.process_set_id is None else dist.rank(self._group)
 
     def included(self) -> bool:
         """Return whether this process is a member."""
-        return resolve_group(self.group).included()
+        return rank() in (self.ranks or ())
 
 
+def _members_of(comm: Any) -> list[int]:
+    """Return the global ranks of a communicator, which is null on all other ranks. Collective."""
+    everyone = world().group()
+    local = [everyone.world.index(rank) for rank in numbers_in_world(comm)] if comm else []
+    given = objects.allgather(everyone.comm, tuple(sorted(local)), tuple[int, ...])
+    if len(distinct := set(given) - {()}) != 1:
+        raise InvalidSetupError(
+            f"a process set requires one communicator, but the ranks passed {len(distinct)}",
+            where="mpidl.torch",
+            remedy="pass MPI.COMM_NULL on the other ranks, or define the set by a list of ranks",
+            agreed=True,
+        )
+    return list(distinct.pop())
+
+
+_ids = itertools.count(1)
 global_process_set = ProcessSet()
 
 
@@ -89,9 +137,10 @@ def context_of(process_set: ProcessSet | None) -> Context:
     return replace(job.init(), comm=group.group().comm, rank=group.rank, size=group.size)
 
 
+@with_horovod_errors
 def init(
     comm: MPITypes.Intracomm | Iterable[int] | None = None,
-    process_sets: Iterable[ProcessSet] | None = None,
+    process_sets: Iterable[ProcessSet] | Literal["dynamic"] | None = None,
     *,
     watchdog_seconds: float | None = None,
 ) -> None:
@@ -102,7 +151,8 @@ def init(
 
     Args:
         comm: The participating ranks, as an mpi4py communicator or a list of ranks; None for all.
-        process_sets: Subsets of the ranks to register for collectives.
+        process_sets: Subsets of the ranks to register for collectives. More can always be added
+            later, so Horovod's "dynamic" has no effect.
         watchdog_seconds: How long a rank waits for others; see `mpidl.distributed.init`.
     """
     if dist.is_initialized():
@@ -113,7 +163,8 @@ def init(
     dist.init(given, watchdog_seconds=watchdog_seconds)
     keep_memory()
     torch.set_num_threads(max(job.init().threads, 1))
-    for process_set in process_sets or ():
+    negotiator_of(world())
+    for process_set in () if isinstance(process_sets, str) else process_sets or ():
         process_set.add()
 
 
@@ -140,21 +191,25 @@ def is_initialized() -> bool:
     return dist.is_initialized()
 
 
+@with_horovod_errors
 def rank() -> int:
     """Return the global rank of this process."""
     return dist.rank()
 
 
+@with_horovod_errors
 def size() -> int:
     """Return the number of ranks."""
     return dist.size()
 
 
+@with_horovod_errors
 def local_rank() -> int:
     """Return the rank of this process on its node, which usually selects its GPU."""
     return dist.local_rank()
 
 
+@with_horovod_errors
 def local_size() -> int:
     """Return the number of ranks on this node."""
     return dist.local_size()
@@ -170,9 +225,10 @@ def cross_size() -> int:
     return job.init().nodes
 
 
+@with_horovod_errors
 def is_homogeneous() -> bool:
-    """Return whether all nodes have the same number of ranks. Collective."""
-    return len(set(job.init().allgather_object(local_size(), int))) == 1
+    """Return whether all nodes have the same number of ranks."""
+    return len(set(Counter(world().group().nodes).values())) == 1
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
@@ -184,9 +240,9 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
 
 def remove_process_set(process_set: ProcessSet) -> bool:
     """Unregister a process set, and return whether it was registered."""
-    had = process_set.ranks is not None and process_set._group is not None
+    was_registered = process_set._group is not None
     process_set.remove()
-    return had
+    return was_registered
 
 
 def mpi_threads_supported() -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -12,14 +14,23 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import distributed as dist
+from mpidl.distributed.groups import ProcessGroup, resolve_group
+from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
+from mpidl.torch.backend.tensors import TensorBuffer, as_bytes, assign
+from mpidl.torch.gradients.tracking import optimized_tensors
+from mpidl.torch.horovod.calls import agree_on_root
+from mpidl.torch.horovod.errors import with_horovod_errors
 from mpidl.torch.ranks import ProcessSet, group_of
 
 TENSOR = "\0tensor"  # placeholder key; real keys never start with a NUL character
 _BITS = {torch.bfloat16: torch.int16}  # dtypes that NumPy lacks are viewed as integers
+# By address, until the first step: a fingerprint of the broadcast value, and the rank's own value.
+overwritten: dict[int, tuple[tuple[Any, ...], Any]] = {}
 
 
+@with_horovod_errors
 def broadcast_parameters(
     params: Any, root_rank: int = 0, process_set: ProcessSet | None = None
 ) -> None:
@@ -27,30 +38,68 @@ def broadcast_parameters(
 
     Args:
         params: A module, or its `state_dict()`, `named_parameters()` or `parameters()`.
+        root_rank: The `rank()` of the source, also within a process set.
         process_set: The participating ranks; None for all.
 
     Raises:
-        CollectiveError: On all ranks, if names or shapes differ between ranks.
+        HorovodInternalError: On all ranks, if names or shapes differ between ranks.
     """
-    tensors = {name: value for name, value in _named(params).items() if torch.is_tensor(value)}
+    group, named = resolve_group(group_of(process_set)), _named(params)
+    root = agree_on_root("broadcast_parameters", root_rank, group)
+    for tensor in named.values():
+        if _is_dense(tensor) and (entry := overwritten.pop(tensor.data_ptr(), None)):
+            fingerprint, original = entry
+            if group.rank == root and fingerprint == _fingerprint(tensor):
+                assign(tensor, original)
+    copy_parameters(named, root, group)
+
+
+@contextmanager
+def keeping_originals(tensors: Iterable[Any]) -> Iterator[None]:
+    """Record the values of those tensors that a `with` block overwrites.
+
+    Unlike Horovod's optimizer, `DistributedOptimizer` broadcasts the first rank's parameters. A
+    following `broadcast_parameters` from another root must still send that root's own values.
+    """
+    originals = [(t, t.detach().to("cpu", copy=True)) for t in tensors if _is_dense(t)]
+    yield
+    for tensor, original in originals:
+        if not torch.equal(as_bytes(tensor).cpu(), as_bytes(original)):
+            overwritten[tensor.data_ptr()] = _fingerprint(tensor), original
+
+
+def _is_dense(tensor: Any) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+    return is_plain and tensor.layout == torch.strided and not tensor.is_inference()
+
+
+def _fingerprint(tensor: Any) -> tuple[Any, ...]:
+    """Return values that change when a tensor is written to, even through `.data`."""
+    buffer = TensorBuffer(tensor, host=True)
+    return tensor.shape, tensor._version, zlib.crc32(buffer.array.data)
+
+
+def copy_parameters(named: dict[str, Any], root: int, group: ProcessGroup | None) -> None:
+    """Broadcast tensors from a rank of the group, without announcing it to joined ranks."""
+    tensors = {name: value for name, value in named.items() if torch.is_tensor(value)}
     dense = {name: _bits(value) for name, value in tensors.items() if value.layout == torch.strided}
-    dist.broadcast_parameters(dense, root_rank, group=group_of(process_set))
+    dist.broadcast_parameters(dense, root, group=group)
     for name in sorted(tensors.keys() - dense.keys()):
-        _check_sparse(tensors[name], name, root_rank, process_set)
+        _check_sparse(tensors[name], name, root, group)
 
 
-def _check_sparse(tensor: Any, name: str, root: int, process_set: ProcessSet | None) -> None:
+def _check_sparse(tensor: Any, name: str, root: int, group: ProcessGroup | None) -> None:
     """Check that a sparse tensor is equal on all ranks.
 
     A `state_dict` holds shallow copies of sparse tensors, so it cannot be changed in place.
     """
     digest = hashlib.sha256(codec.encode(tensor, name).data).digest()
-    if len(set(dist.all_gather_object(digest, group=group_of(process_set)))) > 1:
+    if len(set(dist.all_gather_object(digest, group=group))) > 1:
         raise CollectiveError(
             "a sparse tensor differs between ranks and cannot be overwritten in place",
             where=name,
-            remedy=f"create it from the same seed on all ranks, or assign "
-            f"broadcast_object(tensor, {root}) to it",
+            remedy="create it from the same seed on all ranks, or assign "
+            f"broadcast_object(tensor, {resolve_group(group).ranks[root]}) to it",
             agreed=True,
         )
 
@@ -86,15 +135,28 @@ def _named(params: Any) -> dict[str, Any]:
 def broadcast_optimizer_state(optimizer: Any, root_rank: int = 0, model: Any = None) -> None:
     """Broadcast an optimizer's state and hyperparameters from `root_rank` to all ranks.
 
+    As in Horovod, an optimizer without state gets zero gradients where it has none, except for
+    `SparseAdam`.
+
     Args:
         model: Ignored; accepted for compatibility with Horovod.
     """
+    copy_optimizer_state(optimizer, root_rank)
+    if not getattr(optimizer, "state", True) and not isinstance(optimizer, torch.optim.SparseAdam):
+        for tensor in optimized_tensors(optimizer):
+            if _is_dense(tensor) and tensor.requires_grad and tensor.grad is None:
+                tensor.grad = torch.zeros_like(tensor)
+
+
+def copy_optimizer_state(optimizer: Any, root_rank: int) -> None:
+    """Load the root's `state_dict` of an optimizer on all other ranks."""
     local = optimizer.state_dict() if dist.rank() == root_rank else None
     state = broadcast_object(local, root_rank)
     if dist.rank() != root_rank:
         optimizer.load_state_dict(state)
 
 
+@with_horovod_errors
 def broadcast_object(
     obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Any:
@@ -102,20 +164,25 @@ def broadcast_object(
 
     Args:
         obj: Numbers, strings, tensors, or lists and dictionaries of them. Ignored on other ranks.
+        root_rank: The `rank()` of the source, also within a process set.
         name: Accepted for compatibility with Horovod.
         process_set: The participating ranks; None for all.
     """
-    group = group_of(process_set)
-    is_root = dist.rank(group) == root_rank
-    message = dist.broadcast_object(_message(obj) if is_root else None, root_rank, group=group)
+    group = resolve_group(group_of(process_set))
+    root = agree_on_root("broadcast_object", root_rank, group)
+    is_root = group.rank == root
+    message = dist.broadcast_object(_message(obj) if is_root else None, root, group=group)
     return obj if is_root else _content(message)
 
 
+@with_horovod_errors
 def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet | None = None
 ) -> list[Any]:
     """Return the objects of all ranks as a list in rank order."""
-    messages = dist.all_gather_object(_message(obj), group=group_of(process_set))
+    group = resolve_group(group_of(process_set))
+    synchronize_ranks(group, CallRequest("allgather_object"))
+    messages = dist.all_gather_object(_message(obj), group=group)
     return [_content(message) for message in messages]
 
 

@@ -50,15 +50,19 @@ class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc
     """A replacement for `torch.nn.BatchNorm1d`, `2d` and `3d` with statistics over all ranks.
 
     Args:
-        features: The number of channels.
+        features: The number of channels; Horovod's keyword `num_features` works too.
         process_set: The ranks; None: all.
         options: Options of PyTorch's class.
     """
 
     def __init__(
-        self, features: int, *args: Any, process_set: ProcessSet | None = None, **options: Any
+        self,
+        features: int | None = None,
+        *args: Any,
+        process_set: ProcessSet | None = None,
+        **options: Any,
     ) -> None:
-        super().__init__(features, *args, **options)
+        super().__init__(*(() if features is None else (features,)), *args, **options)
         self._reduction = _LoopReduction(process_set)
         self._synchronize()
 

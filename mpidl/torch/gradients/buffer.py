@@ -13,6 +13,7 @@ from mpidl.backend import create_ops
 from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.config import SyncConfig
+from mpidl.distributed.devices import is_read_by_cupy
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters, ParameterSpec
@@ -150,8 +151,8 @@ class GradientBuffer:
 
     def __init__(self, named: Mapping[str, Any], settings: SyncConfig, context: Context) -> None:
         tensors = list(named.values())
-        device = tensors[0].device
-        ops = create_ops("numpy" if device.type == "cpu" else "cupy", device.index or 0)
+        on_host = not is_read_by_cupy(tensors[0])  # also for accelerators that CuPy cannot read
+        ops = create_ops("numpy" if on_host else "cupy", tensors[0].device.index or 0)
         self.parameters = parameters = FlatParameters(
             [parameter_spec(name, tensor) for name, tensor in named.items()],
             ops,
@@ -159,7 +160,7 @@ class GradientBuffer:
             spare=StepScalars.NUMBER + 2 + 2 * len(tensors),
         )
         parameters.untouched = False
-        run = RunInfo(ranks=context.size, host_memory=device.type == "cpu")
+        run = RunInfo(ranks=context.size, host_memory=on_host)
         with context.fail_together("setting up the strategy"):
             settings.chosen.check(settings.options, run)
         strategy = build_strategy(settings, parameters, context, run)
@@ -195,17 +196,18 @@ class GradientBuffer:
         """Move the parameters into the flat buffer, for a strategy that averages parameters.
 
         Raises:
-            ConfigError: The parameters have different dtypes.
+            ConfigError: The parameters have different dtypes, or are not on the buffer's device.
         """
         for slot, view in zip(self.slots, self._values, strict=False):
             tensor = slot.tensor
             if tensor.data_ptr() == view.data_ptr() or tensor.shape != view.shape:
                 continue
-            if tensor.dtype != view.dtype:
+            if tensor.dtype != view.dtype or tensor.device != view.device:
                 raise ConfigError(
-                    f"the strategy averages parameters of {view.dtype}, not of {tensor.dtype}",
+                    f"the strategy averages parameters of {view.dtype} on {view.device}, not of "
+                    f"{tensor.dtype} on {tensor.device}",
                     where="mpidl.torch",
-                    remedy='use strategy="allreduce", or parameters of one dtype',
+                    remedy='use strategy="allreduce", or parameters of one dtype and device',
                 )
             view.copy_(tensor.detach())
             tensor.data = view

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,8 @@ import torch
 from mpidl import distributed as dist
 from mpidl.collectives import Group
 from mpidl.config import SyncConfig
-from mpidl.distributed.groups import resolve_group, world
+from mpidl.distributed.devices import stream_of
+from mpidl.distributed.groups import resolve_group
 from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
@@ -29,7 +31,7 @@ from mpidl.torch.gradients.buffer import Flags, GradientBuffer, signature_of
 from mpidl.torch.gradients.tracking import TrackedParameters, owner_of
 from mpidl.torch.joining import members
 from mpidl.torch.ranks import ProcessSet, context_of, group_of
-from mpidl.torch.values import broadcast_optimizer_state, broadcast_parameters
+from mpidl.torch.values import copy_optimizer_state, copy_parameters
 
 STRATEGIES = ("allreduce", "local_sgd", "gossip")
 
@@ -49,10 +51,13 @@ class GradientExchange(ABC):
 
     Attributes:
         began: Whether autograd has produced gradients since the last exchange.
+        counts_joined_ranks: Whether the zeros of ranks that have called `join` count in averages.
 
     Raises:
         ConfigError: The strategy cannot work with PyTorch's optimizers.
     """
+
+    counts_joined_ranks = False
 
     def __init__(
         self,
@@ -135,7 +140,7 @@ class GradientExchange(ABC):
                     f"{name} is repeatedly replaced by a new Parameter, and all ranks take rank "
                     "0's value; update it in place from values that are identical on all ranks"
                 )
-        broadcast_parameters(tensors, 0, self.process_set)
+        copy_parameters(tensors, 0, group_of(self.process_set))
 
     def _is_buffered(self, tensor: Any) -> bool:
         buffer = self._buffer
@@ -183,15 +188,15 @@ class GradientExchange(ABC):
         """Prepare for the first gradient that arrives after the previous all-reduce."""
         self.began = True
         buffer = self._buffer
-        # Joined ranks must hear of an exchange before any of it is sent.
-        if buffer is not None and buffer.overlaps and not world().joinable:
+        if buffer is not None and buffer.overlaps:
             self.tracked.scan()
             self._sends_early = not self._is_outdated()
             buffer.reclaim()
 
     def _send_early(self, tensor: Any) -> None:
         assert self._buffer is not None
-        self._buffer.send_early(tensor, self._factor)
+        with stream_of(tensor):
+            self._buffer.send_early(tensor, self._factor)
 
     def _all_reduce(self, contributing: set[int] | None, *, joined: bool = False) -> bool:
         """Replace local gradients by the all-reduced gradients. Collective.
@@ -206,18 +211,25 @@ class GradientExchange(ABC):
             Whether every rank had data.
         """
         self.began = self._sends_early = False
-        if self._member is not None and not joined:
-            members.begin_step(self._member)
+        if not joined:
+            self._announce()
         self.tracked.scan()
         if contributing is not None:  # parameters without a hook have reported nothing
             contributing.update(map(id, self.tracked.new.values()))
         scalars = self._scalars(joined)
-        with torch.no_grad():
+        with torch.no_grad(), self._on_stream():
             sums = self._reduce_until_valid(scalars, contributing)
         self._record(sums)
-        if self._member is not None:
-            members.end_step(self._member, sums.count, joined)
         return sums.count == self.context.size
+
+    def _announce(self) -> None:
+        """Tell the ranks that have called `join` that a gradient all-reduce follows."""
+        if self._member is not None:
+            members.begin_step(self._member)
+
+    def _on_stream(self) -> AbstractContextManager[None]:
+        """Return a context in which the buffer's GPU work follows PyTorch's current stream."""
+        return stream_of(next(iter(self.tracked.named.values()), None))
 
     def _scalars(self, joined: bool) -> StepScalars:
         stop = float(stops.requested)
@@ -253,7 +265,8 @@ class GradientExchange(ABC):
             elif flags.modified:
                 buffer.overlaps = False
             else:
-                if self.average and sums.count < self.context.size and sums.present:
+                is_uneven = sums.count < self.context.size and sums.present
+                if is_uneven and self.average and not self.counts_joined_ranks:
                     buffer.parameters.gradients *= self.context.size / sums.present
                 self._deliver(buffer, flags)
                 return sums
@@ -297,12 +310,12 @@ class GradientExchange(ABC):
 
     def broadcast_from(self, root: int) -> None:
         """Give all ranks the parameters and optimizer states of one rank. Collective."""
-        broadcast_parameters(self.tracked.named, root)
+        copy_parameters(self.tracked.named, root, None)
         optimizers = [reference() for reference in self.tracked.optimizers]
         alive = [index for index, optimizer in enumerate(optimizers) if optimizer is not None]
         everywhere = set(alive).intersection(*self.context.allgather_object(alive, list[int]))
         for index in sorted(everywhere):
-            broadcast_optimizer_state(optimizers[index], root)
+            copy_optimizer_state(optimizers[index], root)
 
     # --- consistency and checkpoints ---
     def check_consistency(self) -> None:

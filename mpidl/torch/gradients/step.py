@@ -20,9 +20,13 @@ class StepExchange(GradientExchange):
 
     Attributes:
         passes: The expected number of backward passes per step.
+        sparse_as_dense: Whether sparse gradients become dense if the optimizer accepts that.
+        is_compressed: Whether a lossy compressor is applied to the gradients.
     """
 
     passes = 1
+    sparse_as_dense = is_compressed = False
+    counts_joined_ranks = True
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -72,12 +76,16 @@ class StepExchange(GradientExchange):
             buffer.link_values()  # an optimizer may assign `.data`
 
         scalars = StepScalars(count=1.0, stop=self._scalars(False).stop)
-        self._record(buffer.step(scalars, flags, update_replica))
+        with self._on_stream():
+            self._record(buffer.step(scalars, flags, update_replica))
 
     def _keeps_sparse(self) -> bool:
-        """Return True for SparseAdam only; other optimizers get dense gradients."""
-        optimizers = (reference() for reference in self.tracked.optimizers)
-        return any(isinstance(optimizer, torch.optim.SparseAdam) for optimizer in optimizers)
+        """Return whether the optimizer requires sparse gradients, or is known to accept them."""
+        optimizer = self.tracked.optimizers[0]()
+        if not isinstance(optimizer, torch.optim.SGD | torch.optim.Adagrad):
+            return isinstance(optimizer, torch.optim.SparseAdam)
+        needs_dense = any(g["weight_decay"] or g.get("fused") for g in optimizer.param_groups)
+        return not (needs_dense or self.sparse_as_dense)
 
     def _replicated(self) -> dict[str, Any]:
         """Return the trained parameters; a Horovod script may keep frozen ones per rank."""

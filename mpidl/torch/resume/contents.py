@@ -88,6 +88,10 @@ REPLACED = "replaced values"
 Warn = Callable[[str], None]
 
 
+class OtherNamesError(CheckpointError):
+    """A checkpoint was written by a `State` with other names."""
+
+
 def listed(names: Iterable[str]) -> str:
     """Return the first few of some names as text."""
     unique = list(dict.fromkeys(names))
@@ -178,7 +182,7 @@ class LoopContents:
         """Reject a checkpoint whose saved names differ from the names given to this `State`."""
         names, expected = [name for name in stored if " " not in name], [*self.parts, *self.values]
         if set(names) != set(expected):
-            raise CheckpointError(
+            raise OtherNamesError(
                 f"holds {', '.join(names)}, not {', '.join(expected)}",
                 file=file,
                 remedy="give State the same names as when the checkpoint was saved, or use another "

@@ -322,7 +322,7 @@ def test_what_cannot_be_done_is_refused(act: Callable[[Any], Any], said: str) ->
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("measures", [False, True])
 def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:
-    """Rank r has 2 r batches; the mean is that of the ranks that still have one."""
+    """Rank r has 2 r batches; the mean counts zeros for the ranks that have none left."""
     x, y = samples()
     rank, size = hvd.rank(), hvd.size()
     loss_of = torch.nn.functional.cross_entropy
@@ -333,7 +333,7 @@ def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:
     def step(number: int, ranks: range) -> None:
         plain.zero_grad()
         own = [index + number for index in ranks]
-        loss_of(reference(x[own]), y[own]).backward()
+        (loss_of(reference(x[own]), y[own]) * len(ranks) / size).backward()
         plain.step()
 
     for epoch in range(2):

@@ -1,0 +1,68 @@
+"""Exceptions that are instances of both mpidl's classes and the classes that Horovod raises."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from mpidl.errors import CollectiveError, ConfigError, MpidlError
+from mpidl.torch.backend.untraced import untraced
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class HorovodInternalError(MpidlError, RuntimeError):
+    """A call of the Horovod API has failed.
+
+    The error is also a `CollectiveError` or a `ConfigError`. If an argument is invalid, it is also
+    a `ValueError`.
+    """
+
+    def __init__(self, what: str = "", **fields: Any) -> None:
+        super().__init__(what, **fields)
+
+
+class FailedCallError(CollectiveError, HorovodInternalError):
+    """The ranks' calls do not match, or cannot run."""
+
+
+class InvalidArgumentError(FailedCallError, ValueError):
+    """An argument of a collective is invalid."""
+
+
+class UnsupportedCallError(InvalidArgumentError, NotImplementedError):
+    """A collective is not available for this number of ranks."""
+
+
+class InvalidSetupError(ConfigError, HorovodInternalError, ValueError):
+    """An option of an optimizer or a process set is invalid."""
+
+
+def with_horovod_errors(function: Function) -> Function:
+    """Decorate a function so that its collective and setup errors have Horovod's classes too.
+
+    `torch.compile` does not trace into the function.
+    """
+
+    @wraps(function)
+    def call(*args: Any, **options: Any) -> Any:
+        try:
+            return function(*args, **options)
+        except (CollectiveError, ConfigError) as error:
+            if isinstance(error, HorovodInternalError):
+                raise
+            raise _converted(error).with_traceback(error.__traceback__) from error.__cause__
+
+    return cast(Function, untraced(call))
+
+
+def _converted(error: MpidlError) -> MpidlError:
+    kind: type[MpidlError] = InvalidArgumentError
+    if isinstance(error, ConfigError):
+        kind = InvalidSetupError
+    elif error.agreed and not isinstance(error, ValueError):
+        kind = FailedCallError
+    converted = kind(error.what)
+    vars(converted).update(vars(error))
+    return converted
