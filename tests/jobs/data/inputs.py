@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.storage.hdf5 import h5py
+from tests.unit.data.formats import test_columnar
 from tests.unit.data.formats.test_formats import EXAMPLES
 
 SPECIES = np.array(["elm", "fir", "oak"])
@@ -121,6 +122,12 @@ def write_webdataset(folder, samples, rng):
     return [folder / "a.tar"]
 
 
+def write_huggingface(folder, samples, rng):
+    pixels, labels = images(samples, rng)
+    columns = {"img": test_columnar.encoded(pixels), "label": SPECIES[labels]}
+    return [test_columnar.write(folder / "a.parquet", columns)]
+
+
 def write_text(folder, samples, rng, *, tokenized=False):
     words = rng.choice(SPECIES, 8 * samples + 1)
     text = "".join(word + (" " if place % 5 else "\n") for place, word in enumerate(words))
@@ -144,6 +151,7 @@ WRITERS = {
     "csv:regression": write_regression,
     "csv:mixed": write_mixed_tables,
     "parquet": write_parquet,
+    "huggingface": write_huggingface,
     "hdf5-table": write_hdf5_table,
     "hdf5": write_hdf5,
     "netcdf": write_netcdf,
