@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from mpidl.nn.torch.device import TorchDevice
-from tests.standin import device, memory
+from tests.standin import device, memory, placement
 from tests.standin.array import DeviceArray
 from tests.standin.settings import settings
 
@@ -42,6 +42,9 @@ class Lent:
 class TorchGpu(TorchDevice):
     """The current device of the stand-in."""
 
+    def __init__(self) -> None:
+        self.kind = "cuda" if placement.is_active() else "cpu"
+
     @contextmanager
     def working(self) -> Iterator[None]:
         """In the order of the current stream."""
@@ -58,12 +61,16 @@ class TorchGpu(TorchDevice):
         assert isinstance(array, DeviceArray), "PyTorch would take host memory for a GPU's"
         held = array.raw.view(Held)
         held.owner = array
-        return torch.from_numpy(held)
+        return placement.place(torch.from_numpy(held))
 
     def array(self, tensor: Any) -> Any:
         assert not settings.late, "a tensor is read outside the order of the stream"
         made = DeviceArray.__new__(DeviceArray)
-        made.raw, made.base = tensor.numpy(), None
+        is_on_host = self.kind == "cuda" and placement.is_on_gpu(tensor) is False
+        assert not is_on_host, "CuPy cannot wrap a host tensor"
+        with torch._C.DisableTorchFunction():
+            # Unlike `Tensor.numpy`, DLPack leaves the storage resizable, which ZeRO 3 needs.
+            made.raw, made.base = np.from_dlpack(tensor), None
         lent: Any = Lent(tensor, device.current_device())
         made.data = memory.MemoryPointer(lent, 0)
         return made

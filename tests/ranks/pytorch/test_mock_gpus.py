@@ -1,0 +1,91 @@
+"""Custom steps, custom datasets and ZeRO stage 3 give the CPU's results on mock GPUs."""
+
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from mpidl import checkpoint as ckpt  # noqa: E402
+from tests import custom_runs  # noqa: E402
+from tests.ranks.custom_step import runs  # noqa: E402
+from tests.ranks.gpus import fresh_gpus  # noqa: E402
+from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
+from tests.standin.placement import placing_tensors  # noqa: E402
+
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(1, 2)]
+GPU = {"backend": {"name": "cupy"}}
+NOISY = f"{custom_runs.FILE}:Noisy"
+STEPS = {
+    "terms": ("Forces", {}),
+    "gathers": ("Chained", {}),
+    "metrics": ("Metrics", {"task": {"best": "error"}}),
+    "state": ("Stateful", {}),
+    "norm": ("Normalized", {"train": {"micro_batches": 1}}),
+    "zero2": ("Weighted", {"sync": {"strategy": "zero", "stage": 2}}),
+}
+DATASETS = {
+    "step": {"model": "Normalized", "data": {"validation": NOISY}},
+    "zero": {"data": {"validation": NOISY}, "sync": STAGE_3},
+    "module": {"dataset": "Images", "model": "Convolution"},
+    "built-in": {"dataset": "Images", "model": "mlp"},
+}
+
+
+@pytest.fixture
+def folder(context, tmp_path):
+    return context.bcast_object(tmp_path, Path)
+
+
+@contextmanager
+def gpus():
+    with fresh_gpus("devices=8,seed=7"), placing_tensors():
+        yield
+
+
+@pytest.mark.quick("gathers")
+@pytest.mark.parametrize("case", STEPS)
+def test_custom_step(context, folder, case):
+    module, sections = STEPS[case]
+    runs.write_data(context, folder)
+    expected = runs.Run(context, folder, module, "cpu", **sections)
+    first = sections | {"train": sections.get("train", {}) | {"max_steps": 2}}
+    with gpus():
+        runs.Run(context, folder, module, "gpu", **first, **GPU)
+        actual = runs.Run(context, folder, module, "gpu", resume=True, **sections, **GPU)
+        assert all(tensor.is_cuda for tensor in actual.layer.module.parameters())
+    assert_same(Path(expected.result.checkpoint), Path(actual.result.checkpoint), 1e-5)
+    for name, value in expected.evaluations[-1].items():
+        assert actual.evaluations[-1][name] == pytest.approx(value, rel=1e-4), name
+
+
+@pytest.mark.quick("step")
+@pytest.mark.parametrize("case", DATASETS)
+def test_custom_dataset(context, folder, case):
+    def train(name, **sections):
+        tree = custom_runs.settings(folder / name, **DATASETS[case], **sections)
+        loss = custom_runs.train(tree, context)[1]
+        return ckpt.list_checkpoints(folder / name / "checkpoints")[0], loss
+
+    expected, expected_loss = train("cpu")
+    with gpus():
+        actual, loss = train("gpu", **GPU)
+    assert_same(expected, actual, 1e-5)
+    np.testing.assert_allclose(loss, expected_loss, rtol=1e-4)
+
+
+@pytest.mark.quick("Contrastive")
+@pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
+def test_zero_stage_3(context, folder, name):
+    train = {"epochs": 1, "seed": 3}
+    cpu = make_job(context, folder, name, train=train)
+    expected = cpu.train("cpu")
+    with gpus():
+        gpu = make_job(context, folder, name, train=train, sync=STAGE_3, **GPU)
+        gpu.train("gpu", steps=2)
+        actual = gpu.train("gpu", resume=True)
+    assert_same(expected, actual, 1e-5)
+    np.testing.assert_allclose(*(job.history.evaluations[-1].loss for job in (cpu, gpu)), rtol=1e-5)
+    assert gpu.trainer.parts.model.parameters.on_demand == (context.size > 1)
