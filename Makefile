@@ -22,7 +22,8 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
 .PHONY: help setup setup-run setup-torch setup-peers data train test test-rest \
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
-        style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter
+        style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
+        test-wheels
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -97,6 +98,9 @@ GPU_PY = $(or $(shell for python in $(GPU_PYTHONS); do \
 
 test-gpu: ## test kernels, layers, optimizers and models on a real GPU (8 minutes, no setup)
 	@$(GPU_PY) scripts/test_gpu.py
+
+test-wheels: ## test the GPU extras alongside PyTorch's CUDA wheels (10 GB of disk, no GPU)
+	@scripts/test_wheels.sh
 
 bench-gpu: ## benchmark GPU all-reduces, matmuls and steps against PyTorch (ARGS=--dry: no GPU)
 	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,8 @@ EXTRAS = {
 
 # GPUs: CuPy with its libraries, for each generation of CUDA and the oldest driver that runs it
 GPU_EXTRAS = {"cuda12": 525, "cuda13": 580}
+CUDA13_CAPABILITY = 7.5  # CUDA 13 cannot compile for older GPUs, such as the V100
+NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 
 
 def load_extra(module: str, activity: str) -> Any:
@@ -78,6 +81,65 @@ def pip_install(*extras: str) -> str:
     """
     wanted = dict.fromkeys(package for extra in extras for package in _requirements(extra))
     return " ".join(["pip install", *(f"'{package}'" for package in wanted)])
+
+
+def find_torch_cuda() -> int | None:
+    """Return the major CUDA version of the installed PyTorch, if any, without importing it."""
+    with suppress(ImportError, OSError, ValueError):
+        if (spec := find_spec("torch")) and spec.origin:
+            source = Path(spec.origin).with_name("version.py").read_text("utf-8")
+            if match := re.search(r"""^cuda\b.*= ['"](\d+)\.""", source, re.MULTILINE):
+                return int(match[1])
+    return None
+
+
+def advise_gpu_install(major: int | None = None) -> str:
+    """Return how to install CuPy and its libraries alongside the installed PyTorch.
+
+    Args:
+        major: The major CUDA version. The default fits this node and PyTorch.
+    """
+    major = major or _choose_cuda()
+    if find_torch_cuda() in (None, major):
+        return pip_install(_gpu_extra(major))
+    return advise_new_environment(major)
+
+
+def advise_new_environment(major: int | None = None) -> str:
+    """Return how to change to one major CUDA version; see `advise_gpu_install`.
+
+    That takes a new environment: CuPy prefers the newest libraries that remain, and the NCCL wheels
+    of both versions overwrite each other.
+    """
+    extra = ("torch-" if find_torch_cuda() else "") + _gpu_extra(major or _choose_cuda())
+    return f"create a new environment with {pip_install(extra)}"
+
+
+def _gpu_extra(major: int) -> str:
+    return "cuda13" if major >= 13 else "cuda12"
+
+
+def _choose_cuda() -> int:
+    """Return PyTorch's major CUDA version if this node supports it, else the newest supported."""
+    return min(filter(None, (find_torch_cuda(), _find_newest_cuda())), default=12)
+
+
+def _find_newest_cuda() -> int | None:
+    """Return the newest major CUDA version that this node supports, or None if unknown."""
+    try:
+        match = re.search(r"\s(\d{3,})\.\d+", NVIDIA_DRIVER.read_text())
+    except OSError:
+        return None
+    if not match or int(match[1]) < GPU_EXTRAS["cuda13"]:
+        return 12
+    import subprocess
+
+    command = ["nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader"]
+    try:
+        listing = subprocess.run(command, capture_output=True, check=True, text=True, timeout=10)
+        return 13 if min(map(float, listing.stdout.split())) >= CUDA13_CAPABILITY else 12
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return None
 
 
 def _requirements(extra: str) -> list[str]:

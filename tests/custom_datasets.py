@@ -42,7 +42,7 @@ class Pool(torch.nn.Module):
 
     def training_step(self, batch):
         rows = self.head(self.norm(batch.values))[:, 0]
-        sums = torch.zeros(len(batch.targets)).index_add(0, batch.owners, rows)
+        sums = rows.new_zeros(len(batch.targets)).index_add(0, batch.owners, rows)
         return ((sums - batch.targets) ** 2).mean()
 
 

@@ -13,7 +13,13 @@ from mpidl import environment
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
 from mpidl.errors import BackendError
-from mpidl.extras import GPU_EXTRAS, pip_install
+from mpidl.extras import (
+    CUDA13_CAPABILITY,
+    GPU_EXTRAS,
+    advise_gpu_install,
+    advise_new_environment,
+    find_torch_cuda,
+)
 from mpidl.log import logger
 
 DEVICES, DRM = Path("/dev"), Path("/sys/class/drm")
@@ -105,7 +111,7 @@ def _old_driver() -> tuple[str, str]:
     has, needs = runtime.driverGetVersion(), runtime.runtimeGetVersion()
     if not has:
         return "this node has no NVIDIA driver", "nothing to do on CPU nodes; use a GPU node"
-    older = f"{pip_install('cuda12')}, or " if needs >= 13000 and has >= 12000 else ""
+    older = f"{advise_new_environment(12)}, or " if needs >= 13000 and has >= 12000 else ""
     least = GPU_EXTRAS["cuda13" if needs >= 13000 else "cuda12"]
     return (
         f"the driver supports CUDA {_version(has)}, but CuPy was built for {_version(needs)}",
@@ -155,12 +161,12 @@ def _find_cuda_problem() -> BackendError | None:
         return BackendError(f"CuPy finds no usable driver: {what}", remedy=remedy)
     if not count:
         return BackendError("CuPy finds no GPU", remedy=_RUNTIME[100][1])
-    return _missing_library(cupy)
+    return _missing_library(cupy) or _check_cuda13(cupy, count)
 
 
 def _explain_import(error: Exception) -> BackendError:
     """Return the error for a failed import of CuPy."""
-    install = pip_install(_fitting_extra())
+    install = advise_gpu_install()
     if isinstance(error, ModuleNotFoundError) and error.name == "cupy":
         return CupyMissingError("CuPy is not installed", remedy=install)
     # CuPy wraps the loader's error in a page of general advice.
@@ -179,25 +185,51 @@ def _missing_library(cupy: Any) -> BackendError | None:
         nvrtc.getVersion()  # CuPy 13 loads the library with the first call
         assert cublas
     except Exception as error:
-        extra = "cuda13" if cupy.cuda.runtime.runtimeGetVersion() >= 13000 else "cuda12"
+        install = advise_gpu_install(cupy.cuda.runtime.runtimeGetVersion() // 1000)
         return BackendError(
             f"CuPy has no {'cuBLAS' if 'blas' in str(error).lower() else 'CUDA libraries'} "
             f"({_first_line(error)})",
-            remedy=f"{pip_install(extra)}, or module load cuda",
+            remedy=f"{install}, or module load cuda",
         )
     return None
 
 
-def _fitting_extra() -> str:
-    """Return the pip extra that matches the NVIDIA driver of this node."""
+def _check_cuda13(cupy: Any, count: int) -> BackendError | None:
+    """Return an error if CuPy uses parts of CUDA 13 that the GPUs or the driver cannot run."""
+    runtime = cupy.cuda.runtime
+    if max(runtime.runtimeGetVersion() // 1000, cupy.cuda.nvrtc.getVersion()[0]) < 13:
+        return None
+    gpus = map(runtime.getDeviceProperties, range(count))
+    capability = min(gpu["major"] + gpu["minor"] / 10 for gpu in gpus)
+    if capability < CUDA13_CAPABILITY:
+        limit = f"compute capability {CUDA13_CAPABILITY}, but the GPU has {capability}"
+    elif (driver := runtime.driverGetVersion()) < 13000:
+        limit = f"driver {GPU_EXTRAS['cuda13']}, but this one supports CUDA {_version(driver)}"
+    else:
+        return None
+    mixed = find_mixed_versions()
+    what = f"CUDA 13 needs at least {limit}" + (f"; {mixed.what}" if mixed else "")
+    return BackendError(what, remedy=advise_new_environment(12))
+
+
+def find_mixed_versions() -> BackendError | None:
+    """Return an error if CuPy, the NVRTC that it loads and PyTorch differ in major CUDA version.
+
+    Such an environment may work, so the self-test decides whether the GPU is used. This check needs
+    no GPU.
+    """
     try:
-        words = Path("/proc/driver/nvidia/version").read_text().split()
-    except OSError:
-        return "cuda12"
-    numbers = [int(word.partition(".")[0]) for word in words if word.replace(".", "").isdigit()]
-    return (
-        "cuda13" if any(GPU_EXTRAS["cuda13"] <= number < 1000 for number in numbers) else "cuda12"
-    )
+        from cupy.cuda import nvrtc, runtime
+
+        majors = {"CuPy": runtime.runtimeGetVersion() // 1000, "NVRTC": nvrtc.getVersion()[0]}
+    except Exception:  # `find_problem` reports it
+        return None
+    if torch_major := find_torch_cuda():
+        majors["PyTorch"] = torch_major
+    if len(set(majors.values())) == 1:
+        return None
+    versions = ", ".join(f"{name} {major}" for name, major in majors.items())
+    return BackendError(f"CUDA versions are mixed ({versions})", remedy=advise_new_environment())
 
 
 def _first_line(error: Exception) -> str:
@@ -296,12 +328,16 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
     Device(device).synchronize()  # raises if another process has the GPU, or its memory is full
     if verdict is None:
         return _skip_self_test(device)
+    mixed = find_mixed_versions() if verdict.problem or verdict.unused else None
     if verdict.problem:
         remedy = "run 'mpidl doctor --gpu', or set MPIDL_GPU_TRIALS=off to use the GPU anyway"
         problem = f"GPU {device} cannot be used: {verdict.problem}"
+        if mixed:
+            problem, remedy = f"{problem}; {mixed.what}", mixed.remedy
         return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
     take_ways(device, verdict.unused)
-    return ChosenBackend("cupy", unused=verdict.unused)
+    hint = f"; {mixed.what}, see 'mpidl doctor'" if mixed else ""
+    return ChosenBackend("cupy", unused={way: why + hint for way, why in verdict.unused.items()})
 
 
 def _skip_self_test(device: int) -> ChosenBackend:

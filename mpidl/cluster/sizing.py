@@ -17,7 +17,7 @@ from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import HOUR, Partition
 from mpidl.config import Config
 from mpidl.errors import ConfigError
-from mpidl.extras import pip_install
+from mpidl.extras import advise_gpu_install
 from mpidl.files import read_toml, write_value
 from mpidl.log import logger
 from mpidl.options import full_names
@@ -156,7 +156,7 @@ def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Part
         reason = (
             f"mpidl train has no backend for {limits.gpu_vendor} GPUs"
             if limits.gpu_vendor
-            else f"CuPy is not installed here: for NVIDIA GPUs, {pip_install('cuda12')}, or give "
+            else f"CuPy is not installed here: for NVIDIA GPUs, {advise_gpu_install()}, or give "
             "--gpus-per-node if jobs have it; there is no backend for AMD or Intel GPUs"
         )
         logger.info(f"the job asks for no GPUs, since {reason}")

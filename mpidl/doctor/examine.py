@@ -15,7 +15,7 @@ from typing import Any
 import mpidl
 from mpidl.backend import kernels
 from mpidl.backend.numpy_ops import find_way
-from mpidl.backend.select import find_other_gpus, find_problem
+from mpidl.backend.select import find_mixed_versions, find_other_gpus, find_problem
 from mpidl.comm import binding, launcher, vendor
 from mpidl.doctor.finding import Finding
 from mpidl.doctor.probe import PROBE_SECONDS, run_probe
@@ -79,6 +79,12 @@ def check_gpu() -> list[Finding]:
     count = runtime.getDeviceCount()
     names = [runtime.getDeviceProperties(index)["name"].decode() for index in range(count)]
     return [Finding("GPU", f"{', '.join(names)}; test them with mpidl doctor --gpu")]
+
+
+def check_cuda_versions() -> list[Finding]:
+    """Report mixed major CUDA versions, also on a node without a GPU."""
+    mixed = find_mixed_versions()
+    return [Finding("CUDA", mixed.what, "note", mixed.remedy)] if mixed else []
 
 
 def check_threads() -> list[Finding]:
@@ -257,6 +263,7 @@ def examine_machine() -> list[Finding]:
         *check_blas(),
         *check_kernels(),
         *check_gpu(),
+        *check_cuda_versions(),
         *check_threads(),
         *check_extras(),
         *check_launcher(probe.get("version", "")),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mpidl.backend.cuda.checks.verdict import COMPILING, GpuVerdict, TrialResult
 from mpidl.backend.cuda.checks.ways import WAYS
 from mpidl.backend.select import explain, find_problem
+from mpidl.doctor.examine import check_cuda_versions
 from mpidl.doctor.finding import Finding
 from mpidl.errors import BackendError
 
@@ -16,7 +17,8 @@ def examine_gpus() -> list[Finding]:
         return [Finding("GPU", problem.what, "problem", problem.remedy)]
     from cupy.cuda import runtime
 
-    return [line for device in range(runtime.getDeviceCount()) for line in _examine(device)]
+    lines = [line for device in range(runtime.getDeviceCount()) for line in _examine(device)]
+    return [*check_cuda_versions(), *lines]
 
 
 def _examine(device: int) -> list[Finding]:

@@ -25,7 +25,7 @@ _MIXING |= {"backward", "grad", "is_set_to", "expand_as", "view_as", "reshape_as
 _CONVERTING = {"to", "cpu", "cuda", "type_as"}
 
 
-def place(value, on_gpu=True):
+def place(value, on_gpu):
     """Record the device of the tensors in `value`, unless it is recorded already."""
     for storage in storages_in([value]):
         _is_on_gpu.setdefault(storage, on_gpu)
@@ -62,7 +62,7 @@ def _convert(name, func, tensor, args, kwargs):
     result = tensor if name == "cuda" else func(tensor, *args, **kwargs)
     if target is None:
         return result
-    is_moved = result is tensor and is_on_gpu(tensor) not in (None, target)
+    is_moved = result is tensor and is_on_gpu(tensor) != target
     return place(result.clone() if is_moved else result, target)
 
 
@@ -75,6 +75,8 @@ class Placement(TorchFunctionMode):
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
         name, kwargs = function_name(func), dict(kwargs or {})
+        if isinstance(func, torch._ops.OpOverload):  # called from C++, through a dispatch mode
+            return func(*args, **kwargs)
         if name in _CONVERTING:
             return _convert(name, func, args[0], args[1:], kwargs)
         if name in ("device", "is_cuda", "is_cpu") and args and is_on_gpu(args[0]):
@@ -113,5 +115,14 @@ def placing_tensors() -> Iterator[None]:
         with Placement():  # a mode is disabled while it runs a function such as `backward`
             return run_backward(*args, **kwargs)
 
-    with Placement(), patch.object(torch.autograd, "_engine_run_backward", run_placed):
+    def on_host(name):  # modes do not see these functions
+        create = getattr(torch, name)
+        return patch.object(torch, name, lambda *args, **kw: place(create(*args, **kw), False))
+
+    with (
+        Placement(),
+        patch.object(torch.autograd, "_engine_run_backward", run_placed),
+        on_host("from_numpy"),
+        on_host("frombuffer"),
+    ):
         yield

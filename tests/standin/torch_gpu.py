@@ -19,6 +19,8 @@ from tests.standin import device, memory, placement
 from tests.standin.array import DeviceArray
 from tests.standin.settings import settings
 
+_from_numpy = torch._C._VariableFunctions.from_numpy  # `placing_tensors` replaces the public name
+
 
 class Held(np.ndarray):  # type: ignore[type-arg]
     """Memory of a device array, which lives as long as a tensor on it."""
@@ -61,7 +63,7 @@ class TorchGpu(TorchDevice):
         assert isinstance(array, DeviceArray), "PyTorch would take host memory for a GPU's"
         held = array.raw.view(Held)
         held.owner = array
-        return placement.place(torch.from_numpy(held))
+        return placement.place(_from_numpy(held), on_gpu=True)
 
     def array(self, tensor: Any) -> Any:
         assert not settings.late, "a tensor is read outside the order of the stream"

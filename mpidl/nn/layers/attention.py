@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -39,6 +39,16 @@ class Attention:
         ops.attention_backward(dout, *x, out, lse, *dx, scale=scale, causal=causal)
 
 
+def _matmul(ops: Ops, a: Array, b: Array, out: Array | None = None) -> Any:
+    """Run a batched matmul. CuPy supports that in bfloat16 only from version 14.3 on."""
+    if a.dtype.name != "bfloat16" or [*map(int, ops.xp.__version__.split(".")[:2])] >= [14, 3]:
+        return ops.xp.matmul(a, b) if out is None else ops.xp.matmul(a, b, out=out)
+    result = ops.xp.matmul(a.astype(np.float32), b.astype(np.float32))
+    if out is not None:
+        out[...] = result
+    return result
+
+
 class DroppedAttention(Attention):
     """Attention with dropout on the weights. Materializes the full attention matrix.
 
@@ -59,7 +69,7 @@ class DroppedAttention(Attention):
         memory, shape = self._layer.workspace, (n, heads, tokens, k.shape[2])
         weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        ops.xp.matmul(q, k.transpose(0, 1, 3, 2), out=weights)
+        _matmul(ops, q, k.transpose(0, 1, 3, 2), weights)
         ops.xp.multiply(weights, dim**-0.5, out=weights)
         if causal:
             future = ops.xp.triu(ops.xp.ones(shape[2:], bool), 1 + shape[3] - tokens)
@@ -67,7 +77,7 @@ class DroppedAttention(Attention):
         rows = weights.reshape(n * heads * tokens, shape[3])
         ops.softmax_forward(rows, rows)
         self._drop(ops, weights, kept)
-        out[...] = ops.xp.matmul(kept, v).transpose(0, 2, 1, 3)
+        out[...] = _matmul(ops, kept, v).transpose(0, 2, 1, 3)
 
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
@@ -76,15 +86,15 @@ class DroppedAttention(Attention):
         shape, memory, swap = (*q.shape[:3], k.shape[2]), self._layer.workspace, (0, 1, 3, 2)
         weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        dx.v[...] = ops.xp.matmul(kept.transpose(swap), dmixed).transpose(0, 2, 1, 3)
+        dx.v[...] = _matmul(ops, kept.transpose(swap), dmixed).transpose(0, 2, 1, 3)
         dweights = memory.passing("slope", shape, q.dtype)
-        ops.xp.matmul(dmixed, v.transpose(swap), out=dweights)
+        _matmul(ops, dmixed, v.transpose(swap), dweights)
         self._drop(ops, dweights, dweights)
         rows = (-1, shape[3])
         ops.softmax_backward(dweights.reshape(rows), weights.reshape(rows), dweights.reshape(rows))
         ops.xp.multiply(dweights, q.shape[3] ** -0.5, out=dweights)
-        dx.q[...] = ops.xp.matmul(dweights, k).transpose(0, 2, 1, 3)
-        dx.k[...] = ops.xp.matmul(dweights.transpose(swap), q).transpose(0, 2, 1, 3)
+        dx.q[...] = _matmul(ops, dweights, k).transpose(0, 2, 1, 3)
+        dx.k[...] = _matmul(ops, dweights.transpose(swap), q).transpose(0, 2, 1, 3)
 
 
 class SelfAttention(Layer):

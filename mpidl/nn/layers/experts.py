@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from mpidl.backend import Array
+from mpidl.backend import Array, accumulator
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Shape, ShapePreserving
 from mpidl.nn.specs import ParameterSpec
@@ -148,7 +148,9 @@ class MixtureOfExperts(ShapePreserving):
         self.ops.dense_forward(rows, router, None, logits, relu=False)
         probabilities: Any = self.workspace.get("shares", logits.shape, rows.dtype)
         self.ops.softmax_forward(logits, probabilities, log=False)
-        choice = xp.argsort(-probabilities, axis=1)[:, : self.k]
+        # CuPy 14.2 cannot sort bfloat16.
+        scores = probabilities.astype(accumulator(rows.dtype), copy=False)
+        choice = xp.argsort(-scores, axis=1)[:, : self.k]
         flat = choice.T.reshape(-1)
         chosen = flat[:, None] == xp.arange(self.experts)
         loads = chosen.sum(axis=0)

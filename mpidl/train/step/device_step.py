@@ -21,6 +21,7 @@ from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.kernels import codes
 from mpidl.comm import phases
 from mpidl.comm.context import Context
+from mpidl.errors import MpidlError
 from mpidl.nn import Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer
@@ -146,6 +147,7 @@ class DeviceStep(TrainingStep):
             else:
                 self._launch(staged, divisor)
         except Exception as error:
+            self._raise_if_ranks_wait(error)
             self._error = self._error or error
             self._tree.reset()
             # Still join the all-reduce, with the failure flag set, so that no rank hangs.
@@ -177,6 +179,11 @@ class DeviceStep(TrainingStep):
             batch = next(batches)
             staged = [self._keep(*given) for given in enumerate(batch.micro_batches)]
         except Exception as error:
+            # After an error on all ranks, no rank starts a pass. That includes the next step, which
+            # is enqueued before the error is raised.
+            first = self._error if self._unread and self._error else error
+            if not (isinstance(first, MpidlError) and first.agreed):
+                self._raise_if_ranks_wait(error)
             self._error = self._error or error  # keep the first error
             return StepScalars(failed=1.0), None, 1
         return StepScalars(count=batch.count), staged, batch.global_count

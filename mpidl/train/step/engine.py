@@ -292,12 +292,7 @@ class TrainingStep:
         try:
             local = self._compute(batches, step)
         except Exception as error:
-            if self.waits_in_passes:
-                # The other ranks are blocked inside a pass and would never receive our flag.
-                explained = explain_memory(error, self.model, len(self.optimizer.state))
-                if explained is None or explained is error:
-                    raise
-                raise explained from error
+            self._raise_if_ranks_wait(error)
             # Join the all-reduce with a failure flag, so that no rank hangs and all of them raise.
             self._error = self._error or error
             self._tree.reset()
@@ -308,6 +303,14 @@ class TrainingStep:
         sums = self._finish.run(local, lr)
         self._raise_failures(sums, local, step)
         return sums
+
+    def _raise_if_ranks_wait(self, error: Exception) -> None:
+        """Raise an error if the other ranks are blocked in a pass and cannot receive a flag."""
+        if self.waits_in_passes:
+            explained = explain_memory(error, self.model, len(self.optimizer.state))
+            if explained is None or explained is error:
+                raise error
+            raise explained from error
 
     def take(
         self,

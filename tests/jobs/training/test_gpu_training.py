@@ -8,6 +8,7 @@ orders; else a sample.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +17,7 @@ import pytest
 
 from mpidl.observe.metrics import read_metrics
 from tests.jobs.conftest import blobs, write
-from tests.jobs.helpers import Job, environment, has_line, require
+from tests.jobs.helpers import Job, environment, finish, has_line, require, start
 from tests.jobs.pool import Pools
 from tests.standin.compiler import require_compiler
 from tests.unit.cli.test_data_commands import series
@@ -36,6 +37,8 @@ global_batch = 8
 log_every = 1
 """
 NET = """
+import traceback
+from mpi4py import MPI
 from torch import nn
 from mpidl import step
 
@@ -47,6 +50,13 @@ class Net(nn.Sequential):
 
 def loss(outputs, targets):
     return nn.functional.cross_entropy(outputs, targets)
+
+class Failing(Net):
+    def forward(self, x):
+        is_in_step = any(frame.name == "take" for frame in traceback.extract_stack())
+        if MPI.COMM_WORLD.rank == 1 and is_in_step:
+            raise ValueError("bad sample")
+        return super().forward(x)
 
 class Job(Net):
     def training_step(self, batch):
@@ -165,6 +175,15 @@ def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
 def test_gpus_train_modules_of_pytorch(gpus: Gpus, model: str) -> None:
     require("torch")
     gpus.check(model, 2)
+
+
+def test_an_error_before_a_synchronized_batch_norm_ends_the_job(gpus: Gpus) -> None:
+    require("torch")
+    sets = f"train.output={gpus.folder / 'failing'}", f"model.name={gpus.folder}/net.py:Failing"
+    changes = [word for text in sets for word in ("--set", text)]
+    command = sys.executable, "-m", "tests.standin.run", "devices=2", "train"
+    job = finish(start(2, *command, str(gpus.folder / "own.toml"), *changes, MPIDL_BACKEND="cupy"))
+    assert job.status and "bad sample" in job.err
 
 
 @pytest.mark.parametrize(("model", "ranks", "seed"), ALL or SAMPLE)

@@ -1,5 +1,6 @@
 """An error on one rank while the others would wait for it in a synchronized batch norm."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -13,16 +14,27 @@ from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError
 from tests.custom_runs import settings, start
 from tests.raising import raises
+from tests.ranks.gpus import fresh_gpus
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
 
 
-def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(context, tmp_path, monkeypatch):
+@pytest.fixture(params=["numpy", pytest.param("cupy", marks=pytest.mark.full)])
+def backend(request):
+    with fresh_gpus("devices=8") if request.param == "cupy" else nullcontext():
+        yield {"name": request.param}
+
+
+def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(
+    context, tmp_path, monkeypatch, backend
+):
     monkeypatch.chdir(context.bcast_object(str(tmp_path), str))
     images = np.random.default_rng(0).random((32, 3, 4, 2), np.float32)
     source = source_from_arrays({"x": images, "y": np.arange(32) % 3}, "images")
     write_dataset(source, Path("data"), WriteOptions(shards=2), context, lambda count: None)
-    trainer = start(settings("run", model="Convolution", data={"train": "data"}), context)
+    tree = settings("run", model="Convolution", data={"train": "data"}, backend=backend)
+    trainer = start(tree, context)
+    assert trainer.parts.step.lag == (backend["name"] == "cupy")
     assert trainer.parts.step.waits_in_passes
     read_epoch = Loader.epoch
 
@@ -35,4 +47,4 @@ def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(context, tmp_path,
     with raises(DataError, match="bad block") as caught:
         trainer.run()
     trainer.close()
-    assert caught.value.agreed and trainer.at.step == 1
+    assert caught.value.agreed and trainer.at.step == (3 if trainer.parts.step.lag else 1)

@@ -7,7 +7,6 @@ torch = pytest.importorskip("torch")
 
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
 from tests.raising import raises  # noqa: E402
-from tests.ranks.gpus import fresh_gpus  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 
 pytestmark = pytest.mark.mpi
@@ -24,15 +23,6 @@ def test_run_equals_the_unsharded_run(context, shared_path, name):
     losses = (job.history.evaluations[-1].loss for job in (whole, sharded))
     np.testing.assert_allclose(*losses, rtol=1e-5)
     assert sharded.trainer.parts.model.parameters.on_demand == (name != "Clamped")
-
-
-@pytest.mark.full
-def test_run_on_mock_gpus_equals_the_unsharded_run(context, shared_path):
-    sections = {"backend": {"name": "cupy"}, "train": {"epochs": 1}}
-    with fresh_gpus("devices=8,seed=7"):
-        jobs = [make_job(context, shared_path, "Routed", sync=s, **sections) for s in ({}, STAGE_3)]
-        assert_same(*(job.train(f"run{n}", steps=2) for n, job in enumerate(jobs)), 1e-5)
-    assert jobs[1].trainer.parts.model.parameters.on_demand
 
 
 @pytest.mark.full

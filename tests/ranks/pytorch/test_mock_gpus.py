@@ -1,6 +1,6 @@
 """Custom steps, custom datasets and ZeRO stage 3 give the CPU's results on mock GPUs."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -40,8 +40,8 @@ def folder(context, tmp_path):
 
 
 @contextmanager
-def gpus():
-    with fresh_gpus("devices=8,seed=7"), placing_tensors():
+def gpus(*, places_tensors=True):
+    with fresh_gpus("devices=8,seed=7"), placing_tensors() if places_tensors else nullcontext():
         yield
 
 
@@ -76,13 +76,14 @@ def test_custom_dataset(context, folder, case):
     np.testing.assert_allclose(loss, expected_loss, rtol=1e-4)
 
 
-@pytest.mark.quick("Contrastive")
+@pytest.mark.quick("Forces")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
     train = {"epochs": 1, "seed": 3}
     cpu = make_job(context, folder, name, train=train)
     expected = cpu.train("cpu")
-    with gpus():
+    # Activation checkpointing calls `torch.cuda` for tensors that report a GPU.
+    with gpus(places_tensors=name != "Idioms"):
         gpu = make_job(context, folder, name, train=train, sync=STAGE_3, **GPU)
         gpu.train("gpu", steps=2)
         actual = gpu.train("gpu", resume=True)

@@ -145,7 +145,10 @@ class HeuristicResult(ctypes.Structure):
 
 
 def open_library() -> Any:
-    """Load the cuBLASLt library that matches CuPy's cuBLAS.
+    """Open the cuBLASLt library that CuPy has loaded.
+
+    Its major version may differ from CuPy's: CuPy 14 loads libraries through `cuda.pathfinder`,
+    which prefers the newest libraries in the environment. PyTorch may have installed them.
 
     Raises:
         ImportError: CuPy does not find cuBLAS.
@@ -153,7 +156,11 @@ def open_library() -> Any:
     """
     from cupy.cuda import cublas  # noqa: F401  (loads both)
 
-    return ctypes.CDLL(f"libcublasLt.so.{cp.cuda.runtime.runtimeGetVersion() // 1000}")
+    if int(cp.__version__.partition(".")[0]) < 14:
+        return ctypes.CDLL(f"libcublasLt.so.{cp.cuda.runtime.runtimeGetVersion() // 1000}")
+    from cuda.pathfinder import load_nvidia_dynamic_lib
+
+    return ctypes.CDLL(load_nvidia_dynamic_lib("cublasLt").abs_path)
 
 
 class CublasLt:

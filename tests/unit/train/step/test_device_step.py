@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -197,6 +198,19 @@ def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, conte
     with pytest.raises(MpidlError, match="disk failure"):
         taken()
     np.testing.assert_array_equal(gpu_ops.to_host(step.model.parameters.values), values)
+
+
+@pytest.mark.parametrize("phase", ["_keep", "_run_pass"])
+def test_an_error_skips_the_all_reduce_if_ranks_wait_in_passes(
+    gpu_ops, context, monkeypatch, phase
+):
+    step = make(DeviceStep, gpu_ops, context)
+    monkeypatch.setattr(DeviceStep, "waits_in_passes", True)
+    monkeypatch.setattr(step, phase, Mock(side_effect=OSError("failure")))
+    monkeypatch.setattr(step.strategy, "queue_exchange", Mock())
+    with pytest.raises(OSError, match="failure"):
+        step.take(iter([batch(step, 0)]), 0.1)
+    step.strategy.queue_exchange.assert_not_called()
 
 
 def test_flags_reach_the_others(gpu_ops: Any, context: Any) -> None:
