@@ -90,3 +90,14 @@ def test_zero_stage_3(context, folder, name):
     assert_same(expected, actual, 1e-5)
     np.testing.assert_allclose(*(job.history.evaluations[-1].loss for job in (cpu, gpu)), rtol=1e-5)
     assert gpu.trainer.parts.model.parameters.on_demand == (context.size > 1)
+
+
+def test_the_mock_rejects_what_cuda_tensors_do_not_support():
+    with placing_tensors():
+        host = torch.ones(2)
+        gpu = 2 * host.to("cuda")
+        with pytest.raises(RuntimeError, match="one device"):
+            gpu.add(host)
+        with pytest.raises(TypeError, match="NumPy"):
+            gpu.numpy()
+        assert (gpu.cpu() + host).tolist() == [3, 3]
