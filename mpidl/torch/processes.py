@@ -23,6 +23,7 @@ import torch.distributed as c10d
 from mpidl import autoload
 from mpidl import distributed as dist
 from mpidl.autoload import BACKEND
+from mpidl.collectives import watchdog
 from mpidl.comm import context as job
 from mpidl.comm import mpi
 from mpidl.distributed.groups import communicator_of_members, world
@@ -58,7 +59,8 @@ def create_group(options: Any) -> MessageGroup:
     timeout = options.timeout
     if timeout == c10d.default_pg_timeout:
         timeout = _default_timeout()
-    with mpi.ends_process(timeout.total_seconds()) if timeout else nullcontext():
+    limit = max(timeout.total_seconds(), watchdog.patience())  # the watchdog cannot see this call
+    with mpi.ends_process(limit) if timeout else nullcontext():
         comm = communicator_of_members(members, name)
     group, port = MessageGroup(rank, size, name), _mailbox(world()).open_port(name, members)
     group.connect(comm, port, threads=job.init().threads_allowed)

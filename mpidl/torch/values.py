@@ -18,7 +18,7 @@ from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
-from mpidl.torch.backend.tensors import TensorBuffer, as_bytes, assign
+from mpidl.torch.backend.tensors import TensorBuffer, assign, flat_bytes
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.calls import agree_on_root
 from mpidl.torch.horovod.errors import with_horovod_errors
@@ -64,7 +64,7 @@ def keeping_originals(tensors: Iterable[Any]) -> Iterator[None]:
     originals = [(t, t.detach().to("cpu", copy=True)) for t in tensors if _is_dense(t)]
     yield
     for tensor, original in originals:
-        if not torch.equal(as_bytes(tensor).cpu(), as_bytes(original)):
+        if not torch.equal(flat_bytes(tensor).cpu(), flat_bytes(original)):
             overwritten[tensor.data_ptr()] = _fingerprint(tensor), original
 
 

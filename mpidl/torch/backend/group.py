@@ -29,6 +29,9 @@ Call = tuple[Callable[[Group], None], Tensors, Tensors]
 BARRIER_TAG = -(1 << 40)  # monitored barriers count down from here; a user's tag is a C int
 # Before PyTorch 2.7, C++ callers do not keep a Python `Work` object alive.
 _KEEPS_WORK = torch.__version__ >= "2.7"
+_c10d = torch._C._distributed_c10d
+_OPTIONS = tuple(kind for name, kind in vars(_c10d).items() if name.endswith("Options"))
+_FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}  # keyword -> attribute
 
 
 def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[..., Any]]:
@@ -44,7 +47,8 @@ def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[.
             if opts is None and args and isinstance(args[-1], _OPTIONS):
                 args, opts = args[:-1], args[-1]
             elif opts is None:
-                args, opts = _with_options(validate.__code__.co_argcount - 2, args, fields)
+                count = validate.__code__.co_argcount - 2  # without self and the options
+                args, opts = args[:count], _build_options(options_type, args[count:], fields)
             group = self.connected()
             try:
                 call = validate(self, *args, opts)
@@ -54,25 +58,21 @@ def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[.
             work = self.submit(group, call, getattr(opts, "asyncOp", True))
             if _KEEPS_WORK:
                 return work
-            return torch._C._distributed_c10d._create_work_from_future(work.get_future())
+            return _c10d._create_work_from_future(work.get_future())
 
         return untraced(start)
-
-    def _with_options(count: int, args: Any, fields: dict[str, Any]) -> tuple[Any, Any]:
-        """Build the options for PyTorch's short forms, such as `broadcast(tensor, root)`."""
-        options = options_type()
-        names = [name for name in _FIELDS if hasattr(options, _FIELDS[name])]
-        for name, value in (dict(zip(names, args[count:], strict=False)) | fields).items():
-            if value is not None:
-                setattr(options, _FIELDS[name], value)
-        return args[:count], options
 
     return decorate
 
 
-_c10d = torch._C._distributed_c10d
-_OPTIONS = tuple(kind for name, kind in vars(_c10d).items() if name.endswith("Options"))
-_FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
+def _build_options(options_type: Any, values: Sequence[Any], fields: dict[str, Any]) -> Any:
+    """Return the options for one of PyTorch's short forms, such as `broadcast(tensor, root)`."""
+    options = options_type()
+    names = [name for name, attribute in _FIELDS.items() if hasattr(options, attribute)]
+    for name, value in (dict(zip(names, values, strict=False)) | fields).items():
+        if value is not None:
+            setattr(options, _FIELDS[name], value)
+    return options
 
 
 def _listed(tensors: Any) -> list[Any]:

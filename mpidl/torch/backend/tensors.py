@@ -96,7 +96,7 @@ class TensorBuffer:
         else:
             import cupy
 
-            self.array = cupy.from_dlpack(as_bytes(dense)).view(dtype)
+            self.array = cupy.from_dlpack(flat_bytes(dense)).view(dtype)
 
     def store(self) -> None:
         """Copy the array back into the tensor, unless it is a view."""
@@ -112,7 +112,7 @@ def assign(target: Any, source: Any) -> None:
         target.copy_(source)
 
 
-def as_bytes(tensor: Any) -> Any:
+def flat_bytes(tensor: Any) -> Any:
     """Return a tensor's elements as a flat uint8 tensor, which is a view if it is contiguous."""
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)

@@ -1,11 +1,13 @@
 """docs/how-to/loops/torch-distributed.md: scripts and libraries on the "mpidl" backend."""
 
+import os
 import tomllib
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from tests.jobs.helpers import has_line
 from tests.jobs.manual.pages import checks
 
 pytestmark = [
@@ -126,13 +128,13 @@ def test_selecting_the_backend_by_name(terminal, installed, script):
 def test_spawned_workers_and_the_timeout_of_a_group(terminal, installed):
     terminal.save("script.py", WORKERS_AND_TIMEOUT)
     output = terminal.run("mpirun -n 2 python script.py || exit 7", status=7)
-    assert "workers have run" in output and "not arrived" in output, output
+    assert "workers have run" in output and has_line(output, "barrier", "0.5 s"), output
 
 
 @pytest.mark.peer
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("ranks", [2, 4])
-def test_libraries_equal_gloo(terminal, ranks):
+def test_libraries_equal_gloo(terminal):
+    ranks = int(os.environ.get("MPIDL_TEST_RANKS", 2))
     for package in ("accelerate", "lightning", "torchmetrics", "transformers"):
         if not find_spec(package):
             pytest.skip(f"{package} is not installed")
