@@ -182,6 +182,11 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
         if separator == " ":
             is_prose = any(cell.endswith((",", ";")) for cell in cells)
             has_more = score[1] * best[2] > best[1] * score[2]  # numbers per cell
+            # "447 km,clay" has more numbers per cell too, but only because its unit is cut off
+            words = [cell for cell in cells if not candidate.is_number(cell)]
+            joined = sum(dialect.separator in word and " " not in word for word in words)
+            is_cut = dialect.separator == "\t" and len(words) >= best[2] - best[1]
+            has_more = has_more and not is_cut and 2 * joined < len(split)
             is_better = (score[0], has_more) > (best[0], False) and not is_prose
             is_better = is_better and (best[0] < _MOSTLY or has_more)
             if is_better or best[0] < _MOSTLY:

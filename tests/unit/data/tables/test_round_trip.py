@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from mpidl.data.formats import open_source
 from tests.roundtrip.check import PASSED, round_trip
 
 
@@ -13,3 +14,10 @@ def test_a_table_is_read_exactly_or_the_error_names_the_deciding_option(tmp_path
     outcomes = {seed: round_trip(seed, tmp_path) for seed in range(start, start + 20)}
     assert not {seed: result for seed, result in outcomes.items() if result.verdict not in PASSED}
     assert sum(result.verdict == "exact" for result in outcomes.values()) >= 15
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+def test_units_do_not_make_the_space_a_separator(tmp_path, separator):
+    rows = (separator.join([f"{row} km", "1.5", "clay", "2A", "loam"]) for row in range(9))
+    (tmp_path / "a.csv").write_text("\n".join(rows))
+    assert len(open_source([tmp_path / "a.csv"]).plan.columns) == 5
