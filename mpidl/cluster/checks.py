@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.select import backend_name
+from mpidl.cluster import sizing
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
@@ -206,17 +207,20 @@ def check_gpus(request: JobRequest, configs: Sequence[Config]) -> bool:
         ConfigError: A task requires a GPU, and the job has no NVIDIA GPU.
     """
     vendor = request.gpu_vendor
+    backends = {backend_name(config.backend.name) for config in configs}
     # Options of the site, such as --gres, may request GPUs too.
     lacks_gpus = vendor or (request.cores and not request.gpus and not request.options)
-    if lacks_gpus and any(backend_name(config.backend.name) == "cupy" for config in configs):
+    if lacks_gpus and "cupy" in backends:
         raise ConfigError(
             f"the cupy backend needs NVIDIA GPUs, but the job has {vendor or 'no'} GPUs",
             setting="backend.name",
-            remedy="request NVIDIA GPUs (--partition, --gpus-per-node), or set backend.name = "
-            '"numpy"',
+            remedy="request NVIDIA GPUs (--partition, --gpus-per-node, or the site's option in "
+            'cluster.options), or set backend.name = "numpy"',
         )
     if vendor and request.gpus:
         logger.info(f"mpidl train has no backend for {vendor} GPUs: this job computes on the CPUs")
+    elif request.gpus and backends != {"numpy"} and not sizing.has_cupy():
+        logger.info("CuPy is not installed here: the job fails unless cluster.setup provides it")
     return request.gpus > 0 and not vendor
 
 
@@ -247,7 +251,8 @@ def check_limits(request: JobRequest, name: str, partition: Partition) -> None:
         known = limit or (option == "--gpus-per-node" and partition.cores)
         if wanted > limit and known:
             shown = [clock(value) if what == "time" else str(value) for value in (wanted, limit)]
-            lower = "--ranks-per-node or --cores-per-rank" if option == rows[1][0] else option
+            per_node = "--cores-per-rank or --ranks-per-node (cluster.ranks_per_node)"
+            lower = per_node if option == "--ranks-per-node" else option
             raise ConfigError(
                 f"the job asks for {shown[0]} ({what}), but {where} has {shown[1]}",
                 option=option,

@@ -196,7 +196,7 @@ class Context:
 
     @property
     def is_connected(self) -> bool:
-        """Whether `comm` can be used; False while `mpidl submit` rehearses a job without MPI."""
+        """Return whether `comm` can be used; False while `mpidl submit` rehearses a job."""
         return True
 
     @property

@@ -120,7 +120,7 @@ def test_gpus_that_nothing_would_use_are_not_asked_for(
     for more in ["--gpus-per-node=2"], ["--set", "backend.name=cupy"]:
         assert main([*command, *more]) == 0
         shown = capsys.readouterr()
-        assert "--gpus-per-node=2" in shown.out and "CuPy" not in shown.err
+        assert "--gpus-per-node=2" in shown.out and "cluster.setup" in shown.err
 
 
 def test_unknown_nodes_are_pointed_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
