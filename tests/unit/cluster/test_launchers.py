@@ -16,7 +16,9 @@ from mpidl.cli.main import main
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterConfig, load_profile
 from mpidl.cluster.schedulers import SCHEDULERS
-from mpidl.errors import ConfigError
+from mpidl.comm import launcher
+from mpidl.environment import RANK_VARIABLES
+from mpidl.errors import ConfigError, PlatformError
 from mpidl.log import route_notes
 from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.paths import ROOT
@@ -177,3 +179,15 @@ def test_core_specialization(tmp_path, monkeypatch, node, options, cores):
     monkeypatch.setenv("PATH", str(tmp_path))
     slurm = SCHEDULERS["slurm"]()
     assert slurm.usable(slurm.partitions()["a"], options).cores == cores
+
+
+def test_unconnected_ranks_of_pals_are_detected(monkeypatch):
+    """With PMIx, PALS exports no total number of ranks."""
+    for name in (*launcher.SIZE_VARIABLES, *RANK_VARIABLES):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in ("RANKID", "5"), ("LOCAL_RANKID", "1"), ("LOCAL_SIZE", "4"):
+        monkeypatch.setenv(f"PALS_{name}", value)
+    assert (launcher.rank(), launcher.local_rank(), launcher.local_size()) == (5, 1, 4)
+    launcher.check(8, CRAY)
+    with raises(PlatformError):
+        launcher.check(1, "Open MPI v5.0.11")

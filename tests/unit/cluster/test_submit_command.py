@@ -113,6 +113,7 @@ def test_gpus_that_nothing_would_use_are_not_asked_for(
     folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mpidl.cluster.sizing.has_cupy", lambda: False)
+    monkeypatch.delenv("MPIDL_BACKEND", raising=False)
     command = ["submit", "run.toml", "--partition=gpu", "--dry-run"]
     assert main(command) == 0
     shown = capsys.readouterr()
