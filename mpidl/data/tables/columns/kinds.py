@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from mpidl.data.schema.field import MAX_CLASSES
-from mpidl.data.schema.missing import find_mark
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.tables.arrays import to_texts
@@ -317,11 +316,11 @@ def _possible_forms(column: Column) -> set[str]:
 def _refuse_marks(column: Column) -> None:
     """Reject a column with an obvious sentinel such as -999, unless the user has defined it."""
     profile = column.profile
-    mark, sure = find_mark(profile.marks, profile.low, profile.high) or (0.0, False)
+    mark, sure = profile.sentinel or (0.0, False)
     if sure and column.said.kind != "number" and not column.said.missing:
         raise column.error(
-            f"the column {column.name!r} has {mark:g}, where all others lie between "
-            f"{profile.low:g} and {profile.high:g}: this outlier may be a code for missing data",
+            f"the column {column.name!r} has {mark:g}, far from all its other numbers: "
+            "this outlier may be a code for missing data",
             f"if it means a missing value, add --missing-value {mark:g}, or for this column only "
             f"{column.say(f'{mark:g}', '--missing-value')}; if it is data, add "
             f"{column.say('number')}",

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from msgspec import structs
 
-from mpidl.data.schema.missing import find_mark
 from mpidl.data.schema.plan import ColumnPlan, Role
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.labels import doubtful_words
@@ -329,7 +328,7 @@ def _numbers_note(plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
         return (
             "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
         )
-    mark = find_mark(profile.marks, profile.low, profile.high)
+    mark = profile.sentinel
     if mark and plan.kind == "number" and not plan.missing and not told:
         return (
             f"{mark[0]:g} is far from all other numbers; if it means a missing value, add "

@@ -16,7 +16,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
-from mpidl.data.schema.missing import are_marks, may_be_mark
+from mpidl.data.schema.missing import are_marks, find_mark, may_be_mark
 from mpidl.data.sources.source import MISSING
 from mpidl.data.tables.arrays import matches, one, places_in, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import find_dates
@@ -121,7 +121,7 @@ class DistinctCells(NamedTuple):
     Attributes:
         counts: Number of cells with each string.
         types: Index into `_TYPES`.
-        numbers: Value of a plain number.
+        numbers: Value of a number; if its decimal mark is ambiguous, the smaller one.
         points: 1 for a plain number with a decimal point, 2 if it matches `GROUPED`, otherwise 0.
         marks: `NumberFormats.marks` of a formatted number.
         units: `NumberFormats.units` of a formatted number.
@@ -163,6 +163,9 @@ def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Itera
         else:
             mask, marks[rest], names = describe_numbers(cells)
             units[rest[mask]] = names.filter(to_arrow(mask)).to_pylist()
+            is_comma = np.isin(marks[rest], (1, 3))
+            for form, part in ((POINT, mask & ~is_comma), (COMMA, mask & is_comma)):
+                numbers[rest[part]] = to_numpy(to_numbers(cells.filter(to_arrow(part)), form))
         types[rest[mask]] = kind
     lengths = to_numpy(compute.utf8_length(strings))
     arrays = (strings, counts, lengths, types, numbers, points, marks, units)
@@ -185,6 +188,7 @@ class Profile(msgspec.Struct):
         grouped: Number of strings like 411.000, whose point may separate thousands.
         pointed: Number of numeric strings whose point must be a decimal point, and of floats.
         marks: Count of each common sentinel value, if one is at an end of the range.
+        bounds: Minimum and maximum of the formatted numbers, without `marks`.
         values: The distinct numbers, if `counted`.
         strings: Count of each string. Holds at most the `limit` + 1 that sort last, so that
             neither strings nor counts depend on how the rows were partitioned.
@@ -211,6 +215,7 @@ class Profile(msgspec.Struct):
     grouped: int = 0
     pointed: int = 0
     marks: dict[float, int] = {}
+    bounds: tuple[float, float] = (np.inf, -np.inf)
     values: list[float] = []
     strings: dict[str, int] = {}
     written: int = 0
@@ -238,6 +243,11 @@ class Profile(msgspec.Struct):
         ends = (self.low, self.high, *self.marks)
         bounds = [end for end in ends if abs(end) < np.inf or "infinite" in self.first]
         return min(bounds, default=0.0), max(bounds, default=0.0)
+
+    @property
+    def sentinel(self) -> tuple[float, bool] | None:
+        """Return the result of `find_mark` for all numbers of the column."""
+        return find_mark(self.marks, min(self.low, self.bounds[0]), max(self.high, self.bounds[1]))
 
     @property
     def unique(self) -> bool:
@@ -294,13 +304,18 @@ class Profile(msgspec.Struct):
         self.whole = self.whole and bool((numbers == np.rint(numbers)).all())
         low, high = float(numbers.min()), float(numbers.max())
         self.stamps = self.stamps and self.whole and are_stamps(numbers, low, high)
+        low, high = self._count_marks(numbers, low, high)
+        self.low, self.high = min(self.low, low), max(self.high, high)
+
+    def _count_marks(self, numbers: NDArray[Any], low: float, high: float) -> tuple[float, float]:
+        """Count the sentinels if one is at an end of the range; return the range without them."""
         if may_be_mark(low, high) and (marked := are_marks(numbers)).any():
             sentinels, counts = np.unique(numbers[marked], return_counts=True)
             for sentinel, count in zip(sentinels.tolist(), counts.tolist(), strict=True):
                 self.marks[sentinel] = self.marks.get(sentinel, 0) + count
             numbers = numbers[~marked]
             low, high = numbers.min(initial=np.inf), numbers.max(initial=-np.inf)
-        self.low, self.high = min(self.low, float(low)), max(self.high, float(high))
+        return float(low), float(high)
 
     def add_texts(
         self, column: Any, cells: DistinctCells, place: Place, gaps: Sequence[str] = ()
@@ -331,6 +346,9 @@ class Profile(msgspec.Struct):
                 self.day_first += dates.day_first
                 self.month_first += dates.month_first
             elif kind == _WRITTEN:
+                numbers = cells.numbers[mask]
+                low, high = self._count_marks(numbers, numbers.min(), numbers.max())
+                self.bounds = min(self.bounds[0], low), max(self.bounds[1], high)
                 self.points |= {MARKS[m] for m in set(cells.marks[mask].tolist()) if m >= 0}
                 self.units |= set(cells.units[mask].tolist())
             else:
@@ -400,6 +418,7 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
         counted=earlier.counted,
         low=min(earlier.low, other.low),
         high=max(earlier.high, other.high),
+        bounds=(min(earlier.bounds[0], other.bounds[0]), max(earlier.bounds[1], other.bounds[1])),
         whole=earlier.whole and other.whole,
         stamps=earlier.stamps and other.stamps,
         values=sorted({*earlier.values, *other.values})[: earlier.limit + 1],

@@ -20,7 +20,7 @@ from mpidl.data.tables.text.header import TableHeader
 from mpidl.data.tables.text.rows import WIDE, Types, count_plain, cut_rows, from_cells, parse_rows
 
 BLOCK = 4 << 20  # bytes of rows in memory at a time, or one row
-_QUOTES = 'correct that line; text that holds the separator belongs in "quotes"'
+_QUOTES = 'correct that line or add --separator; text that holds the separator needs "quotes"'
 _NO_ROW = "; skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
 _CUT_OFF = "unexpected end of data"  # the csv module's message for an unterminated quote
 

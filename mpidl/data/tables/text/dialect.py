@@ -188,7 +188,8 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
             is_cut = dialect.separator == "\t" and len(words) >= best[2] - best[1]
             has_more = has_more and not is_cut and 2 * joined < len(split)
             is_better = (score[0], has_more) > (best[0], False) and not is_prose
-            is_better = is_better and (best[0] < _MOSTLY or has_more)
+            splits_numbers = has_more and re.search(r"\d +[-+.]?\d", text) is not None  # not "5 km"
+            is_better = is_better and (best[0] < _MOSTLY or splits_numbers)
             if is_better or best[0] < _MOSTLY:
                 candidate = _with_spans(candidate, rows)
             is_aligned = candidate.spans and "  " in text and best[0] < _MOSTLY

@@ -253,4 +253,6 @@ def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: se
     others = [cell for column, cell in enumerate(row) if column not in numeric]
     are_short = all(map(_SHORT.fullmatch, words)) and len(words) > 1
     stand_alone = others and not any(others)
-    return bool(words and (all(map(_BRACKETS.fullmatch, words)) or are_short or stand_alone))
+    if not words:  # dimensionless
+        return bool(stand_alone and numeric) and {row[column] for column in numeric} == {"-"}
+    return bool(all(map(_BRACKETS.fullmatch, words)) or are_short or stand_alone)

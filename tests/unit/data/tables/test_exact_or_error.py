@@ -82,6 +82,8 @@ CLEAR = {
         [1, 2, 3],
     ),
     "aligned above a remark": ("  x    y\n" + "  1  0.5\n" * 6 + "\nSource: my survey\n", [1] * 6),
+    "dimensionless": ("k,x,y\n,-,-\nA,1,0.5\nB,2,1.5\n", [1, 2]),
+    "spaces between tabs": ("x\twind speed\ty\n1\t5 km\t0.5\n2\t6 km\t1.5\n", [1, 2]),
     "padded metadata": ("Station:,Alpha,\nHeight:,47,\n,,\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
     "metadata as wide as the table": ("Mast,7,Hourly\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
     "a long cell": (f"x,z,y\n1,{'AC' * 99_999},0.5\n2,{'GT' * 99_999},1.5\n", [1, 2]),
@@ -154,6 +156,15 @@ def test_an_ambiguous_column_that_is_not_needed_is_no_error(read):
 def test_a_decimal_comma_in_every_row_is_no_separator(tmp_path):
     (tmp_path / "a.csv").write_text("9,5;oak;wet\n1,25;elm;dry\n")
     assert first_feature(open_source([tmp_path / "a.csv"], "column3")).tolist() == [9.5, 1.25]
+
+
+@pytest.mark.parametrize("sentinel", ["-999", "-999,0"])
+def test_a_sentinel_among_decimal_commas_is_rejected(read, sentinel):
+    text = column(["1,5", sentinel, "2,5"], ";")
+    with raises(DataError, match="-999", column="x"):
+        read(text)
+    values = first_feature(read(text, "--missing-value x=-999"))
+    np.testing.assert_array_equal(values, [1.5, NAN, 2.5])
 
 
 def test_codes_with_letters_are_categories(read):
