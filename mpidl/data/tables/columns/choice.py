@@ -17,7 +17,7 @@ from mpidl.data.tables.columns.profile import describe_numbers
 from mpidl.errors import DataError, nearest
 from mpidl.messages import MessageText, Option
 
-_OTHER_LINE = "; if a later line of a text file has the names, add --header-row N or --skip-rows N"
+_OTHER_LINE = ", or add --header-row N or --skip-rows N if a later line has the names"
 
 
 class ColumnRoles(NamedTuple):
