@@ -65,8 +65,8 @@ def load_parameters(model: Model, values: Mapping[str, Any]) -> None:
             model.parameters.value(name)[...] = model.ops.to_device(values[name])
 
 
-def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, ...]) -> Arrays:
-    """Read samples spread over a dataset, since it may be sorted. Collective if the reader is.
+def choose_trial_rows(samples: int, task: Task, shape: tuple[int, ...]) -> list[int]:
+    """Return sample indices that are spread over a dataset, since it may be sorted.
 
     Args:
         shape: The shape of the model's output for a sample.
@@ -74,9 +74,13 @@ def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, .
     elements = math.prod(shape) + sum(math.prod(field.shape) for field in task.spec.features)
     from mpidl.nn.verify.compare import MAX_ELEMENTS, MAX_SAMPLES
 
-    count = min(len(reader), max(2, min(MAX_SAMPLES, MAX_ELEMENTS // elements)))
-    rows = np.linspace(0, len(reader) - 1, count).astype(np.int64).tolist()
-    pieces = [(row, row + 1) for row in rows]
+    count = min(samples, max(2, min(MAX_SAMPLES, MAX_ELEMENTS // elements)))
+    return list(np.linspace(0, samples - 1, count).astype(np.int64).tolist())
+
+
+def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, ...]) -> Arrays:
+    """Read the samples of `choose_trial_rows`. Collective if the reader is."""
+    pieces = [(row, row + 1) for row in choose_trial_rows(len(reader), task, shape)]
     arrays = reader.read(pieces)
     check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
     return arrays

@@ -18,8 +18,6 @@ from mpidl.data.loading.training import (
     Draw,
     WindowSize,
     build_sampler,
-    check_window_memory,
-    has_grown,
 )
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
@@ -35,6 +33,7 @@ from mpidl.modeling.build import (
     try_loss,
 )
 from mpidl.modeling.custom_loss import (
+    choose_trial_rows,
     describe_split,
     loss_of_model,
     parameter_layers,
@@ -276,6 +275,9 @@ def _build_loss(
         loss.has_weights &= not (is_combined or config.privacy.is_on)
         # With differential privacy, nothing may depend on the samples without noise.
         is_read = loss.is_own and inputs.rows is None and not config.privacy.is_on
+    if is_read:
+        reader.verify_together(choose_trial_rows(len(reader), task, shape))
+    with context.fail_together("trying the loss"):
         samples = read_trial_samples(reader, task, shape) if is_read else None
         try_loss(loss, task, shape, reader.fields, samples)
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
@@ -316,7 +318,10 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 
         custom = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
-    return DataSets(config.data, config.stage, gate, context, custom, verification), has_step
+    data = DataSets(config.data, config.stage, gate, context, custom, verification)
+    if is_code(config.model.name) or has_step:
+        data.train.verify_together([0])  # every rank tries the model on the first samples
+    return data, has_step
 
 
 def _build_model(
@@ -464,8 +469,6 @@ def _build_feed(
             window_bytes=WindowSize(*data.window_size),
             pairs=config.augment.pairs,
         )
-        if context.is_connected and has_grown(sampler, reader, data.window_bytes):
-            check_window_memory(sampler, reader.manifest.sample_bytes, context.local_size)
         sampler = private.sampler(sampler) if private else sampler
         augmented = None
         if config.augment.entries:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
@@ -319,14 +320,29 @@ def has_grown(sampler: LaneSampler, reader: Reader | Mixture, window_bytes: int)
     return sampler.window != fixed.steps(reader, sampler.samples, sampler.global_batch, pairs=False)
 
 
+def read_memory_limit(root: Path = Path("/")) -> int:
+    """Return the node's memory in bytes, or the limit of this process's cgroups if it is lower."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    files = {"": ("", "memory.max"), "memory": ("memory", "memory.limit_in_bytes")}  # v2, v1
+    with suppress(OSError, ValueError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controller, name = line.split(":", 2)
+            group = Path(name.lstrip("/"))
+            for folder in (group, *group.parents) if controller in files else ():
+                mount, file = files[controller]
+                with suppress(OSError, ValueError):  # "max" means no limit
+                    limits.append(int((root / "sys/fs/cgroup" / mount / folder / file).read_text()))
+    return min(limits)
+
+
 def check_window_memory(sampler: LaneSampler, sample_bytes: int, local_ranks: int) -> None:
     """Raise a `ConfigError` if the windows of a node's ranks exceed half of its memory."""
     needed = WINDOWS_HELD * sampler.depth * len(sampler.lanes) * sample_bytes * local_ranks
-    installed = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    if needed > installed // 2:
+    limit = read_memory_limit()
+    if needed > limit // 2:
         raise ConfigError(
             f"large reads need {needed / 2**30:.1f} GiB for the samples of {sampler.depth} steps, "
-            f"more than half of this node's {installed / 2**30:.1f} GiB of memory",
+            f"more than half of the job's {limit / 2**30:.1f} GiB of memory on this node",
             setting="data.read_bytes",
             remedy="set data.read_bytes = 0 to stay within data.window_bytes, or use more nodes",
         )

@@ -57,6 +57,10 @@ class Mixture:
     def verifies_on_read(self) -> bool:
         return any(reader.verifies_on_read for reader in self.readers)
 
+    def verify_together(self, samples: Sequence[int]) -> None:
+        for reader, start in zip(self.readers, self.starts, strict=False):
+            reader.verify_together([sample - start for sample in samples if sample >= start])
+
     def select(self, names: Sequence[str]) -> None:
         for reader in self.readers:
             reader.select(names)

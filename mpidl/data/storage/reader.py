@@ -173,6 +173,19 @@ class Reader:
         """Return whether the first read from a shard verifies its checksum, which can take long."""
         return self._deferred is not None
 
+    def verify_together(self, samples: Sequence[int]) -> None:
+        """Verify the deferred shards of samples that all ranks will read, each once. Collective."""
+        if self._deferred is None or (context := self.context) is None:
+            return
+        pieces = [(sample, sample + 1) for sample in samples if sample < len(self)]
+        rows = pieces if self._cutter is None else self._cutter.cover(pieces)[0]
+        local = list(self._by_shard(rows))[context.rank :: context.size]
+        with context.fail_together(f"verifying the data set {self.folder}"):
+            self._verify_new(local, context.threads)
+        stamps = {index: self._verified[index] for index in local}
+        for verified in context.allgather_object(stamps, dict[int, Stamp]):
+            self._verified |= verified
+
     def reopen(self, fields: Sequence[str]) -> Reader:
         """Return an independent reader of `fields` that reuses the manifest. Not collective."""
         reader = copy.copy(self)

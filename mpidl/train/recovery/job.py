@@ -145,7 +145,7 @@ class TrainingJob(Generic[T]):
 
     def wait(self) -> None:
         """Warm up a spare rank: import the modules and open the files that the run needs."""
-        config = self._verified()
+        config = replace(self._config, data=replace(self._config.data, verify=False))  # no training
         places = *config.data.folders, *config.data.held_out.values()
         if config.data.custom_splits:
             return  # opening one may take a scan of all samples
@@ -176,13 +176,9 @@ class TrainingJob(Generic[T]):
             return self._finish(trainer, trainer.run())
         return self._run_with_snapshots(trainer)
 
-    def _verified(self) -> Config:
-        """Return the configuration without data verification, which was done at the start."""
-        return replace(self._config, data=replace(self._config.data, verify=False))
-
     def _config_after(self, loss: LostRanks) -> Config:
         """Return the configuration adapted to the surviving ranks."""
-        config, ranks = self._verified(), len(loss.places)
+        config, ranks = self._config, len(loss.places)
         from mpidl.parallel.fewer import divide_anew
 
         train, parallel = config.train, divide_anew(config.parallel, ranks)

@@ -27,7 +27,7 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.load import WRITER
-from mpidl.data.loading.training import WindowSize, has_grown
+from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.files import write_file
 from mpidl.log import logger
@@ -187,6 +187,10 @@ class Saver:
     # --- a new run ---
     def prepare_folder(self, overwrite: bool) -> None:
         """Prepare the output directory for a new run; see the function `prepare_folder`."""
+        if self.config.data.read_bytes:  # checked only now: a resumed run keeps its windows
+            sampler, manifest = self._parts.feed.sampler, self._parts.data.train.manifest
+            with self.context.fail_together("sizing the read windows"):
+                check_window_memory(sampler, manifest.sample_bytes, self.context.local_size)
         self.files.frozen.start()
         self._constants.start(again=True)
         self._begin_run(partial(prepare_folder, self.output, overwrite))

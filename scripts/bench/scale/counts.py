@@ -116,6 +116,7 @@ def measure(ranks: int, folder: Path) -> list[dict[str, dict[str, int]]]:
     calls = ",".join(("%file", *TRANSFERS, *OTHER_CALLS))
     strace = f"strace -f -y -s 0 --seccomp-bpf -e trace={calls} -o trace.$OMPI_COMM_WORLD_RANK"
     tcp = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
+    tcp += ["--mca", "threads_pthreads_nanosleep_time", "10000000"]  # waiting ranks free the cores
     rank = ["sh", "-c", f'exec {strace} "$0" "$1" --rank', sys.executable, Path(__file__).resolve()]
     job = subprocess.run(
         ["mpirun", "--timeout", "900", "-n", str(ranks), *tcp, *rank],

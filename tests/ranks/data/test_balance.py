@@ -13,6 +13,7 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.loading.training import Draw, build_sampler, sort_by_class
+from mpidl.data.storage import verification
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
 
@@ -61,7 +62,7 @@ def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str)
 
 
 @pytest.mark.ranks(2, 3)
-def test_a_rank_reads_only_its_share_of_the_labels_and_no_manifest(
+def test_ranks_share_the_labels_the_manifest_and_the_checksums(
     context: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = Path(context.comm.bcast(str(tmp_path)))
@@ -82,4 +83,11 @@ def test_a_rank_reads_only_its_share_of_the_labels_and_no_manifest(
     assert classes.counts.tolist() == [[150] * 4]
     assert sum(stop - start for start, stop in ranges) == 600 // context.size
     assert names.count("manifest.json") == context.is_root
+    hashed, compute = [], verification._compute_digest
+    monkeypatch.setattr(verification, "_compute_digest", lambda p: hashed.append(p) or compute(p))
+    deferred = verification.ChecksumPolicy(0, on_first_read=True)
+    with Reader(folder / "set", context=context, verification=deferred) as reader:
+        reader.verify_together([0, 599])
+        reader.read([(0, 1), (599, 600)])
+    assert sum(context.allgather_object(len(hashed), int)) == 2
     context.barrier()

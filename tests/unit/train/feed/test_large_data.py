@@ -15,7 +15,12 @@ from msgspec.structs import replace
 from mpidl.config import DataConfig, build_config
 from mpidl.config import data as data_section
 from mpidl.data.loading.drawing import single_stratum
-from mpidl.data.loading.training import WindowSize, build_sampler, check_window_memory
+from mpidl.data.loading.training import (
+    WindowSize,
+    build_sampler,
+    check_window_memory,
+    read_memory_limit,
+)
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.data.storage import verification
@@ -172,3 +177,14 @@ def test_mixup_is_accepted_on_imagenet_unless_the_budget_was_chosen():
 def test_windows_that_exceed_the_memory_of_a_node_are_rejected():
     with raises(ConfigError, setting="data.read_bytes"):
         check_window_memory(sampler_of(10**12, 100_000, 1 << 22, size=1), 100_000, 1)
+
+
+def test_the_memory_limit_of_an_enclosing_cgroup_counts(tmp_path):
+    for name, text in {
+        "proc/self/cgroup": "0::/job/step\n",
+        "sys/fs/cgroup/job/memory.max": "4096\n",
+        "sys/fs/cgroup/job/step/memory.max": "max\n",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert read_memory_limit(tmp_path) == 4096
