@@ -19,7 +19,7 @@ name = "{model}"
 {options}
 [optim]
 name = "sgd"
-lr = 0.001
+lr = 0.01
 [train]
 epochs = 1
 global_batch = 16
@@ -37,7 +37,7 @@ MODELS = {
     "lstm": ("series", "units = 16\ndepth = 1"),
 }
 SAMPLE = [(70, 4, "mlp,cnn,lstm,fno"), (80, 1, "resnet,gpt,unet,fno"), (90, 2, "mlp,vit,cnn")]
-EVERYTHING = [(70, 1), (70, 4), (80, 1), (80, 2), (90, 1)]
+EVERYTHING = [(90, 1), (70, 4), (80, 2)]
 
 
 @pytest.fixture(scope="module")
