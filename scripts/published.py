@@ -47,7 +47,7 @@ def predict(run: Run, node_spread: float, *, calibrated: bool = False) -> float:
         bucket_bytes=math.ceil(run.bucket_mb * 1e6),
         overlap=run.overlap,
         zero_stage=run.zero_stage,
-        micro_batches=1,  # other frameworks do not sum in a fixed order
+        micro_batches=1,
     )
     if calibrated:
         step = Calibration(machine, work, run.small_runs).predict(run.ranks)

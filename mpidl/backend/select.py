@@ -325,6 +325,7 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
         verdict = prove(device)
     except ExclusiveGpuError:
         verdict = None
+    Device(device).use()  # otherwise CuPy would switch back to GPU 0, and open that too
     Device(device).synchronize()  # raises if another process has the GPU, or its memory is full
     if verdict is None:
         return _skip_self_test(device)

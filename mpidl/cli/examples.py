@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 TITLE = "examples:"
-EXAMPLES: dict[str, tuple[str, str]] = {
+EXAMPLES: dict[str, tuple[str, ...]] = {
     "shard": (
         "mpidl shard samples.csv --out data/mine --label species",
         "mpirun -n 4 mpidl shard images/ --out data/photos --size 224,224 --split 0.9,0.1",

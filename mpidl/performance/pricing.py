@@ -40,13 +40,11 @@ def price_all_reduce(
 
     Args:
         algorithm: "auto" or a name in `ALL_REDUCE`, as in `sync.algorithm`.
-        exact: Whether the sum must have a fixed order, which restricts "auto" and NCCL.
+        exact: Whether the sum must have a fixed order, which restricts "auto" on CPUs.
         itemsize: Bytes per element.
     """
     if machine.gpu_link_gb_s and algorithm in BY_NCCL:
         one_pass = _nccl_ring(machine, size, nbytes)
-        if exact and size > 2:  # blocks go directly to their owners, and are then gathered
-            return Price("nccl", _nccl_all_to_all(machine, size, nbytes) + one_pass)
         return Price("nccl", min(2 * one_pass, _nccl_tree(machine, size, nbytes)))
     nodes, shared = machine.nodes(size), _shares_memory(machine)
     if algorithm in BY_NCCL:
@@ -124,14 +122,3 @@ def _nccl_tree(machine: Machine, size: int, nbytes: int) -> float:
     chain = (min(size, machine.ranks_per_node) - 1) * machine.node_latency_us
     levels = math.ceil(math.log2(machine.count_nodes(size))) * machine.latency_us
     return 2 * (1e-6 * (chain + levels) + nbytes / _bus_rate(machine, size))
-
-
-def _nccl_all_to_all(machine: Machine, size: int, nbytes: int) -> float:
-    """Return the seconds in which each GPU sends one block of `nbytes` to every other GPU.
-
-    Unlike in a ring, all GPUs of a node send over the node's link.
-    """
-    local = min(size, machine.ranks_per_node)
-    flows = local * machine.thinning(0, machine.count_nodes(size) - 1)
-    remote = (size - local) * machine.message_seconds(nbytes / size, True, flows)
-    return remote + (local - 1) * machine.message_seconds(nbytes / size, False)

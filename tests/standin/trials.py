@@ -74,6 +74,11 @@ def main() -> int:
     }
     trials.compile_all = lambda ops: {}
     trials.list_variants = lambda ops, way=None: [trials.KernelVariant(np.dtype(np.float32))]
+    if "cublaslt" in faults:  # the library kills the process whenever it is enabled
+        try_way = trials._try_way
+        trials._try_way = lambda ops, *way: (
+            os.abort() if ops.ways["cublaslt"] else try_way(ops, *way)
+        )
     if "exclusive" in faults:
         CupyOps.synchronize = unavailable  # type: ignore[method-assign]
     measured = cycle((0.2, 0.1) if faults.get("slow") else (0.1, 0.2))

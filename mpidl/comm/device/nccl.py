@@ -29,6 +29,8 @@ TYPES = {
 }
 OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
 CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first all-reduce
+# Set while a communicator is being aborted. Freeing GPU memory would wait for its blocked calls.
+aborting = threading.Event()
 _FAILED, _RUNNING, _DONE = range(3)
 
 
@@ -163,8 +165,12 @@ class Communicator:
         """
         if not self.lost:
             self.lost = True
-            self._drop_graphs()
-            self._comm.abort()
+            aborting.set()
+            try:
+                self._drop_graphs()
+                self._comm.abort()
+            finally:
+                aborting.clear()
 
     def release(self) -> None:
         """Decrement the reference count, and free the communicator at zero. Collective."""
@@ -232,7 +238,9 @@ def _connect(comm: Any) -> Communicator | str:
     # A rank whose step failed issues eagerly the calls that other ranks replay from CUDA graphs.
     # NCCL allows this only if graphs do not register buffers, because registration is collective.
     os.environ.setdefault("NCCL_GRAPH_REGISTER", "0")
-    rank, size = comm.Get_rank(), comm.Get_size()
+    # Connect all algorithms now: a failure in the first large all-reduce would have no fallback.
+    os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+    rank, size, calling = comm.Get_rank(), comm.Get_size(), threading.Lock()
     ids: list[Any] = []
     created: list[Communicator] = []
     if problem := _attempt(comm, lambda: ids.append(b"" if rank else nccl.get_unique_id())):
@@ -240,19 +248,26 @@ def _connect(comm: Any) -> Communicator | str:
     kind: Any = bytes | tuple[int, ...]  # the first since CuPy 14
     unique = objects.bcast(comm, ids[0], kind)
     problem = _attempt(comm, lambda: created.append(Communicator(size, unique, rank)))
-    problem = problem or _attempt(comm, lambda: _test_all_reduce(created[0]))
+    problem = problem or _attempt(comm, lambda: _test_all_reduce(created[0], calling))
+
+    def abort() -> None:
+        with calling:  # NCCL forbids an abort during a call, which may never return
+            created[0].Revoke()
+
     if problem and created:
-        created[0].Revoke()
+        threading.Thread(target=abort, name="mpidl NCCL abort", daemon=True).start()
     return problem or created[0]
 
 
-def _test_all_reduce(communicator: Communicator) -> None:
-    """Run an all-reduce with a known result. NCCL connects the GPUs in its first collective."""
+def _test_all_reduce(communicator: Communicator, calling: threading.Lock) -> None:
+    """Run an all-reduce with a known result, and hold the lock `calling` during the NCCL call."""
     import cupy
 
     with cupy.cuda.Stream(non_blocking=True):
         values = cupy.full(communicator.size, communicator.rank + 1, np.int64)
-        communicator.all_reduce(values, "sum")
+        with calling:
+            if not communicator.lost:
+                communicator.all_reduce(values, "sum")
         total = values.get()
     if (total != communicator.size * (communicator.size + 1) // 2).any():
         raise ArithmeticError(communicator.problem() or "the first all-reduce gave a wrong result")

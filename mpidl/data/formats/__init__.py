@@ -252,7 +252,7 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
     Raises:
         DataError: No format accepts the path.
     """
-    accepting = []
+    accepting: list[str] = []
     for name, importer in IMPORTERS.items():
         if name == "idx" and not accepting:  # IDX accepts every .gz file and every bare name
             _reject_unsupported(path)

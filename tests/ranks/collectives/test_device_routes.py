@@ -82,10 +82,10 @@ def test_a_failed_first_all_reduce_falls_back_once(context, fault, everywhere, m
     if fault == "hang":
         test = nccl._test_all_reduce
 
-        def test_with_fast_clock(communicator):
+        def test_with_fast_clock(*args):
             clock = itertools.count(time.monotonic(), 1000)
             monkeypatch.setattr(nccl, "time", SimpleNamespace(monotonic=lambda: next(clock)))
-            test(communicator)
+            test(*args)
 
         monkeypatch.setattr(nccl, "_test_all_reduce", test_with_fast_clock)
     routes = words(context), words(context)

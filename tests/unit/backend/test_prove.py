@@ -198,9 +198,17 @@ def test_only_a_repeated_deterministic_failure_is_cached(gpu, fault, finally_use
 
 
 @pytest.mark.full
-def test_one_faulty_gpu_does_not_decide_for_its_model(gpu):
+def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
+    gpu("cublaslt=crash")
+    ways = create_ops("cupy").ways
+    assert ways == {name: "cublaslt" not in (name, *way.needs) for name, way in WAYS.items()}
+
+
+@pytest.mark.full
+def test_one_faulty_gpu_does_not_decide_for_its_model(gpu, monkeypatch):
     gpu("bias_act=wrong")
-    assert create_ops("auto").name == "numpy"
+    assert [create_ops("auto").name for _ in range(2)] == ["numpy", "numpy"]
+    monkeypatch.setattr(platform, "node", lambda: "another-node")
     gpu("relu_forward=crash")  # this kernel has passed, so it does not run again
     assert create_ops("auto").name == "cupy"
 

@@ -74,10 +74,10 @@ def test_gpus_are_limited_by_the_slower_of_their_link_and_the_network() -> None:
     assert plan_step(pcie, 16, RESNET).communication == pytest.approx(2 * 15 / 16 * 102e6 / 12e9)
 
 
-def test_a_fixed_summation_order_loads_the_network_of_gpu_nodes() -> None:
+def test_gpus_use_nccl_all_reduce_for_any_number_of_micro_batches() -> None:
     machine = Machine(ranks_per_node=8, gpu_link_gb_s=150)
     exact = plan_step(machine, 64, replace(RESNET, micro_batches=64))
-    assert exact.communication > 3 * plan_step(machine, 64, RESNET).communication
+    assert exact.communication == plan_step(machine, 64, RESNET).communication
 
 
 def test_zero_hides_only_the_reduce_scatter_of_stages_1_and_2_on_gpus() -> None:

@@ -11,13 +11,14 @@ from contextlib import suppress
 
 import msgspec
 
-from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, MARK
+from mpidl.backend.cuda.checks.trials import AGAIN, BUSY, DISABLED, MARK
 from mpidl.backend.cuda.checks.verdict import (
     GpuVerdict,
     TrialResult,
     alone,
     identity,
     load_verdict,
+    locate_gpu,
     save_verdict,
 )
 from mpidl.environment import outside_job
@@ -47,8 +48,14 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     @property
     def finding(self) -> TrialResult:
         """The `TrialResult` in this record, which was printed after the test finished."""
-        numbers = {"gap": self.gap, "seconds": self.seconds, "without": self.without}
-        return TrialResult(name=self.end, problem=self.problem, compiles=self.compiles, **numbers)
+        return TrialResult(
+            name=self.end,
+            gap=self.gap,
+            seconds=self.seconds,
+            without=self.without,
+            problem=self.problem,
+            compiles=self.compiles,
+        )
 
 
 def prove(device: int, *, again: bool = False) -> GpuVerdict:
@@ -71,28 +78,31 @@ def prove(device: int, *, again: bool = False) -> GpuVerdict:
                     "version); this can take a few minutes"
                 )
                 return _complete(device, GpuVerdict(gpu))
-    if all(finding.is_final for finding in cached.findings):
+    place = locate_gpu(device)
+    if all(finding.is_final(place) for finding in cached.findings):
         return cached
     return _complete(device, cached)  # without the lock: all ranks of a job would queue for it
 
 
 def _complete(device: int, earlier: GpuVerdict) -> GpuVerdict:
     """Run the tests that have no final result in `earlier`, and cache all results."""
-    findings = [finding for finding in earlier.findings if finding.is_final]
-    failed = {finding.name for finding in earlier.findings if finding.is_reproducible}
-    for finding in _try_all(device, [finding.name for finding in findings]):
-        findings.append(msgspec.structs.replace(finding, confirmed=finding.name in failed))
+    place = locate_gpu(device)
+    findings = [finding for finding in earlier.findings if finding.is_final(place)]
+    failures = {finding.name: finding.failed_on for finding in earlier.findings}
+    for finding in _try_all(device, list(findings)):
+        failed_on = (*failures.get(finding.name, ()), place) if finding.is_reproducible else ()
+        findings.append(msgspec.structs.replace(finding, failed_on=failed_on))
     verdict = GpuVerdict(earlier.gpu, tuple(findings))
     save_verdict(verdict)
     return verdict
 
 
-def _try_all(device: int, done: list[str]) -> Iterator[TrialResult]:
+def _try_all(device: int, done: list[TrialResult]) -> Iterator[TrialResult]:
     """Run all tests except `done`, restarting the subprocess if a test kills it."""
     for _ in range(RESTARTS):
         process = _Trials(device, done)
         for finding in process:
-            done.append(finding.name)
+            done.append(finding)
             yield finding
         if process.complete:
             return
@@ -102,10 +112,12 @@ def _try_all(device: int, done: list[str]) -> Iterator[TrialResult]:
 class _Trials:
     """One `trials` subprocess. Iterating yields its test results."""
 
-    def __init__(self, device: int, done: list[str]) -> None:
+    def __init__(self, device: int, done: list[TrialResult]) -> None:
         self.complete = False
+        skipped = [finding.name for finding in done]
+        skipped += [DISABLED + finding.name for finding in done if finding.reason]
         self._process = subprocess.Popen(
-            [*COMMAND, str(device), *done],
+            [*COMMAND, str(device), *skipped],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             stdin=subprocess.DEVNULL,

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +30,7 @@ from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 
 MARK = "TRIAL "
+DISABLED = "disabled "  # prefix of a skipped fast path that has failed, so other tests avoid it
 AGAIN = 3  # exit status: the CUDA context is broken, so the remaining tests need a new process
 BUSY = 4  # exit status: the GPU is in exclusive mode, and another process has it
 UNAVAILABLE = 46  # cudaErrorDevicesUnavailable
@@ -115,7 +117,8 @@ def compile_all(ops: Any) -> dict[str, Any]:
 
     with suppress(OSError):  # the other ranks of the node wait: their cores are free
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
-    with ThreadPoolExecutor(initializer=Device(ops.device).use) as pool:
+    cores = len(os.sched_getaffinity(0))  # a cgroup can allow fewer
+    with ThreadPoolExecutor(cores, initializer=Device(ops.device).use) as pool:
         compiled = [pool.submit(KernelLauncher().function, *how) for how in _list_compilations(ops)]
         for _ in as_completed(compiled):
             say(begin=COMPILING)  # heartbeat that resets the parent's timeout
@@ -176,11 +179,13 @@ def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
 
 def _try_way(ops: Any, name: str, way: GpuWay) -> dict[str, Any]:
     """Compare a fast path with NumPy, and time it against its fallback."""
+    if missing := [other for other in way.needs if not ops.ways[other]]:
+        return {"problem": f"it needs {missing[0]}"}
     ops.ways[name] = True
     gaps = []
-    for variant in list_variants(ops, way):
+    for variant, operation in product(list_variants(ops, way), (way.trial, *way.others)):
         say(begin=f"way {name}")  # heartbeat
-        gaps += [_compare(ops, operation, variant) for operation in (way.trial, *way.others)]
+        gaps.append(_compare(ops, operation, variant))
     result: dict[str, Any] = {"gap": max(gaps)}
     if not way.timed:
         return result
@@ -219,6 +224,7 @@ def run(device: int, skipped: frozenset[str]) -> int:
             return BUSY
         raise
     say(end="start")
+    ops.ways.update({name: False for name in WAYS if f"{DISABLED}way {name}" in skipped})
     for name, trial in trials(ops):
         if name in skipped:
             continue
@@ -227,14 +233,15 @@ def run(device: int, skipped: frozenset[str]) -> int:
             result = trial()
         except Exception as error:
             lines = str(error).strip().splitlines() or [""]
-            problem = f"{type(error).__name__}: {lines[0]}"[:300]
-            say(
-                end=name, problem=problem, compiles=not isinstance(error, compiler.CompileException)
-            )
-            if not _is_usable(ops):
-                return AGAIN
-        else:
-            say(end=name, **result)
+            result = {
+                "problem": f"{type(error).__name__}: {lines[0]}"[:300],
+                "compiles": not isinstance(error, compiler.CompileException),
+            }
+        say(end=name, **result)
+        if "problem" in result and not _is_usable(ops):
+            return AGAIN
+        if name.startswith("way ") and ("problem" in result or not result["gap"] <= 1):
+            ops.ways[name.removeprefix("way ")] = False
     return 0
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import platform
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -37,7 +38,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         without: Run time in seconds with the fallback.
         problem: Why the test did not complete, or empty if it did.
         compiles: False if the problem is a compile error.
-        confirmed: Whether the previous self-test had a reproducible failure here too.
+        failed_on: The GPU of each consecutive run with a reproducible failure; see `locate_gpu`.
     """
 
     name: str
@@ -46,7 +47,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     without: float = 0.0
     problem: str = ""
     compiles: bool = True
-    confirmed: bool = False
+    failed_on: tuple[str, ...] = ()
 
     @property
     def is_reproducible(self) -> bool:
@@ -56,14 +57,14 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         """
         return bool(self.reason) and (not self.problem or not self.compiles)
 
-    @property
-    def is_final(self) -> bool:
-        """Whether later runs may reuse this result instead of repeating the test.
+    def is_final(self, gpu: str) -> bool:
+        """Return whether a run on `gpu` may reuse this result instead of repeating the test.
 
-        A failure must occur twice, because one faulty or busy GPU must not decide for its model.
+        A failure must have occurred twice: on this GPU, or on two different ones. One faulty or
+        busy GPU must not decide for its model.
         """
-        is_certain = self.is_reproducible and self.confirmed
-        return not self.reason or is_certain or self.name == COMPILING
+        is_confirmed = self.failed_on.count(gpu) > 1 or len(set(self.failed_on)) > 1
+        return not self.reason or is_confirmed or self.name == COMPILING
 
     @property
     def reason(self) -> str:
@@ -129,6 +130,13 @@ def identity(device: int) -> str:
     libraries = ", ".join(f"{key} {_read_version(read)}" for key, read in versions.items())
     packages = f"CuPy {cupy.__version__}, mpidl {mpidl.__version__} ({_digest_of_kernels()})"
     return f"{name} ({properties['major']}.{properties['minor']}), {libraries}, {packages}"
+
+
+def locate_gpu(device: int) -> str:
+    """Return the host name and PCI address of a GPU."""
+    from cupy.cuda import Device
+
+    return f"{platform.node()} {Device(device).pci_bus_id}"
 
 
 def _read_version(read: Callable[[], object]) -> object:

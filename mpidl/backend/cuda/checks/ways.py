@@ -30,6 +30,7 @@ class GpuWay:
         single: Whether to test it in float32 only, not also in a 16-bit dtype.
         others: More operations, which need other compiled variants of the kernels. They are
             compared, but not timed.
+        needs: Other fast paths without which the test would not exercise this one.
     """
 
     meaning: str
@@ -40,6 +41,7 @@ class GpuWay:
     timed: bool = True
     single: bool = False
     others: tuple[Operation, ...] = ()
+    needs: tuple[str, ...] = ()
 
     @property
     def kernels(self) -> set[str]:
@@ -63,7 +65,12 @@ WAYS: dict[str, GpuWay] = {
         "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
     ),
     **{
-        f"epilogue {name}": GpuWay(f"{fused} fused into matmuls", "separate kernels", operation)
+        f"epilogue {name}": GpuWay(
+            f"{fused} fused into matmuls",
+            "separate kernels",
+            operation,
+            needs=("cublaslt", *["epilogue RELU_AUX_BIAS"] * (name == "DRELU")),
+        )
         for name, (fused, operation) in _EPILOGUES.items()
     },
     "tf32": GpuWay(
@@ -73,8 +80,9 @@ WAYS: dict[str, GpuWay] = {
         capability=(8, 0),
         timed=False,
         single=True,
+        needs=("cublaslt",),
     ),
-    "graphs": GpuWay("CUDA graphs", "eager launches", operations.graph),
+    "graphs": GpuWay("CUDA graphs", "eager launches", operations.graph, needs=("cublaslt",)),
     "matrix_modes": GpuWay(
         "truncated Fourier transforms as matmuls",
         "cuFFT, without CUDA graphs",
