@@ -8,6 +8,7 @@ from tests.ranks.gpus import fresh_gpus
 torch = pytest.importorskip("torch")
 import torch.distributed as c10d  # noqa: E402
 
+import mpidl.torch as hvd  # noqa: E402
 from tests.standin import torch_streams  # noqa: E402
 from tests.standin.torch_streams import Cuda, filled_later  # noqa: E402
 
@@ -68,3 +69,20 @@ def test_mpidl_distributed(transport, is_async):
             handle.wait()
         assert x.tolist() == [expected] * 2
     group.free()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_horovod(transport, is_async):
+    pair = hvd.add_process_set([0, 1])
+    for name, arguments, expected in (
+        ("allreduce", {"op": hvd.Sum}, [3, 3]),
+        ("broadcast", {"root_rank": 1}, [2, 2]),
+        ("allgather", {}, [1, 1, 2, 2]),
+    ):
+        collective = getattr(hvd, name + "_async" * is_async)
+        result = collective(filled_later(2, pair.rank() + 1), process_set=pair, **arguments)
+        assert (hvd.synchronize(result) if is_async else result).tolist() == expected
+    routes = pair.group.group().route, pair.group.negotiator.group.route
+    uses_nccl = any(route is not None and route.by_nccl is not None for route in routes)
+    assert uses_nccl == (transport == "nccl" and not is_async)
+    hvd.remove_process_set(pair)
