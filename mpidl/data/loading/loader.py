@@ -169,11 +169,13 @@ class Loader:
         windows = self.sampler.windows(epoch, first_step)
         waiting: deque[_Pending] = deque()
         self._waits = True
-        ahead = deque(self._fetch(windows, waiting) for _ in range(AHEAD if self._pool else 1))
+        # The checksums for the second window must not delay the first batch
+        depth = AHEAD if self._pool and not self.reader.verifies_on_read else 1
+        ahead = deque(self._fetch(windows, waiting) for _ in range(depth))
         try:
             while (loaded := self._next(ahead)) is not None:
                 window, first = loaded.window, 0
-                if self._pool:
+                while self._pool and len(ahead) < AHEAD:
                     ahead.append(self._fetch(windows, waiting))
                 for step, rows in enumerate(window.rows, window.first_step):
                     yield self._batch(loaded, epoch, step, first)

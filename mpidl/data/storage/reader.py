@@ -34,7 +34,7 @@ from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.data.storage.staged_copy import copied_name, find_copy
-from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_size
+from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.errors import DataError
 from mpidl.storage import current_operation
 
@@ -153,14 +153,14 @@ class Reader:
                 verifier = ShardVerifier(stored, verification.folder if is_job else None)
                 if not is_job and verification.folder is not None:  # unsigned, on a login node
                     for index, shard in enumerate(shards):
-                        check_size(self.path(index), shard)
+                        check_shard_size(self.path(index), shard)
                     return
             if verification.on_first_read and len(shards) >= size and self.driver == "posix":
                 self._deferred = verifier
         for index in range(rank, len(shards), size):
             path, shard = self.path(index), shards[index]
             if self._deferred is not None:
-                check_size(path, shard)
+                check_shard_size(path, shard)
                 continue  # HDF5 must not parse a file before its checksum is verified
             if verifier is not None:
                 verifier.verify(index, path, shard)

@@ -59,7 +59,7 @@ class ShardVerifier:
             DataError: The file is missing, or does not match the manifest.
             CancelledError: This is a prefetch thread, and its loader was closed.
         """
-        check_size(path, shard)
+        check_shard_size(path, shard)
         with reading(path):
             status = path.stat()
         state = index, status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns
@@ -86,7 +86,7 @@ class ShardVerifier:
                 os.pwrite(file.fileno(), entry, index * ENTRY_BYTES)
 
 
-def check_size(path: Path, shard: Shard) -> None:
+def check_shard_size(path: Path, shard: Shard) -> None:
     """Check a shard as `verify_shard` does, but without reading its contents."""
     verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
 
