@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import cupy as cp
@@ -43,6 +48,19 @@ def half_types(capability: tuple[int, int]) -> tuple[np.dtype[Any], ...]:
     return (half, bfloat16) if capability >= (8, 0) and has_bfloat16 else (half,)
 
 
+@cache
+def load_cufft() -> None:
+    """Load the cuFFT wheel for CUDA 12 if PyTorch has installed the libraries of CUDA 13 too.
+
+    CuPy for CUDA 12 is linked against `libcufft.so.11`, but would load only the newer library.
+    """
+    spec = find_spec("nvidia") if cp.cuda.runtime.runtimeGetVersion() < 13000 else None
+    for folder in map(Path, (spec and spec.submodule_search_locations) or ()):
+        if (folder / "cu13").is_dir():
+            with suppress(OSError):  # the self-test reports a missing library
+                ctypes.CDLL(str(folder / "cufft" / "lib" / "libcufft.so.11"))
+
+
 class CupyOps(
     DeviceAttentionOps,
     DeviceConvOps,
@@ -70,6 +88,7 @@ class CupyOps(
     largest_head = 256  # attention.cu keeps a head in the registers of a warp
 
     def __init__(self, local_rank: int = 0, *, tf32: bool = False) -> None:
+        load_cufft()
         self.device = local_rank % max(1, int(cp.cuda.runtime.getDeviceCount()))
         cp.cuda.Device(self.device).use()
         self.memory = int(cp.cuda.runtime.memGetInfo()[1])

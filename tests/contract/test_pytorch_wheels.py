@@ -12,6 +12,8 @@ pytestmark = pytest.mark.skipif(not EXPECTED, reason="needs PyTorch's wheels: ma
 PROGRAM = """
 import {imports}
 from pathlib import Path
+from mpidl.backend.cupy_ops import load_cufft
+load_cufft()
 from cupy.cuda import compiler, cufft, nccl
 from mpidl.backend.cuda.matmul import cublaslt
 from mpidl.backend.kernels import cuda_source

@@ -83,7 +83,7 @@ def evaluate_steps(
     low, high = (rank * len(pieces) // context.size for rank in (context.rank, context.rank + 1))
     local = pieces[low:high][: 1 if is_trial else None]
     source.prefetch([piece for _, piece in local])
-    run = _LocalEvaluation(layer, source, plan)
+    run = _LocalEvaluation(layer, source, plan, context.size)
     with context.fail_together("evaluating"), model.parameters.storage.serving("evaluating"):
         partials = list(run.evaluate(local))
         if run.is_lockstep:
@@ -104,13 +104,16 @@ def evaluate_steps(
 class _LocalEvaluation:
     """Runs the evaluation passes of one rank."""
 
-    def __init__(self, layer: StepModule, source: BatchSource, plan: EvaluationPlan) -> None:
+    def __init__(
+        self, layer: StepModule, source: BatchSource, plan: EvaluationPlan, ranks: int
+    ) -> None:
         self._layer = layer
         self._source = source
         self._plan = plan
         self._where = f"{layer.title}, {VALIDATION}"
         # All ranks must run the same number of passes.
-        self.is_lockstep = layer.parameters.gathers_in_passes and not layer.parameters.on_demand
+        parameters = layer.parameters
+        self.is_lockstep = ranks > 1 and parameters.gathers_in_passes and not parameters.on_demand
         self._functions: dict[str, Any] = {}
 
     def evaluate(self, pieces: Sequence[tuple[int, range]]) -> Iterator[_Partial]:

@@ -27,7 +27,7 @@ STEPS = {
     "zero2": ("Weighted", {"sync": {"strategy": "zero", "stage": 2}}),
 }
 DATASETS = {
-    "step": {"model": "Normalized", "data": {"validation": NOISY}},
+    "step": {"model": "Normalized", "data": {"validation": NOISY}, "train": {"micro_batches": 1}},
     "zero": {"data": {"validation": NOISY}, "sync": STAGE_3},
     "module": {"dataset": "Images", "model": "Convolution"},
     "built-in": {"dataset": "Images", "model": "mlp"},
@@ -79,7 +79,7 @@ def test_custom_dataset(context, folder, case):
 @pytest.mark.quick("Forces")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
-    train = {"epochs": 1, "seed": 3}
+    train = {"epochs": 1, "seed": 3} | ({"micro_batches": 1} if name == "Normalized" else {})
     cpu = make_job(context, folder, name, train=train)
     expected = cpu.train("cpu")
     # Activation checkpointing calls `torch.cuda` for tensors that report a GPU.
