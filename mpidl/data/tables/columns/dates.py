@@ -310,7 +310,8 @@ def _number(parts: Any, name: str, default: int, kind: Any = "int64") -> NDArray
 def _look_up(parts: Any, name: str, convert: Callable[[str], float]) -> NDArray[Any]:
     """Convert each distinct string of a regex group once."""
     coded = compute.struct_field(parts, name).dictionary_encode()
-    return np.array([*map(convert, coded.dictionary.to_pylist())])[to_numpy(coded.indices)]
+    values = np.array([*map(convert, coded.dictionary.to_pylist())])
+    return np.asarray(values[to_numpy(coded.indices)])
 
 
 def _ahead(zone: str) -> float:
