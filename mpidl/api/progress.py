@@ -41,6 +41,7 @@ ARGUMENTS: dict[Reference, str] = {
 PHRASES = {
     "shard": "try again",
     "shard_again": "give the data again",
+    "header_row": 'reading={"header_row": N}',
     "regression_note": "",  # the caller has passed the float labels
     "tensorboard_note": "",  # Run.plot draws the curves
 }

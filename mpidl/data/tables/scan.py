@@ -89,7 +89,7 @@ def scan_table(
     while True:
         with together(context, "reading the table"):
             local, cells = scan_columns(file, pending, types, keep=parsed)
-        scans = gather_ranks(context, local, Scan)
+        scans = gather_ranks(context, local, Scan) if context and context.size > 1 else [local]
         whole.rows = sum(scan.rows for scan in scans)
         whole.profiles |= {n: merge([scan.profiles[n] for scan in scans]) for n in local.profiles}
         kept |= cells
@@ -115,10 +115,8 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str,
     batches = [piece.batch for piece in sample.pieces([column.name for column in wanted], {})]
     columns = arrow.Table.from_batches(batches).columns
     cells = arrow.concat_arrays([chunk for column in columns for chunk in column.chunks])
-    gap, plain, grouped, point, integer, short = (
-        mask.reshape(len(wanted), -1)
-        for mask in (is_gap(cells), *(matches(cells, pattern) for pattern in _PATTERNS))
-    )
+    masks: list[Any] = [is_gap(cells), *(matches(cells, pattern) for pattern in _PATTERNS)]
+    gap, plain, grouped, point, integer, short = (mask.reshape(len(wanted), -1) for mask in masks)
     are_plain = (plain | gap).all(axis=1) & plain.any(axis=1)
     are_integers, are_short = (integer | gap).all(axis=1), (short | gap).all(axis=1)
     # Floats count as proof of decimal points, so the sample must contain such a proof

@@ -15,9 +15,13 @@ from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.profile import describe_numbers
 from mpidl.errors import DataError, nearest
-from mpidl.messages import MessageText, Option
+from mpidl.messages import MessageText, Option, Phrase
 
-_OTHER_LINE = ", or add --header-row N or --skip-rows N if a later line has the names"
+_OTHER_LINE = MessageText(
+    ", or add ",
+    Phrase("header_row", "--header-row N or --skip-rows N"),
+    " if a later line has the names",
+)
 
 
 class ColumnRoles(NamedTuple):
@@ -164,7 +168,7 @@ def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
                 f"are {known}",
                 file=where,
                 column=name,
-                remedy=nearest(name, names) or f"name one of these{_OTHER_LINE}",
+                remedy=nearest(name, names) or "name one of these" + _OTHER_LINE,
             )
 
 

@@ -168,7 +168,7 @@ def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Itera
                 numbers[rest[part]] = to_numpy(to_numbers(cells.filter(to_arrow(part)), form))
         types[rest[mask]] = kind
     lengths = to_numpy(compute.utf8_length(strings))
-    arrays = (strings, counts, lengths, types, numbers, points, marks, units)
+    arrays: tuple[Any, ...] = (strings, counts, lengths, types, numbers, points, marks, units)
     for low, high in pairwise(accumulate(map(len, distinct), initial=0)):
         yield DistinctCells(*(array[low:high] for array in arrays))
 

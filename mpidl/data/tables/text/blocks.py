@@ -248,7 +248,7 @@ class TextRows:
         types = dict.fromkeys((0, *self.nameless), arrow.string())
         table = self.parse(data, types) if usual else None
         dropped = None if table is None else self._dropped(data, table.column(0).combine_chunks())
-        if dropped is None:
+        if table is None or dropped is None:
             rows = [cells for _, cells in self.careful(data, start)]
             filled = tuple(n for n in self.nameless if any(row[n] for row in rows))
             return RowBlock(start, size, lines, len(rows), False, (), filled, comments)

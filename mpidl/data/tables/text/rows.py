@@ -170,7 +170,7 @@ def converted(cells: Any, kind: Any) -> Any:
     """Cast strings to `kind` with nulls for missing values; return them unchanged on failure."""
     if arrow.types.is_dictionary(kind):
         return cells.dictionary_encode().cast(kind)
-    if kind != arrow.string() and not matches(cells, _HEX.pattern).any():
+    if kind != arrow.string() and not matches(cells, _HEX.pattern.decode()).any():
         gaps = compute.is_in(cells, value_set=to_texts(GAPS))
         try:
             return compute.if_else(gaps, one(None), cells).cast(kind)
