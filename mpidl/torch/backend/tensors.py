@@ -91,7 +91,7 @@ class TensorBuffer:
         if not nbytes:
             self.array: Any = np.empty(0, dtype)
         elif dense.is_cpu:
-            memory = _MEMORY.from_address(dense.data_ptr())
+            memory: Any = _MEMORY.from_address(dense.data_ptr())
             self.array = np.frombuffer(memory, dtype, nbytes // dtype.itemsize)
         else:
             import cupy
