@@ -94,7 +94,7 @@ class Reader:
         self._verified: dict[int, Stamp] = {}  # of the files that `_deferred` has verified
         self._verifying = Lock()
         self._parts: dict[str, Part] = {}
-        activity = f"opening the data set {folder}"
+        activity = f"opening the dataset {folder}"
         source, stored = "", b""
         if context is not None and context.size > 1:
             source, stored = context.on_root(self._read_for_all, activity, tuple[str, bytes])
@@ -180,7 +180,7 @@ class Reader:
         pieces = [(sample, sample + 1) for sample in samples if sample < len(self)]
         rows = pieces if self._cutter is None else self._cutter.cover(pieces)[0]
         local = list(self._by_shard(rows))[context.rank :: context.size]
-        with context.fail_together(f"verifying the data set {self.folder}"):
+        with context.fail_together(f"verifying the dataset {self.folder}"):
             self._verify_new(local, context.threads)
         stamps = {index: self._verified[index] for index in local}
         for verified in context.allgather_object(stamps, dict[int, Stamp]):
