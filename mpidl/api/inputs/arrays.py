@@ -48,7 +48,16 @@ def read_frame(
     from mpidl.data.tables.stored import FrameTable
 
     roles = replace(stored, missing=True, known=known or {}, apart=True)
-    source = read_table(FrameTable(frame), roles, "x")
+    try:
+        source = read_table(FrameTable(frame), roles, "x")
+    except DataError as error:
+        if "--read " not in error.remedy:
+            raise
+        remedy = (
+            "change these cells in the DataFrame, or pass it as a Parquet file with the reading "
+            f'option, as in reading={{"read": "COLUMN=KIND"}} ({error.remedy})'
+        )
+        raise error.replace(remedy=remedy) from None
     arrays = source.read(0, source.samples)
     if others := [name for name in arrays if name not in ("features", "id")]:
         raise DataError(

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint, fit, load
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError
 from tests.unit.inference.inputs.test_as_trained import (
     ROWS,
     mpidl,
@@ -37,3 +37,14 @@ def test_reading_options_of_fit_apply_to_predictions(run):
     assert checkpoint.read_checkpoint(next(Path("run/checkpoints").glob("*.h5"))).meta.version == 5
     with pytest.raises(ConfigError):
         fit(np.eye(4), [0, 1, 0, 1], reading=reading)
+
+
+def test_remedy_for_an_ambiguous_frame_works(run):
+    frame = pytest.importorskip("pandas").DataFrame({"pain": ["None", "Mild", "Severe"] * 10})
+    frame["y"], settings = np.arange(30) % 2, {"epochs": 1, "output": "run", "verbose": False}
+    with pytest.raises(DataError) as caught:
+        fit(frame, "y", **settings)
+    assert "Parquet" in caught.value.remedy
+    frame.to_parquet("a.parquet")
+    trained = fit("a.parquet", "y", reading={"read": "pain=class"}, **settings)
+    assert len(np.unique(trained.predict_proba(frame[["pain"]]), axis=0)) == 3
