@@ -6,6 +6,7 @@ Variables of other programs (OMP_NUM_THREADS, SLURM_*) are read by the modules t
 from __future__ import annotations
 
 import os
+import threading
 from dataclasses import dataclass
 
 from mpidl.errors import ConfigError
@@ -206,3 +207,7 @@ VARIABLES = (
     SAVED,
     CODE,
 )
+
+
+# Set while an NCCL communicator is being aborted. Freeing GPU memory then would wait for its calls.
+nccl_abort = threading.Event()

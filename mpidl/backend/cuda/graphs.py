@@ -10,7 +10,7 @@ from typing import Any
 
 import cupy as cp
 
-from mpidl.comm.device.nccl import aborting
+from mpidl.environment import nccl_abort
 from mpidl.log import logger
 
 Work = Callable[[], None]
@@ -82,7 +82,7 @@ class Graphs:
     def _release(self) -> None:
         """Count a destroyed graph, and free the unused memory of the pool after the last one."""
         self._live -= 1
-        if not self._live and not aborting.is_set():
+        if not self._live and not nccl_abort.is_set():
             with self._device:
                 self._pool.free_all_blocks()
 

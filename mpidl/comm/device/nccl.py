@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.comm import mpi, objects
+from mpidl.environment import nccl_abort
 from mpidl.log import logger
 
 BYTE = 0  # ncclInt8
@@ -29,8 +30,6 @@ TYPES = {
 }
 OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
 CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first all-reduce
-# Set while a communicator is being aborted. Freeing GPU memory would wait for its blocked calls.
-aborting = threading.Event()
 _FAILED, _RUNNING, _DONE = range(3)
 
 
@@ -165,12 +164,12 @@ class Communicator:
         """
         if not self.lost:
             self.lost = True
-            aborting.set()
+            nccl_abort.set()
             try:
                 self._drop_graphs()
                 self._comm.abort()
             finally:
-                aborting.clear()
+                nccl_abort.clear()
 
     def release(self) -> None:
         """Decrement the reference count, and free the communicator at zero. Collective."""
