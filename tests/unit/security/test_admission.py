@@ -173,7 +173,7 @@ def test_the_settings_of_a_site_hold_before_a_run_begins(
     own = 'security.seal_for = ["zoe", "bob"]'
     config = run_within(tmp_path, monkeypatch, 'seal_for = ["bob", "ada"]', own)
     assert config.security.seal_for == ("zoe", "bob", "ada")
-    with pytest.raises(ConfigError, match="sealed") as caught:
+    with pytest.raises(ConfigError, match="encrypted") as caught:
         run_within(tmp_path, monkeypatch, 'seal_for = ["bob"]', "checkpoint.memory_steps = 5")
     assert "MPIDL_SECURITY" in caught.value.where
 
