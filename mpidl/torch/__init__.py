@@ -18,6 +18,7 @@ from mpidl.extras import load_extra
 load_extra("torch", "mpidl.torch")
 
 from mpidl.errors import STOPPED  # noqa: E402
+from mpidl.errors import MpidlError as HorovodInternalError  # noqa: E402
 from mpidl.fleet import should_stop  # noqa: E402
 from mpidl.torch import elastic  # noqa: E402
 from mpidl.torch.batches.loader import share_batches  # noqa: E402
@@ -57,7 +58,6 @@ from mpidl.torch.collectives import (  # noqa: E402
     synchronize,
 )
 from mpidl.torch.compression import Compression  # noqa: E402
-from mpidl.torch.horovod.errors import HorovodInternalError  # noqa: E402
 from mpidl.torch.horovod.timeline import start_timeline, stop_timeline  # noqa: E402
 from mpidl.torch.joining import join  # noqa: E402
 from mpidl.torch.optimizer import DistributedOptimizer  # noqa: E402

@@ -12,18 +12,7 @@ from mpidl.torch.backend.untraced import untraced
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-class HorovodInternalError(MpidlError, RuntimeError):
-    """A call of the Horovod API has failed.
-
-    The error is also a `CollectiveError` or a `ConfigError`. If an argument is invalid, it is also
-    a `ValueError`.
-    """
-
-    def __init__(self, what: str = "", **fields: Any) -> None:
-        super().__init__(what, **fields)
-
-
-class FailedCallError(CollectiveError, HorovodInternalError):
+class FailedCallError(CollectiveError, RuntimeError):
     """The ranks' calls do not match, or cannot run."""
 
 
@@ -35,7 +24,7 @@ class UnsupportedCallError(InvalidArgumentError, NotImplementedError):
     """A collective is not available for this number of ranks."""
 
 
-class InvalidSetupError(ConfigError, HorovodInternalError, ValueError):
+class InvalidSetupError(ConfigError, RuntimeError, ValueError):
     """An option of an optimizer or a process set is invalid."""
 
 
@@ -50,7 +39,7 @@ def with_horovod_errors(function: Function) -> Function:
         try:
             return function(*args, **options)
         except (CollectiveError, ConfigError) as error:
-            if isinstance(error, HorovodInternalError):
+            if isinstance(error, FailedCallError | InvalidSetupError):
                 raise
             raise _converted(error).with_traceback(error.__traceback__) from error.__cause__
 

@@ -242,7 +242,9 @@ def test_a_mistake_of_one_rank_raises_on_all_ranks(mistake, monkeypatch):
     with pytest.raises(kind) as raised:
         (wrong if hvd.rank() == 1 else right)()
     assert isinstance(raised.value, CollectiveError)
-    assert isinstance(raised.value, hvd.HorovodInternalError)
+    assert isinstance(raised.value, hvd.HorovodInternalError) and isinstance(
+        raised.value, RuntimeError
+    )
     assert hvd.allreduce(X, op=hvd.Sum).tolist() == [hvd.size()] * 6
 
 
