@@ -193,14 +193,15 @@ def _torch() -> types.ModuleType:
 
 def install() -> None:
     """Put the stand-in where `import cupy` finds it."""
-    if getattr(sys.modules.get("cupy"), "ndarray", None) is DeviceArray:
-        return
     if os.environ.get("MPIDL_TEST_GPU") == "1":
         import pytest
 
         pytest.skip("needs the stand-in, and a GPU is here")
-    require_compiler()
+    # In every call, because an earlier test may have restored the environment
     os.environ.setdefault("MPIDL_GPU_TRIALS", "off")  # tests/unit/backend/test_prove.py has them
+    if getattr(sys.modules.get("cupy"), "ndarray", None) is DeviceArray:
+        return
+    require_compiler()
     cupy, cupyx = make()
     sys.modules.update({"cupy": cupy, "cupyx": cupyx, "cupy.cuda": cupy.cuda})
     sys.modules["mpidl.nn.torch.cuda"] = _torch()
