@@ -22,7 +22,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, nearest
 
 # Lowercase names of numeric time columns
-CLOCKS = {"time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame"}
+CLOCKS = ("time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame")
 # Names that may denote a time or a measured duration; such a column is a time only if it is sorted
 _TIMED = re.compile(
     r"((?i:time|zeit|temps|elapsed|timestamp|[bhm]?jd)|t)[ _/]*"
@@ -50,8 +50,8 @@ _SHORT |= {"doy": "day", "hr": "hour"}
 def find_clock(source: Source, marks: Indices | None = None) -> tuple[str, ...]:
     """Return the time columns, most significant first, or () if there are none.
 
-    They are a date column (plus time-of-day columns if it has no time), a year with finer date
-    parts, or a numeric column with the name of a time. `marks` has each row's series, if known.
+    They are a date column (plus time-of-day columns if it has no time), date parts that include
+    a year or a day, or a numeric column with the name of a time. `marks` has each row's series.
     """
     columns = (source.plan or OPEN).columns
     date_columns = {
@@ -70,13 +70,14 @@ def find_clock(source: Source, marks: Indices | None = None) -> tuple[str, ...]:
         return (first, *(time_of_day or _find_parts(source, counted, _WITHIN_DAY)))
     names = counted or [*CLOCKS, "month", "minute", "second"]
     parts = _find_parts(source, names, [*_RANGES])
-    if len(parts) > 1 and _part_of(parts[0]) == "year":
-        years = read_column(source, parts[0])
-        return parts[: 1 if years is not None and _is_unique(years) else None]
-    for name in names:
-        is_clock = name.strip().lower() in CLOCKS and name != "T"  # T is a temperature
-        if is_clock and read_column(source, name) is not None:
-            return (name,)
+    clocks = (n for n in names if n.strip().lower() in CLOCKS and n != "T")  # T is a temperature
+    clock = next((name for name in clocks if read_column(source, name) is not None), None)
+    units = [*map(_part_of, parts)]
+    if len(parts) > 1 and ("year" in units or ("day" in units and clock in parts)):
+        coarsest = read_column(source, parts[0])
+        return parts[: 1 if coarsest is not None and _is_unique(coarsest) else None]
+    if clock is not None:
+        return (clock,)
     rows = slice(None) if marks is None else np.argsort(marks, kind="stable")
     inside = slice(None) if marks is None else np.diff(marks[rows]) == 0
     timed = {name: read_column(source, name) for name in counted if _TIMED.fullmatch(name.strip())}
@@ -106,7 +107,9 @@ def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[Any]
     for name in (name for name, kind in kinds.items() if kind == "date"):
         times += columns[name]
     if "year" in parts or "month" in parts:
-        years, months = parts.get("year", np.array(1970.0)), parts.get("month", np.array(1.0))
+        months = parts.get("month", np.array(1.0))
+        is_leap = np.any((months == 2) & (parts.get("day", 1) == 29))
+        years = parts.get("year", np.array(1972.0 if is_leap else 1970.0))
         since = np.asarray((years - 1970) * 12 + months - 1, np.int64)
         times += since.astype("datetime64[M]").astype("datetime64[s]").astype(np.int64)
     for part, seconds in _SECONDS.items():
@@ -249,6 +252,8 @@ def order_steps(source: Source, where: str) -> Steps:
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
     _check_unique_times(clock, times, groups, rows, by, where)
+    if not said.order:
+        _check_cycle(source, clock, times, np.diff(rows)[np.diff(groups) == 0], where)
     step, breaks = _gaps(times, groups)
     if sorted_now := bool((np.diff(rows) != 1).any()):
         notes.append(f"steps are sorted by {named}, which differs from the row order")
@@ -386,6 +391,28 @@ def _check_unique_times(
             column=clock[0],
             remedy="name the column that identifies a series, as in --read station=series; or take "
             f"rows in the order of the file: {_read_options(clock, 'drop')}",
+        )
+
+
+def _check_cycle(
+    source: Source, clock: Sequence[str], times: NDArray[Any], moves: Indices, where: str
+) -> None:
+    """Reject unsorted times that lack the date or the year, since they may wrap around.
+
+    Args:
+        moves: Difference between the rows of each two consecutive steps of a series.
+    """
+    is_date = (source.plan or OPEN).column(clock[0]).kind == "date"
+    is_cyclic = _is_within_day(times) if is_date else _part_of(clock[0]) == "month"
+    if is_cyclic and (moves < 0).any() and (moves > 0).any():
+        raise DataError(
+            f"the times in {_quote_names(clock)} are not sorted and have no "
+            f"{'date' if is_date else 'year'}: the rows may be shuffled, or continue past "
+            f"{'midnight' if is_date else 'December'}",
+            file=where,
+            column=clock[0],
+            remedy=f"add {_read_options(clock, 'drop')} to keep the row order, or "
+            f"{_read_options(clock, 'time')} to sort the rows",
         )
 
 

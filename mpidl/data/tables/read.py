@@ -20,7 +20,14 @@ from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
-from mpidl.data.tables.columns.dates import dates_to_seconds, form_of, is_text, prefer_swapped, swap
+from mpidl.data.tables.columns.dates import (
+    dates_to_seconds,
+    form_of,
+    is_text,
+    prefer_swapped,
+    prefer_year_first,
+    swap,
+)
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
 from mpidl.data.tables.columns.layout import Planner, TableLayout, not_a_time
@@ -161,10 +168,21 @@ def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableL
     for name in layout.dates:
         plan, profile, known = layout.columns[name], planner.profiles[name], planner.choice.of(name)
         is_known = known.form == plan.form or (known.form or "")[:2] in ("%d", "%m")
-        if is_known or not is_doubtful_date(plan, profile):
+        is_doubtful = is_doubtful_date(plan, profile)
+        if is_known or not (is_doubtful or "%y" in (plan.form or "")[1:]):
             continue
-        times = dates_to_seconds(_read_whole(table, [name])[name])  # with the month first
-        place, cell = profile.first["date"]
+        cells, (place, cell) = _read_whole(table, [name])[name], profile.first["date"]
+        if not known.why and (other := prefer_year_first(cells, plan.form or "")):
+            first, last = (write_option("--time-format", name, f or "") for f in (other, plan.form))
+            raise DataError(
+                f"{place} has {cell!r} in column {name!r}, and the year may come first or last",
+                file=table.where,
+                column=name,
+                remedy=f"add {first} or {last}",
+            )
+        if not is_doubtful:
+            continue
+        times = dates_to_seconds(cells)  # with the month first
         day, month = (write_option("--read", name, word) for word in ("day", "month"))
         if (is_day_first := prefer_swapped(times)) is None:
             raise DataError(

@@ -49,6 +49,25 @@ def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
     return len(np.unique(times)) < len(times) and other_step < step
 
 
+def prefer_year_first(cells: Any, form: str) -> str | None:
+    """Return the year-first format of dates like 24-01-31 if it sorts them far better."""
+    if not (match := re.match(r"%[dm]([-/.])%[dm]\1%y", form)):
+        return None
+    forms = [match[1].join(f"%{code}" for code in codes) for codes in ("ymd", "dmy", "mdy")]
+    forms = [start + form[match.end() :] for start in forms]
+    first, *others = (dates_to_seconds(cells, candidate) for candidate in forms)
+    others = [times for times in others if np.isnan(times).sum() <= np.isnan(first).sum()]
+    is_complete = np.isnan(first).sum() <= np.isnan(dates_to_seconds(cells, form)).sum()
+    is_better = all(2 * _count_reversals(first) < _count_reversals(times) for times in others)
+    return forms[0] if is_complete and is_better else None
+
+
+def _count_reversals(times: NDArray[Any]) -> int:
+    """Return the number of steps against the prevailing direction."""
+    steps = np.diff(times)
+    return int(min((steps < 0).sum(), (steps > 0).sum()))
+
+
 def _is_sorted(times: NDArray[Any]) -> bool:
     steps = np.diff(times)
     return bool((steps >= 0).all() or (steps <= 0).all())

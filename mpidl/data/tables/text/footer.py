@@ -21,9 +21,11 @@ from mpidl.data.tables.text.dialect import Dialect
 from mpidl.errors import DataError
 
 _EMPTY = b",; \t\r\n"
+# Labels that denote a summary only next to another summary row; "Max" is also a name
+_EXTREME = re.compile(r"(?i:min|max|minimum|maximum|count)[:.]?")
 _SUMMARY = re.compile(
     r"(?i)(?:(?:grand|sub)[ -]?)?(?:totals?|totale|sums?|summe|gesamt|insgesamt|mean|average|avg|"
-    r"mittelwert|moyenne|promedio|median|sd|std|stdev|std\.? dev\.?)[:.]?"
+    rf"mittelwert|moyenne|promedio|median|sd|std|stdev|std\.? dev\.?|{_EXTREME.pattern})[:.]?"
 )
 # Labels that are also ordinary values, such as "Total phosphorus" and the French region "Somme"
 _MAYBE_SUM = re.compile(rf"{_SUMMARY.pattern}\W.*|somme")
@@ -102,15 +104,19 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
     count = sum(at >= min(summaries) for at, _ in tail)
     if dialect.counted and not column:
         return count
+    if all(map(_EXTREME.match, labels)):
+        return 0
     statistics = _column_statistics(replace(rows, stop=min(summaries)), column, labels)
     if statistics is None or len(set(labels)) < len(labels):
         return 0
     for cells in summaries.values():
         for form, (sums, counts) in zip((POINT, COMMA), statistics, strict=True):
             numbers = to_numpy(to_numbers(to_texts(cells), form))
-            is_sum = np.isclose(numbers, sums, 1e-3, 0)[~np.isnan(numbers)]
-            is_mean = np.isclose(numbers * counts, sums, 2e-2, 0)[counts > 0]
-            if (is_sum.any() or is_mean.any()) if is_plain else (is_sum.any() and is_sum.all()):
+            filled = ~np.isnan(numbers) & ((numbers != 0) | (sums != 0))  # zeros prove nothing
+            is_sum = np.isclose(numbers, sums, 1e-3, 0)[filled]
+            is_mean = np.isclose(numbers * counts, sums, 2e-2, 0)[filled & (counts > 0)]
+            are_means = 2 * is_mean.sum() > len(is_mean)  # any year is close to the mean year
+            if (is_sum.any() or are_means) if is_plain else (is_sum.any() and is_sum.all()):
                 return count
     if not is_plain:
         return 0

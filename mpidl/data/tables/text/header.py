@@ -18,7 +18,7 @@ from mpidl.data.tables.text.dialect import Dialect, Row
 _RULE = re.compile(r"[:+|]?[-=]{2}[-=:+|]*")  # between names and rows, as of psql
 _BRACKETS = re.compile(r"[\[(].*[\])]")
 # Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s)
-_SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdn]|1/\S+|")
+_SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdnSDN]|1/\S+|")
 # Cells of samples: dates, ids, and measurements below the detection limit
 _DATA = re.compile(rf"{NO_CODE.pattern}|[^[(]*(\d[-/.:]\d.*|\d{{3}})")
 _TOP = 40  # rows among which the header is searched

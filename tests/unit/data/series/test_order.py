@@ -177,3 +177,27 @@ def test_groups_stay_together(seed: int) -> None:
         divide_groups(np.zeros(9, np.int64), {"a": 0.5, "b": 0.5}, seed)
     with raises(DataError, column="site", option="--group"):
         read_groups(source, "site")
+
+
+@pytest.mark.parametrize("year", [2023, 2024])
+def test_months_days_and_hours_are_a_clock_without_a_year(year):
+    hours = np.arange(f"{year}-01-01T00", f"{year}-04-01T00", dtype="datetime64[h]").tolist()
+    names = ("Month", "Day", "Hour")
+    columns = {name: ("number", [getattr(h, name.lower()) for h in hours]) for name in names}
+    steps = order_steps(make(columns), "a table")
+    assert steps.plan.order == names and not steps.plan.by
+    assert steps.rows is None and steps.stops.tolist() == [len(hours)]
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"time": ("date", 3600.0 * np.array([22, 23, 0, 1]))},
+        {"month": ("number", [12, 12, 1, 1]), "day": ("number", [30, 31, 1, 2])},
+    ],
+)
+def test_times_that_may_wrap_around_are_sorted_only_on_request(columns):
+    with raises(DataError, match="=drop", column=next(iter(columns))):
+        order_steps(make(columns), "a table")
+    steps = order_steps(make(columns, SeriesPlan(order=tuple(columns))), "a table")
+    assert steps.rows.tolist() == [2, 3, 0, 1]

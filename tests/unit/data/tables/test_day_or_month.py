@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.formats import open_source
-from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
+from mpidl.data.schema.plan import ColumnPlan, ReadingPlan, SeriesPlan
 from mpidl.data.schema.plan_options import read_words
 from mpidl.data.tables.columns.dates import prefer_swapped, swap
 from mpidl.errors import DataError
@@ -73,3 +73,15 @@ def test_an_order_that_did_not_matter_is_not_applied_to_new_files(tmp_path: Path
     )
     times = open_source([path], known={"x": {}}, plan=plan).values("date")
     assert times[2] - times[0] == DAY
+
+
+@pytest.mark.parametrize("form", ["%y-%m-%d", "%d-%m-%y", "%m/%d/%y"])
+def test_a_leading_two_digit_year_needs_the_format(tmp_path, form):
+    days = np.arange("2024-01-01", "2024-03-10", dtype="datetime64[D]").tolist()
+    path, plan = tmp_path / "a.csv", SERIES
+    path.write_text("date,n\n" + "".join(f"{day:{form}},0.5\n" for day in days))
+    if form.startswith("%y"):
+        with raises(DataError, match=f"--time-format date={form}", column="date"):
+            open_source([path], "n", plan=plan)
+        plan = ReadingPlan({"date": ColumnPlan("date", form=form)}, series=SeriesPlan())
+    assert (np.diff(open_source([path], "n", plan=plan).values("date")) == DAY).all()

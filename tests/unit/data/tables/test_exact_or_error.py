@@ -69,6 +69,9 @@ CLEAR = {
     "errors of Excel": (column(["1", "#N/A", "3", "#DIV/0!"]), [1, NAN, 3, NAN]),
     "sum": (SITES + "Total (3 sites),6,4.5\n", [1, 2, 3]),
     "mean and deviation": (SITES + "Mean,2,1.5\nSD,1,1\n", [1, 2, 3]),
+    "mean and range": (SITES + "Mean,2,1.5\nMin,1,0.5\nMax,3,2.5\n", [1, 2, 3]),
+    "the name Max": (SITES + "Max,2,1.5\n", [1, 2, 3, 2]),
+    "uppercase formats": (GAUGE.replace("14n", "14N"), [1, 2, 3]),
     "total before empty rows": (SITES + "Total,6,\n" + ",,\n" * 100_000, [1, 2, 3]),
     "total phosphorus": (SITES + "Total phosphorus,4,0.5\n", [1, 2, 3, 4]),
     "Somme": (SITES + "Somme,4,0.5\n", [1, 2, 3, 4]),
@@ -130,6 +133,11 @@ AMBIGUOUS = {
         {"--read x=class": [1, 0], "--missing-value x=None": [1, NAN]},
     ),
     "commented out": (column(["1", "#2", "3", "4"]), "#2", {"--comment '#'": [1, 3, 4]}),
+    "South Dakota": (
+        "state,year,z,x,y\nIA,2020,0,1,0.5\nMN,2021,0,2,1.5\nSD,2021,0,9,7.5\n",
+        "SD",
+        {"--skip-footer 0": [1, 2, 9]},
+    ),
     "total": (
         "site,x,y\nA,1,0.5\nB,2,1.5\nTotal,9,7.5\n",
         "Total",
