@@ -9,18 +9,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
+from inspect import signature
 from typing import Any
 
 BACKEND = "mpidl"
 _IMPLEMENTATION = "mpidl.torch.processes"
+# PyTorch's functions that reject the backend before they call it, and their group parameters.
+_GROUP_FUNCTIONS = {
+    "monitored_barrier": "group",
+    "split_group": "parent_pg",
+    "shrink_group": "group",
+}
 originals: dict[str, Callable[..., Any]] = {}  # the functions of PyTorch that `register` extends
 
 
 def register() -> None:
-    """Register the backend, and extend the two functions of PyTorch that cannot reach it.
+    """Register the backend, and extend the functions of PyTorch that cannot reach it.
 
-    `init_process_group` needs torchrun's variables before it calls a backend, and
-    `monitored_barrier` accepts only the backend named "gloo". Calls for other backends are passed
+    `init_process_group` needs torchrun's variables before it calls a backend. The functions in
+    `_GROUP_FUNCTIONS` call the group's method of the same name. Calls for other backends are passed
     on unchanged.
     """
     c10d: Any = import_module("torch.distributed")
@@ -32,11 +39,11 @@ def register() -> None:
     )
     for device in set(c10d.Backend.default_device_backend_map) - set(defaults):
         del c10d.Backend.default_device_backend_map[device]  # never become a default backend
-    for name, extend in (
-        ("init_process_group", _with_mpi_rendezvous),
-        ("monitored_barrier", _with_monitored_barrier),
-    ):
+    for name in ("init_process_group", *_GROUP_FUNCTIONS):
+        if not hasattr(c10d, name):  # an older PyTorch
+            continue
         originals[name] = getattr(c10d, name)
+        extend = _with_group_method if name in _GROUP_FUNCTIONS else _with_mpi_rendezvous
         extended = extend(originals[name])
         for module in (c10d, c10d.distributed_c10d):
             setattr(module, name, extended)
@@ -56,14 +63,15 @@ def _with_mpi_rendezvous(original: Callable[..., Any]) -> Callable[..., Any]:
     return init_process_group
 
 
-def _with_monitored_barrier(original: Callable[..., Any]) -> Callable[..., Any]:
+def _with_group_method(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
-    def monitored_barrier(
-        group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
-    ) -> Any:
-        chosen: Any = import_module("torch.distributed").group.WORLD if group is None else group
-        if type(chosen).__module__.startswith("mpidl."):
-            return chosen.monitored_barrier(timeout, wait_all_ranks)
-        return original(group, timeout, wait_all_ranks)
+    def call(*args: Any, **options: Any) -> Any:
+        arguments = signature(original).bind(*args, **options).arguments
+        group = arguments.pop(_GROUP_FUNCTIONS[original.__name__], None)
+        if group is None:
+            group = import_module("torch.distributed").group.WORLD
+        if type(group).__module__.startswith("mpidl."):
+            return getattr(group, original.__name__)(**arguments)
+        return original(*args, **options)
 
-    return monitored_barrier
+    return call

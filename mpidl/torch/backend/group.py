@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as c10d
@@ -65,6 +66,15 @@ def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[.
     return decorate
 
 
+def _unsupported(call: str, remedy: str) -> Callable[..., NoReturn]:
+    """Return a method that raises an error, which names the unsupported call."""
+
+    def reject(*_: Any, **__: Any) -> NoReturn:
+        raise ProcessGroupError(f"the mpidl backend does not support {call}", remedy=remedy)
+
+    return reject
+
+
 def _build_options(options_type: Any, values: Sequence[Any], fields: dict[str, Any]) -> Any:
     """Return the options for one of PyTorch's short forms, such as `broadcast(tensor, root)`."""
     options = options_type()
@@ -105,6 +115,21 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
 
     supports_splitting = supports_coalescing = supports_time_estimate = False
 
+    split_group = _unsupported("split_group", "call new_group for each subgroup")
+    shrink_group = _unsupported("shrink_group", "call new_group with the remaining ranks")
+    merge_remote_group = _unsupported("merge_remote_group", "start all ranks in one MPI job")
+    _start_coalescing = _end_coalescing = _unsupported(
+        "_coalescing_manager with a device", "omit the device argument"
+    )
+    _register_on_completion_hook = _unsupported(
+        "_register_on_completion_hook", "attach a callback to work.get_future()"
+    )
+    _wait_for_pending_works = _unsupported("_wait_for_pending_works", "call wait() of each work")
+    _enable_collectives_timing = _unsupported(
+        "_enable_collectives_timing", "time synchronous calls in the script"
+    )
+    allocate_tensor = _unsupported("allocate_tensor", "allocate the tensor with torch.empty")
+
     def __init__(self, rank: int, size: int, name: str) -> None:
         super().__init__(rank, size)
         self._rank, self._size = rank, size
@@ -125,6 +150,8 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         self._group = Group(comm, name=f"process group {self._name}")
         self._group.checks_overflow = False  # GradScaler relies on infinite sums
         mpi.before_finalize(self.shutdown)
+        # A forked worker maps the shared memory too, and its calls would pass for this rank's.
+        os.register_at_fork(after_in_child=partial(setattr, self, "_group", None))
 
     def rank(self) -> int:
         return self._rank
@@ -159,12 +186,6 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
 
     def supports_tensor_alloc(self, device: Any) -> bool:
         return False
-
-    def _start_coalescing(self, device: Any) -> None:
-        raise ProcessGroupError(
-            "the mpidl backend does not support _coalescing_manager with a device",
-            remedy="omit the device argument",
-        )
 
     def set_timeout(self, timeout: timedelta | None) -> None:
         """Set how long operations wait for other ranks. None selects the watchdog's timeout."""

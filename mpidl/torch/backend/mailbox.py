@@ -13,7 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from itertools import takewhile
+from typing import Any
 
 import numpy as np
 
@@ -24,18 +25,28 @@ from mpidl.torch.backend.tensors import ProcessGroupError, TensorBuffer
 from mpidl.torch.backend.work import GroupWork
 
 HEADER_TAG, PAYLOAD_TAGS = 0, 32_000  # payloads cycle through the tags from 1
-HEADER = np.dtype("u8, i8, i8, i8, S32")  # the fields of `_Header` after `source`
+HEADER = np.dtype("u8, i8, i8, i8, S32")  # `_Header` from `group_id` to `dtype`
 SPINS = 200  # polls of a waiting thread before it sleeps
 NAP, BACKGROUND_NAP = 5e-5, 1e-3  # seconds between polls of a waiting and the background thread
 
 
-class _Header(NamedTuple):
+@dataclass(eq=False)
+class _Header:
+    """The description of a message that has arrived.
+
+    Attributes:
+        early_payload: Temporary array for the payload, if a later message has needed its MPI tag.
+        requests: The MPI requests that fill that array.
+    """
+
     source: int
     group_id: int
     tag: int
     payload_tag: int
     nbytes: int
     dtype: bytes
+    early_payload: Any = None
+    requests: list[Any] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -47,6 +58,7 @@ class _Transfer:
         dtype: Name of the tensor's dtype.
         requests: The MPI requests, once they are posted.
         arrays: Memory other than the buffer that the requests use.
+        early_payload: The array that a receive copies into its buffer; see `_Header`.
         error: The error to raise when the requests have completed.
     """
 
@@ -58,6 +70,7 @@ class _Transfer:
     is_receive: bool
     requests: list[Any] = field(default_factory=list)
     arrays: list[Any] = field(default_factory=list)
+    early_payload: Any = None
     error: Exception | None = None
 
 
@@ -108,7 +121,8 @@ class Mailbox:
             header = np.array([fields], HEADER).view(np.uint8)
             transfer.arrays.append(header)
             transfer.requests.append(self._comm.Isend(header, peer, HEADER_TAG))
-            self._post(transfer, self._comm.Isend, buffer.array, peer, payload_tag)
+            transfer.requests += _post(self._comm.Isend, buffer.array, peer, payload_tag)
+            self._posted.append(transfer)
         return self._started(transfer)
 
     def receive(self, port: Port, tensor: Any, peer: int | None, tag: int) -> GroupWork:
@@ -120,8 +134,8 @@ class Mailbox:
             if header is None:
                 self._unmatched.append(transfer)
             else:
-                self._headers.remove(header)
                 self._accept(transfer, header)
+                self._headers.remove(header)
         return self._started(transfer)
 
     def _started(self, transfer: _Transfer) -> GroupWork:
@@ -136,12 +150,13 @@ class Mailbox:
             self._wanted.set()
         return transfer.work
 
-    def _post(
-        self, transfer: _Transfer, post: Callable[..., Any], array: Any, peer: int, tag: int
-    ) -> None:
-        for start, stop in segments((0, array.size), transport.MOST) if array.size else ():
-            transfer.requests.append(post(array[start:stop], peer, tag))
-        self._posted.append(transfer)
+    def _receive_earlier(self, header: _Header) -> None:
+        """Receive the unmatched payloads that MPI delivers first, because they have this tag."""
+        address = header.source, header.payload_tag
+        for earlier in takewhile(lambda other: other is not header, self._headers):
+            if (earlier.source, earlier.payload_tag) == address and earlier.early_payload is None:
+                earlier.early_payload = np.empty(earlier.nbytes, np.uint8)
+                earlier.requests = _post(self._comm.Irecv, earlier.early_payload, *address)
 
     def _accept(self, transfer: _Transfer, header: _Header) -> None:
         """Receive a payload into the tensor, or discard it if it does not fit the tensor."""
@@ -155,7 +170,12 @@ class Mailbox:
             )
             array = np.empty(header.nbytes, np.uint8)
             transfer.arrays.append(array)
-        self._post(transfer, self._comm.Irecv, array, header.source, header.payload_tag)
+        if header.early_payload is None:
+            self._receive_earlier(header)
+            transfer.requests = _post(self._comm.Irecv, array, header.source, header.payload_tag)
+        else:
+            transfer.early_payload, transfer.requests = header.early_payload, header.requests
+        self._posted.append(transfer)
 
     def _read_headers(self) -> None:
         MPI = mpi.load()
@@ -179,6 +199,8 @@ class Mailbox:
                 self._posted = [entry for entry in self._posted if entry not in done]
                 for transfer in done:
                     if transfer.is_receive and transfer.error is None:
+                        if transfer.early_payload is not None:
+                            transfer.buffer.array[:] = transfer.early_payload
                         transfer.buffer.store()
             except Exception as error:
                 done, self._posted, self._unmatched = self._posted + self._unmatched, [], []
@@ -260,6 +282,12 @@ class Port:
     def wait(self, work: GroupWork, timeout: float | None) -> None:
         """Wait for a send or receive, and raise ProcessGroupError if it times out."""
         self.mailbox.wait(work, timeout or self.timeout)
+
+
+def _post(post: Callable[..., Any], array: Any, peer: int, tag: int) -> list[Any]:
+    """Start sending or receiving a payload, and return the MPI requests."""
+    ranges = segments((0, array.size), transport.MOST) if array.size else ()
+    return [post(array[start:stop], peer, tag) for start, stop in ranges]
 
 
 def _matches(receive: _Transfer, header: _Header) -> bool:

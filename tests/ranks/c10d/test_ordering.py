@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from mpidl.errors import ConfigError
+from mpidl.errors import CollectiveError, ConfigError
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import processes  # noqa: E402
+from mpidl.torch.backend import mailbox  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 SHORT = timedelta(milliseconds=20)
@@ -91,6 +92,19 @@ def test_tags_and_any_source(world):
             assert received == {rank: rank * tag % 5 for rank in range(1, world.size())}
 
 
+@pytest.mark.parametrize("length", [1, 50_000])
+def test_a_message_may_wait_until_its_mpi_tag_is_reused(world, monkeypatch, length):
+    monkeypatch.setattr(mailbox, "PAYLOAD_TAGS", 2)
+    if world.rank() == 0:
+        for work in [c10d.isend(torch.full((length,), tag), 1, tag=tag) for tag in range(8)]:
+            work.wait()
+    else:
+        x = torch.full((length,), -1)
+        for tag in (4, 7, 2, 0, 6, 5, 1, 3):
+            c10d.recv(x, 0, tag=tag)
+            assert (x == tag).all()
+
+
 def test_a_message_of_another_dtype_or_size_is_rejected(world):
     if world.rank() == 0:
         for message in (torch.ones(2, dtype=torch.int32), torch.ones(3), torch.ones(2)):
@@ -129,6 +143,38 @@ def test_subgroups_have_names_and_can_be_destroyed(world):
         c10d.destroy_process_group(group)
         with pytest.raises(RuntimeError, match="destroyed"):
             group.barrier()
+
+
+def test_unsupported_calls_are_named(world):
+    calls = {
+        "split_group": lambda: c10d.split_group(split_ranks=[[0], [1]]),
+        "shrink_group": lambda: c10d.shrink_group([1], world),
+        "merge_remote_group": lambda: world.merge_remote_group(c10d.HashStore(), 2),
+        "_coalescing_manager": c10d._coalescing_manager(world, torch.device("cpu")).__enter__,
+    }
+    for name, call in calls.items():
+        with pytest.raises(RuntimeError, match=name) as raised:
+            call()
+        assert isinstance(raised.value, CollectiveError)
+
+
+def test_groups_of_other_backends_get_the_functions_of_pytorch(gloo):
+    c10d.monitored_barrier(gloo, wait_all_ranks=True)
+    with pytest.raises(ValueError, match="split_ranks"):
+        c10d.split_group(gloo, [])
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_worker_cannot_communicate(world):
+    if (child := os.fork()) == 0:
+        try:
+            world.connected()
+        except CollectiveError:
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0
+    c10d.barrier()
 
 
 def test_later_calls_apply_their_timeout(world):
