@@ -20,7 +20,6 @@ from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.collectives.schedule import segments
 from mpidl.comm import objects, transport
 from mpidl.comm.activity import CollectiveCall
-from mpidl.comm.transport import array_module
 from mpidl.distributed.groups import uses_nccl
 from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, TensorBuffer, assign
 
@@ -120,11 +119,21 @@ def broadcast(group: Group, tensor: Any, root: int) -> None:
 def all_gather(group: Group, output: Any, tensor: Any) -> None:
     """Concatenate the elements of all ranks' tensors into `output`, which is P times as large."""
     source, target = TensorBuffer(tensor), TensorBuffer(output, load=False)
-    compare_calls(group, "all_gather", f"bytes of {tensor.dtype}", source.array)
-    length = source.array.size
+    length, detail = source.array.size, f"bytes of {tensor.dtype}"
     target.array[group.rank * length : (group.rank + 1) * length] = source.array
-    collectives.all_gather(target.array, comm=group)
+    if _is_in_shared_memory(group, target.array):  # the kernel compares the calls itself
+        with group.during("all_gather", source.array, "", detail):
+            group.shared.run(target.array, "sum", "all_gather")
+    else:
+        compare_calls(group, "all_gather", detail, source.array)
+        collectives.all_gather(target.array, comm=group)
     target.store()
+
+
+def _is_in_shared_memory(group: Group, array: Any) -> bool:
+    """Return whether all ranks all-gather and reduce-scatter with the shared-memory kernel."""
+    is_able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
+    return is_able and type(array) is np.ndarray
 
 
 def all_gather_list(group: Group, outputs: Sequence[Any], tensor: Any) -> None:
@@ -158,10 +167,10 @@ def reduce_scatter(group: Group, output: Any, tensor: Any, op: str) -> None:
     dtype = ELEMENTS[tensor.dtype]
     source, target = TensorBuffer(tensor, dtype), TensorBuffer(output, dtype, load=False)
     compare_calls(group, "reduce_scatter", f"{op} of {tensor.dtype}", source.array)
-    length, xp = target.array.size, array_module(source.array)
+    length = target.array.size
     blocks = source.array.reshape(group.size, length)
     # The collective overwrites its buffer, so it works on copies of the input.
-    is_chunked = xp is np and group.fast is not None
+    is_chunked = _is_in_shared_memory(group, source.array)
     step = CHUNK // (group.size * dtype.itemsize) if is_chunked else max(length, 1)
     for start in range(0, length, step):
         chunk = blocks[:, start : start + step].copy().reshape(-1)
