@@ -202,6 +202,11 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
         """Return `processed_num`."""
         return self.processed_num
 
+    @used.setter
+    def used(self, samples: int) -> None:
+        self.processed_num = samples
+        self.reset()
+
     @property
     def num_replicas(self) -> int:
         """Return the number of ranks."""

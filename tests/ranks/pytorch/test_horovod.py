@@ -359,6 +359,8 @@ def test_an_epoch_of_an_earlier_release_keeps_its_order():
     sampler.load_state_dict(sampler.state_dict())
     order = torch.randperm(18, generator=torch.Generator().manual_seed(4)).tolist()
     assert list(sampler) == order[6:][hvd.rank() :: hvd.size()]
+    sampler.used = 0
+    assert sampler.remaining_indices == order
 
 
 def test_restore_returns_to_the_start_and_then_to_the_last_commit(folder):
