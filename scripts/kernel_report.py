@@ -102,7 +102,8 @@ def tensor_table() -> str:
         if kernels.TENSOR_HEADER not in kernels.cuda_source(family):
             continue
         for real in kernels.element_types(family):
-            cubin, _, found = report(family, real, "sm_90", *COMMON)
+            stacked = ["-DWARPS=4"] * (family == "flash" and real != "float")  # as launched
+            cubin, _, found = report(family, real, "sm_90", *COMMON, *stacked)
             products = tensor_instructions(cubin)
             lines += [
                 f"| {family}: {name} | {real} | {registers} | {shared} | {spilled} "
