@@ -248,7 +248,7 @@ def initialize(limit: float = 0.0) -> Any:
     if not mpi.Is_initialized():
         _disable_ucx_windows()
         init_thread(mpi, limit)
-        atexit.register(_finalize, mpi)
+        atexit.register(_finalize_at_exit, mpi)
     elif not _initialized:
         atexit.register(_run_hooks)  # whoever has initialized it finalizes it
     if not _initialized:
@@ -337,3 +337,15 @@ def _finalize(mpi: Any) -> None:
     _run_hooks()
     if _finalizes and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
+
+
+def _finalize_at_exit(mpi: Any) -> None:
+    """Finalize MPI, and keep this rank's exit status from being replaced by srun.
+
+    When one rank exits with an error status, srun sends SIGTERM to the others and reports the
+    highest status. A job that has stopped for its time limit would then look killed.
+    """
+    _run_hooks()
+    if "SLURM_STEP_NUM_TASKS" in os.environ:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    _finalize(mpi)

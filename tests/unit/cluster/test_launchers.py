@@ -191,3 +191,13 @@ def test_unconnected_ranks_of_pals_are_detected(monkeypatch):
     launcher.check(8, CRAY)
     with raises(PlatformError):
         launcher.check(1, "Open MPI v5.0.11")
+
+
+@pytest.mark.full
+def test_an_exiting_rank_keeps_its_status_when_srun_ends_the_step():
+    """srun sends SIGTERM as soon as a faster rank has exited with the same status."""
+    program = (
+        "import atexit, os, sys, mpidl; atexit.register(os.kill, os.getpid(), 15); "
+        "mpidl.init(); os.environ['SLURM_STEP_NUM_TASKS'] = '2'; sys.exit(75)"
+    )
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 75

@@ -139,11 +139,13 @@ fi
 
 # status_of STATUS: normalize mpirun's exit status to 128 + N if signal N killed a rank. MPICH omits
 # the 128. Intel MPI 2021.10 returns 255 for any lost rank: treat that as SIGKILL before the time
-# limit signal, and as SIGUSR1 after it.
+# limit signal, and as SIGUSR1 after it. srun returns the highest status, which after a lost rank is
+# that of the others, which it ends with SIGTERM.
 status_of() {
     local status=$1
     case $status in
     6 | 7 | 9 | 10 | 11) [ "$launcher" != hydra ] || status=$((128 + status)) ;;
+    143) [ "$launcher" != srun ] || status=137 ;;
     255) [ "$launcher" != intel ] || status=$((${limit:+1} + 137)) ;;
     esac
     echo "$status"
