@@ -42,16 +42,16 @@ __device__ inline void hide(float (&scores)[CHUNK / 8][4], int least, int causal
 }
 
 // scores += the queries of a warp times CHUNK keys.
-__device__ inline void score(float (&scores)[STACK][CHUNK / 8][4],
-                             const unsigned (&query)[STACK][STEPS][4], const REAL *keys) {
+__device__ inline void score(float (&scores)[STACK][CHUNK / 8][4], const WarpRows (&query)[STACK],
+                             const REAL *keys) {
 #pragma unroll
     for (int i = 0; i < CHUNK / 8; i += 2)
-#pragma unroll
+#pragma unroll UNROLLED_STEPS
         for (int step = 0; step < STEPS; step++) {
             const Right key = transposed_rows(keys + i * 8 * LENGTH + step * STEP, LENGTH);
 #pragma unroll
             for (int s = 0; s < STACK; s++)
-                times(scores[s][i], scores[s][i + 1], query[s][step], key);
+                query[s].multiply(scores[s][i], scores[s][i + 1], step, key);
         }
 }
 
@@ -87,12 +87,12 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     const int least = causal ? first + 1 + later : tk; // keys that the first row of the warp sees
     idx start = head_start(g, block.pair, g.tk, g.kv_stride);
     const int stride = (int)g.kv_stride;
-    unsigned query[STACK][STEPS][4];
+    WarpRows query[STACK];
     float sums[STACK][HEAD / 8][4] = {}, top[STACK][2], shift[STACK][2] = {}, total[STACK][2] = {};
     q += head_start(g, block.pair, g.tq, g.q_stride);
 #pragma unroll
     for (int s = 0, row = first; s < STACK; s++, row += 16) {
-        load_rows(query[s], q + row * (idx)g.q_stride, g.q_stride, tq - row);
+        query[s].load(q + row * (idx)g.q_stride, g.q_stride, tq - row);
         top[s][0] = top[s][1] = NOTHING;
     }
     load_tile(keys[0], k + start, stride, all);

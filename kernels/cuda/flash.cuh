@@ -51,11 +51,31 @@ __device__ inline void load_tile(REAL *tile, const REAL *from, int stride, int c
     }
 }
 
-// Load the 16 rows of a warp as left operands.
-__device__ inline void load_rows(unsigned (&a)[STEPS][4], const REAL *from, idx stride, int count) {
+// 16 rows as a left operand. With EXACT they do not fit in registers, and are read through L1.
+struct WarpRows {
+    const REAL *from;
+    idx stride;
+    int count;
+    unsigned kept[STEPS][4];
+
+    __device__ void load(const REAL *rows, idx row_stride, int row_count) {
+        from = rows, stride = row_stride, count = row_count;
 #pragma unroll
-    for (int step = 0; step < STEPS; step++) load_factor(a[step], from, stride, count, step);
-}
+        for (int step = 0; step < STEPS && !EXACT; step++)
+            load_factor(kept[step], from, stride, count, step);
+    }
+    // 16 x 16 sums += one step of these rows times b.
+    __device__ void multiply(float (&low)[4], float (&high)[4], int step, const Right &b) const {
+        if constexpr (EXACT) {
+            unsigned a[4];
+            load_factor(a, from, stride, count, step);
+            times(low, high, a, b);
+        } else {
+            times(low, high, kept[step], b);
+        }
+    }
+};
+constexpr int UNROLLED_STEPS = !EXACT ? STEPS : HEAD <= 64 ? 2 : 1; // more would spill registers
 
 // Writes 16 rows of sums, row r of a thread times factors[r].
 __device__ inline void store_rows(REAL *to, idx stride, int count, const float (&sums)[HEAD / 8][4],

@@ -3,34 +3,13 @@
 // also writes `along`, the dot product of each row of out with its gradient. The second runs over
 // keys.
 
-// The 16 rows of a warp. With EXACT they do not fit in registers, and are read through L1 instead.
-struct WarpRows {
-    const REAL *from;
-    idx stride;
-    int count;
-    unsigned kept[STEPS][4];
-
-    __device__ WarpRows(const REAL *from, idx stride, int count)
-        : from(from), stride(stride), count(count) {
-        if (!EXACT) load_rows(kept, from, stride, count);
-    }
-};
-
 // Dot products of the 16 rows of a warp with 16 rows of a tile.
 __device__ inline void products(float (&found)[2][4], const WarpRows &own, const REAL *rows) {
 #pragma unroll
     for (int i = 0; i < 4; i++) found[0][i] = found[1][i] = 0;
-#pragma unroll(EXACT ? 2 : STEPS)
-    for (int step = 0; step < STEPS; step++) {
-        const Right other = transposed_rows(rows + step * STEP, LENGTH);
-        if constexpr (EXACT) {
-            unsigned a[4];
-            load_factor(a, own.from, own.stride, own.count, step);
-            times(found[0], found[1], a, other);
-        } else {
-            times(found[0], found[1], own.kept[step], other);
-        }
-    }
+#pragma unroll UNROLLED_STEPS
+    for (int step = 0; step < STEPS; step++)
+        own.multiply(found[0], found[1], step, transposed_rows(rows + step * STEP, LENGTH));
 }
 
 // sums (16, HEAD) += factors (16, 16) times 16 rows of a tile.
@@ -87,7 +66,9 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     idx start = head_start(g, block.pair, g.tk, g.kv_stride);
     const idx wide = (idx)g.heads * HEAD, at = head_start(g, block.pair, g.tq, wide) + first * wide,
               query_at = head_start(g, block.pair, g.tq, g.q_stride) + first * (idx)g.q_stride;
-    const WarpRows query(q + query_at, g.q_stride, tq - first), grad(dout + at, wide, tq - first);
+    WarpRows query, grad;
+    query.load(q + query_at, g.q_stride, tq - first);
+    grad.load(dout + at, wide, tq - first);
     float sums[HEAD / 8][4] = {}, dot[2], shift[2];
     row_products(dot, dout + at, out + at, wide, tq - first);
 #pragma unroll
@@ -141,7 +122,9 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
               begin = causal && block.first > later ? block.first - later : 0;
     const idx wide = (idx)g.heads * HEAD, rows = (idx)block.pair * tq,
               at = head_start(g, block.pair, g.tk, g.kv_stride) + first * (idx)g.kv_stride;
-    const WarpRows key(k + at, g.kv_stride, tk - first), value(v + at, g.kv_stride, tk - first);
+    WarpRows key, value;
+    key.load(k + at, g.kv_stride, tk - first);
+    value.load(v + at, g.kv_stride, tk - first);
     float key_sums[HEAD / 8][4] = {}, value_sums[HEAD / 8][4] = {};
     q += head_start(g, block.pair, g.tq, g.q_stride) + begin * (idx)g.q_stride;
     dout += head_start(g, block.pair, g.tq, wide) + begin * wide;

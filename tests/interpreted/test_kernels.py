@@ -40,7 +40,7 @@ print(json.dumps(ratios))
 PLANT = """
 variant, operation = trials.KernelVariant(np.dtype(np.float16)), operations.{operation}
 assert trials._compare(ops, operation, variant) <= 1
-print("passes without the bug", flush=True)
+print("healthy", flush=True)
 read = kernels.cuda_source
 kernels.cuda_source = lambda family: read(family).replace({before!r}, {after!r})
 print("gap", trials._compare(ops, operation, variant))
@@ -49,7 +49,7 @@ STALE = """
 x, y = cupy.ones(64, np.float32), cupy.empty(64, np.float32)
 launch = ops.capture(lambda: ops.relu_forward(x, y))
 launch()
-print("passes without the bug", flush=True)
+print("healthy", flush=True)
 del x
 launch()
 """
@@ -96,7 +96,7 @@ def test_depthwise_convolutions_move_few_more_bytes_than_necessary():
 def test_planted_bug_is_detected(bug):
     operation, before, after, symptom = BUGS[bug]
     job = interpret("-c", PROLOGUE + PLANT.format(operation=operation, before=before, after=after))
-    assert "without the bug" in job.stdout, job.stderr
+    assert "healthy" in job.stdout, job.stderr
     if symptom == "gap":
         assert float(job.stdout.split()[-1]) > 1
     else:
@@ -106,4 +106,4 @@ def test_planted_bug_is_detected(bug):
 @pytest.mark.full
 def test_stale_address_in_a_graph_is_detected():
     job = interpret("-c", PROLOGUE + STALE)
-    assert "without the bug" in job.stdout and "illegal address" in job.stderr, job.stderr
+    assert "healthy" in job.stdout and "illegal address" in job.stderr, job.stderr

@@ -48,6 +48,7 @@ DIVIDED = {
 
 # Maximum head dimension of flash.cu, by element size in bytes
 LARGEST = {2: 128, 4: 96}
+LARGEST_EXACT = 80  # with 3xTF32, which needs more registers
 # Up to this 16-bit head dimension, a warp has enough registers for 32 queries instead of 16
 LARGEST_STACKED = 96
 
@@ -115,7 +116,7 @@ class DeviceAttentionOps(SequenceOps):
             return False
         return (
             dim % 16 == 0
-            and dim <= LARGEST.get(item, 0)
+            and dim <= (LARGEST_EXACT if self._splits_floats(first) else LARGEST.get(item, 0))
             and all((a.data.ptr | a.strides[1] | a.strides[0]) % 16 == 0 for a in arrays)
         )
 

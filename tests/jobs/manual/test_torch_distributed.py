@@ -35,7 +35,7 @@ if __name__ == "__main__":
         assert list(torch.utils.data.DataLoader([0], **options)) == [1]
     dist.barrier()
     group = dist.new_group(timeout=datetime.timedelta(seconds=0.5))
-    print("workers have run", flush=True)
+    print("workers-finished", flush=True)
     time.sleep(600 * RANK)
     dist.barrier(group)
 """
@@ -128,7 +128,7 @@ def test_selecting_the_backend_by_name(terminal, installed, script):
 def test_spawned_workers_and_the_timeout_of_a_group(terminal, installed):
     terminal.save("script.py", WORKERS_AND_TIMEOUT)
     output = terminal.run("mpirun -n 2 python script.py || exit 7", status=7)
-    assert "workers have run" in output and has_line(output, "barrier", "0.5 s"), output
+    assert "workers-finished" in output and has_line(output, "barrier", "0.5 s"), output
 
 
 @pytest.mark.peer

@@ -16,8 +16,8 @@ pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installe
 ARCHITECTURES = ["sm_80", "sm_90"]
 # Of sizes of heads, each with the largest on both
 HEADS = {
-    "sm_80": {"f16": (32, 96, 128), "float": (96,)},
-    "sm_90": {"f16": (80, 128), "float": (32, 96)},
+    "sm_80": {"f16": (32, 96, 128), "float": (80, 96)},
+    "sm_90": {"f16": (80, 128), "float": (64, 96)},
 }
 
 
@@ -53,7 +53,7 @@ def test_attention_fits_the_registers_for_all_sizes_of_heads(
 ) -> None:
     for real, heads in HEADS[architecture].items():
         for head in heads:
-            variants = [[], ["-DEXACT=1"]] if real == "float" else [[]]
+            variants = [[], ["-DEXACT=1"]] if real == "float" and head <= 80 else [[]]
             if family == "flash" and real != "float" and head <= 96:  # 32 rows per warp
                 variants = [["-DWARPS=4"]]
             for more in variants:
