@@ -95,7 +95,8 @@ DEFECTS = (
 
 def find_mpi_library() -> MpiVersion:
     """Return the MPI library that mpi4py has loaded."""
-    return identify_library(*mpi.load().get_vendor(), mpi.load().Get_library_version())
+    name, version = mpi.load().get_vendor()
+    return identify_library(name, version, mpi.load().Get_library_version())
 
 
 def find_libraries() -> tuple[str, ...]:

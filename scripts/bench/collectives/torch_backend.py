@@ -1,6 +1,6 @@
 """Compare the "mpidl" backend of torch.distributed with gloo: collectives and an FSDP2 step.
 
-    mpirun -n 2 python scripts/bench/collectives/torch_backend.py
+    mpirun --bind-to none -n 2 python scripts/bench/collectives/torch_backend.py
 
 Both backends run in the same processes and take turns. Times are medians on the slowest rank.
 """
