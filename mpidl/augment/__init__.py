@@ -44,6 +44,14 @@ AUGMENTATIONS: Registry[type[Augmentation]] = Registry(
     },
 )
 
+_PATCH_OR_CROP = "use patch if whole images are too large for a step, else crop"
+# Pairs of augmentations that exclude each other, with what both do and the remedy
+_CONFLICTS = (
+    ("crop", "patch", "choose a window of the image", _PATCH_OR_CROP),
+    ("crop", "roll", "shift the samples", "use roll if fields are periodic, else crop"),
+    ("mixup", "cutmix", "mix the samples", "use one of them"),
+)
+
 
 class AugmentConfig(Selection, frozen=True):
     """Data augmentations for training, each with its options (docs/reference/models.md)."""
@@ -57,27 +65,11 @@ class AugmentConfig(Selection, frozen=True):
 
     def check(self, place: Place) -> None:
         """Reject incompatible combinations of augmentations."""
-        if "crop" in self.entries and "patch" in self.entries:
-            raise place.error(
-                f"{place.name('crop')} and {place.name('patch')} both choose a window of the "
-                "image, so they cannot be combined",
-                "crop",
-                remedy="use patch if whole images are too large for a step, else crop",
-            )
-        if "crop" in self.entries and "roll" in self.entries:
-            raise place.error(
-                f"{place.name('crop')} and {place.name('roll')} both shift the samples, so they "
-                "cannot be combined",
-                "crop",
-                remedy="use roll if fields are periodic, else crop",
-            )
-        if "mixup" in self.entries and "cutmix" in self.entries:
-            raise place.error(
-                f"{place.name('mixup')} and {place.name('cutmix')} both mix the samples, so they "
-                "cannot be combined",
-                "mixup",
-                remedy="use one of them",
-            )
+        for first, second, effect, remedy in _CONFLICTS:
+            if first in self.entries and second in self.entries:
+                names = f"{place.name(first)} and {place.name(second)}"
+                what = f"{names} both {effect}, so they cannot be combined"
+                raise place.error(what, first, remedy=remedy)
 
 
 export_lazily(

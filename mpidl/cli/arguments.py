@@ -301,6 +301,13 @@ def _format_options() -> dict[str, tuple[Any, str]]:
     return options
 
 
+def check_several(command: str, size: int) -> None:
+    """Raise `ConfigError` if a command that measures collectives runs on a single rank."""
+    if size < 2:
+        remedy = "start it with mpirun -n 2 or more"
+        raise ConfigError("collectives need at least two ranks", where=command, remedy=remedy)
+
+
 def check_alone(command: str) -> None:
     """Raise `ConfigError` if a single-process command was launched on several ranks."""
     if launcher.size() > 1:

@@ -10,10 +10,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import msgspec
+
 from mpidl.cli.arguments import TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError, nearest
 from mpidl.extras import load_extra
+from mpidl.files import reading, write_file
 from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
@@ -105,8 +108,6 @@ def _show(args: AuditCommand, logs: Logs) -> JsonObject:
 
 def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
     """Print the chain of records that produced a file."""
-    from mpidl.errors import DataError
-    from mpidl.files import reading
     from mpidl.security.audit.folder import trace_history
     from mpidl.storage.reading import content_sha256
 
@@ -130,10 +131,6 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
 
 def _export(args: AuditCommand, logs: Logs) -> JsonObject:
     """Write the records to a JSON Lines file in chronological order."""
-    import msgspec
-
-    from mpidl.files import write_file
-
     chosen = _filter_records(args.only, logs.records)
     write_file(args.named(), b"".join(msgspec.json.encode(record) + b"\n" for record in chosen))
     if not args.json:
@@ -150,9 +147,6 @@ def _filter_records(only: Iterable[str], records: list[Record]) -> list[Record]:
     Raises:
         ConfigError: A filter names an unknown field.
     """
-    import msgspec
-
-    from mpidl.errors import nearest
     from mpidl.security.audit.chain import Record
 
     names = [field.name for field in msgspec.structs.fields(Record)]
@@ -170,8 +164,6 @@ def _filter_records(only: Iterable[str], records: list[Record]) -> list[Record]:
 
 
 def _to_dicts(records: list[Record]) -> list[dict[str, Any]]:
-    import msgspec
-
     return [{"event": record.event} | msgspec.to_builtins(record) for record in records]
 
 

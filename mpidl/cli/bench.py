@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta
 
 from mpidl.cli import bench_serve
+from mpidl.cli.arguments import check_several
 from mpidl.cli.bench_serve import LoadOptions
 from mpidl.cli.command import NOTHING, Command, JsonObject, Positional
 from mpidl.comm.context import Context, init
@@ -71,12 +72,7 @@ def _check(args: BenchCommand, size: int) -> None:
             where="mpidl bench",
             remedy="remove the address, or use 'mpidl bench serve'",
         )
-    if size < 2:
-        raise ConfigError(
-            "collectives need at least two ranks",
-            where="mpidl bench",
-            remedy="start it with mpirun -n 2 or more",
-        )
+    check_several("mpidl bench", size)
 
 
 def _network(args: BenchCommand, context: Context, group: Group) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import mpidl
@@ -31,14 +31,8 @@ if TYPE_CHECKING:
 SHELLS = ("bash", "zsh", "tcsh")
 
 
-def write_completion(
-    commands: Mapping[str, str], load_command: Callable[[str], type[Command]], shell: str
-) -> str:
-    """Return the completion script for a shell.
-
-    Args:
-        commands: Help text of each command, by name.
-        shell: One of `SHELLS`.
+def write_completion(shell: str) -> str:
+    """Return the completion script for one of `SHELLS`.
 
     Raises:
         PlatformError: shtab is not installed.
@@ -48,7 +42,7 @@ def write_completion(
     shtab = load_extra("shtab", "completion in shells")
     parser = argparse.ArgumentParser(prog="mpidl")
     chosen = parser.add_subparsers()
-    for name, text in commands.items():
+    for name, text in COMMANDS.items():
         load_command(name).add_arguments(chosen.add_parser(name, help=text.replace("%", "%%")))
     for action in _actions(parser):
         if action.choices is None and action.nargs != 0:
@@ -126,7 +120,7 @@ class _PrintCompletion(argparse.Action):
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: Any, values: Any, option: Any = None
     ) -> None:
-        print(write_completion(COMMANDS, load_command, values))
+        print(write_completion(values))
         parser.exit()
 
 
@@ -197,9 +191,7 @@ def _nearest_option(word: str, known: Collection[str]) -> str:
             if key in kind.keys():
                 return f"--set {section}.{key}=VALUE"
     close = difflib.get_close_matches(word, known, 3)
-    swapped = [
-        option for option in close if sorted(option) == sorted(word)
-    ]  # prefer transpositions
+    swapped = [name for name in close if sorted(name) == sorted(word)]  # prefer transpositions
     return next(iter(swapped or close), "")
 
 

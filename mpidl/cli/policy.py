@@ -13,7 +13,7 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.extras import load_extra
 from mpidl.files import reading, writing
 from mpidl.security.identity.subject import Subject
-from mpidl.security.policy.policy import OBJECTS, SUBJECTS, Right, parse_policy
+from mpidl.security.policy.policy import OBJECTS, SUBJECTS, Right, data_object, parse_policy
 
 DENIED = 3  # exit status of a check that is not allowed
 
@@ -69,8 +69,6 @@ class CheckPolicy(Command, frozen=True):
             policy = load_policy(SiteTrust.load())
         name = self.object
         if OBJECTS.get(self.right) == "data" and Path(name).is_dir() and name:
-            from mpidl.security.policy.policy import data_object
-
             name = data_object(Path(name))
         subject = self._subject(policy.rules.site)
         decision = policy.check(subject, self.right, name, self.at)

@@ -100,23 +100,18 @@ class QuantizeCommand(Command, frozen=True):
 def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
 
     folder = args.data or next(iter(source.config.data.held_out.values()), None)
-    where, what, remedy = str(args.checkpoint), "", ""
     if source.meta.quantized is not None:
-        what, remedy = (
-            "is quantized already",
-            "name the original run, from which this model was made",
-        )
+        what = "is quantized already"
+        remedy = "name the original run, from which this model was made"
     elif folder is None:
-        what, remedy = (
-            "the run has no test data and no validation data",
-            "name a dataset with --data",
-        )
+        what = "the run has no test data and no validation data"
+        remedy = "name a dataset with --data"
     elif is_custom_dataset(folder):
         what = f"quantization needs stored samples, but {folder} is a custom dataset"
         remedy = "store it with 'mpidl shard', and name the result with --data"
-    if what or folder is None:
-        raise ConfigError(what, file=where, remedy=remedy)
-    return folder
+    else:
+        return folder
+    raise ConfigError(what, file=args.checkpoint, remedy=remedy)
 
 
 def _measure_generation(

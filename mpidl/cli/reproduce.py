@@ -14,7 +14,7 @@ from mpidl.cli.arguments import Overrides, TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.log import current_writer, logger, print_line, print_messages
-from mpidl.storage.settings import site_security
+from mpidl.storage.settings import open_channel, site_security
 
 if TYPE_CHECKING:
     from mpidl.cli.provenance import Provenance
@@ -103,8 +103,6 @@ def _configure(
     provenance: Provenance, args: ReproduceCommand, context: Context
 ) -> tuple[Config, Context]:
     """Return the configuration under the site's security settings, and its context. Collective."""
-    from mpidl.storage.settings import open_channel
-
     site = site_security(context)
     with context.fail_together("reading the configuration"):
         config = _configuration(provenance, args).within(site)

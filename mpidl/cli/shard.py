@@ -20,8 +20,8 @@ from mpidl.cli.arguments import (
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
-from mpidl.data.formats import describe_formats
-from mpidl.data.sources.source import name_files
+from mpidl.data.formats import describe_formats, open_source
+from mpidl.data.sources.source import name_files, rank_range
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.options import NotNegative
@@ -126,7 +126,6 @@ class ShardCommand(Command, frozen=True):
 def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -> Source:
     """Open the raw files or the Python dataset, and pad it if requested. Collective."""
     from mpidl.data.custom.names import names_dataset
-    from mpidl.data.formats import open_source
     from mpidl.data.sources.samples import pad_ragged
 
     context = given["context"]
@@ -198,8 +197,6 @@ def _given_parts(
     Args:
         given: Keyword arguments for `open_source`.
     """
-    from mpidl.data.formats import open_source
-
     if "part" in args.reading.formats or not source.parts:
         return {}
     if fractions is not None:
@@ -273,50 +270,30 @@ def _parts(
     args: ShardCommand, source: Source, fractions: dict[str, float], context: Context
 ) -> dict[str, Source]:
     """Split the source as requested. Collective: the ranks read the classes in parallel."""
-    from mpidl.data.prepare.split import by_class, divide, divide_series, read_classes
+    from mpidl.data.prepare import split
     from mpidl.data.sources.selection import subset
-    from mpidl.errors import ConfigError
 
-    if args.group is not None:
-        with context.fail_together("dividing the groups"):
-            indices = _divide_groups(args, args.group, source, fractions)
-            return {name: subset(source, numbers) for name, numbers in indices.items()}
-    if source.spans is not None:
-        with context.fail_together("dividing the series"):
-            if args.stratify:
-                raise ConfigError(
-                    "a time series is split chronologically and cannot be stratified",
-                    option="--stratify",
-                    remedy="omit --stratify",
-                )
-            indices = divide_series(source.spans, fractions)
-            return {name: subset(source, numbers) for name, numbers in indices.items()}
     groups = [np.arange(source.samples)]
     if args.stratify:
         with context.fail_together("reading the classes"):
-            bounds = (
-                source.samples * rank // context.size for rank in (context.rank, context.rank + 1)
-            )
-            classes = read_classes(source, *bounds)
-        groups = by_class(np.concatenate(context.allgather_object(classes, np.ndarray)))
-    with context.fail_together("dividing the samples"):
-        indices = divide(groups, fractions, args.seed)
+            if args.group is not None:
+                what, remedy = "cannot be combined with --group", "omit --stratify or --group"
+                raise ConfigError(what, option="--stratify", remedy=remedy)
+            if source.spans is not None:
+                what = "a time series is split chronologically and cannot be stratified"
+                raise ConfigError(what, option="--stratify", remedy="omit --stratify")
+            local = rank_range(source.samples, context)
+            classes = split.read_classes(source, local.start, local.stop)
+        groups = split.by_class(np.concatenate(context.allgather_object(classes, np.ndarray)))
+    with context.fail_together("splitting the samples"):
+        if args.group is not None:
+            numbers = split.read_groups(source, args.group)
+            indices = split.divide_groups(numbers, fractions, args.seed)
+        elif source.spans is not None:
+            indices = split.divide_series(source.spans, fractions)
+        else:
+            indices = split.divide(groups, fractions, args.seed)
         return {name: subset(source, numbers) for name, numbers in indices.items()}
-
-
-def _divide_groups(
-    args: ShardCommand, group: str, source: Source, fractions: dict[str, float]
-) -> dict[str, Any]:
-    """Return the sample indices of each split, keeping each group in one split."""
-    from mpidl.data.prepare.split import divide_groups, read_groups
-
-    if args.stratify:
-        raise ConfigError(
-            "cannot be combined with --group",
-            option="--stratify",
-            remedy="omit --stratify or --group",
-        )
-    return divide_groups(read_groups(source, group), fractions, args.seed)
 
 
 def _summary(

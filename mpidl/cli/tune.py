@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from mpidl.cli.arguments import check_several
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm.context import init
-from mpidl.errors import ConfigError
 from mpidl.options import Rate
 
 
@@ -32,7 +32,7 @@ class TuneCommand(Command, frozen=True):
 
         context = init()
         with context.fail_together("tuning"):
-            _check(self, context.size)
+            check_several("mpidl tune", context.size)
         group = get_group(context.comm)
         path = self.output or table_path()
         rows = tune.measure_sizes(group, int(self.largest_mib * (1 << 20)))
@@ -49,13 +49,3 @@ class TuneCommand(Command, frozen=True):
             choices = ", ".join(f"{name} from {nbytes} B" for nbytes, name in table)
             print(f"{layout} (ranks x nodes): {choices}; written to {path}")
         return {"layout": layout, "table": table, "path": str(path)}
-
-
-def _check(args: TuneCommand, size: int) -> None:
-
-    if size < 2:
-        raise ConfigError(
-            "collectives need at least two ranks",
-            where="mpidl tune",
-            remedy="start it with mpirun -n 2 or more",
-        )

@@ -25,11 +25,8 @@ INPUTS = (
     *("security.key_folder", "security.trusted", "security.seal_for", "security.identity"),
 )
 CODE = "model.name", "loss.name", "train.callbacks.name"  # paths only if they name code
-PEOPLE = (
-    "security.trusted",
-    "security.seal_for",
-    "security.identity",
-)  # paths only with the suffix PEM
+# Paths only if they have the suffix `PEM`
+PEOPLE = "security.trusted", "security.seal_for", "security.identity"
 PEM = ".pem"
 # Settings in which `~` and variables are expanded. stage.folder and checkpoint.local are not among
 # them: each node expands these itself.

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from msgspec import Meta
 
 from mpidl.config.callbacks import TRACKERS, read_callback
-from mpidl.config.data import DataConfig
+from mpidl.config.data import DataConfig as DataConfig
 from mpidl.config.data import Split as Split
 from mpidl.errors import ConfigError, nearest
 from mpidl.models import MODELS
@@ -30,7 +30,8 @@ from mpidl.options import (
 )
 from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES
-from mpidl.task import AUTO, TaskConfig
+from mpidl.task import AUTO
+from mpidl.task import TaskConfig as TaskConfig
 from mpidl.usercode.code import is_code
 from mpidl.usercode.registry import OpenChoice
 
@@ -410,16 +411,3 @@ class BackendConfig(Section, frozen=True):
     name: Literal["auto", "numpy", "cupy"] = "auto"
     graphs: Literal["auto", "on", "off"] = "auto"
     tf32: bool = False
-
-
-__all__ = [
-    "BackendConfig",
-    "CheckpointConfig",
-    "DataConfig",
-    "LossConfig",
-    "ModelConfig",
-    "OptimConfig",
-    "SyncConfig",
-    "TaskConfig",
-    "TrainConfig",
-]

@@ -109,8 +109,6 @@ def open_signed(
     folder: Path | str,
     context: Context,
     security: SecurityConfig | None = None,
-    *,
-    copy: str | None = None,
     **options: Any,
 ) -> Reader:
     """Open a dataset, enforcing the required signature and encryption. Collective.
@@ -118,7 +116,6 @@ def open_signed(
     Args:
         folder: The dataset folder, under the path that the access policy uses.
         security: Security settings; None for the site's defaults.
-        copy: A staged copy that is read instead of `folder`.
         options: Arguments for `Reader`.
 
     Raises:
@@ -127,10 +124,9 @@ def open_signed(
     """
     with context.fail_together("reading security.trusted"):
         gate = Admission.of_site() if security is None else Admission.of(security)
-    copy = copy or str(folder)
     verify = options.get("verify", True)
-    signed = admit_data(gate, [str(folder)], context, verify=verify, copies=[copy])
-    reader = Reader(copy, context=context, **options)
+    signed = admit_data(gate, [str(folder)], context, verify=verify)
+    reader = Reader(folder, context=context, **options)
     check_opened(reader, signed, context)
     shards = map(reader.path, range(len(reader.manifest.shards)))
     context.on_root(

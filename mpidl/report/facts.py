@@ -6,10 +6,9 @@ import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -155,15 +154,7 @@ def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str,
     return "loss", -1
 
 
-class HasSettings(Protocol):
-    """Any run object that has settings."""
-
-    @property
-    def settings(self) -> Mapping[str, Any]:
-        """Return the settings by dotted name."""
-
-
-def differences(runs: Sequence[HasSettings]) -> list[dict[str, Any]]:
+def differences(runs: Sequence[TrainingRun | RunFacts]) -> list[dict[str, Any]]:
     """Return, for each run, the settings whose values are not equal in all runs."""
     names = dict.fromkeys(name for run in runs for name in run.settings if name != OUTPUT)
     differing = [
@@ -305,6 +296,8 @@ class RunFacts:
     exchanges: Sequence[flight.Collective] = ()
     meta: Meta | None = None
     data: Mapping[str, Manifest] = field(default_factory=dict)
+    # The results of `of_kind`; a run may have 100,000 records
+    _cache: dict[Any, list[Record]] = field(default_factory=dict, init=False, compare=False)
 
     def of_kind(self, kind: str, *names: str) -> list[Record]:
         """Return the records of type `kind` that have a finite value for each key in `names`."""
@@ -314,11 +307,6 @@ class RunFacts:
                 matching = [record for record in matching if is_plain_number(record.get(name))]
             self._cache[kind, names] = matching
         return self._cache[kind, names]
-
-    @cached_property
-    def _cache(self) -> dict[tuple[str, tuple[str, ...]], list[Record]]:
-        """Return the cache of `of_kind`; a run may have 100,000 records."""
-        return {}
 
     @property
     def split(self) -> str:

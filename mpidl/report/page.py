@@ -205,11 +205,15 @@ def render(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) -> str:
 
 def _single_run(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
     """Yield the HTML of the report of one run."""
-    word, color = STATES.get(facts.how, STATES[""])
-    yield f'<header><h1>{escape(facts.folder.name)}</h1><span class="pill {color}">{word}</span>'
-    yield f"<small>{escape(_describe(facts))}</small></header><main>"
+    yield f"<header><h1>{escape(facts.folder.name)}</h1>{_status(facts)}</header><main>"
     yield from _body(facts, advice)
     yield "</main>"
+
+
+def _status(facts: RunFacts) -> str:
+    """Return the HTML of a run's state and one-line summary."""
+    word, color = STATES.get(facts.how, STATES[""])
+    return f'<span class="pill {color}">{word}</span><small>{escape(_describe(facts))}</small>'
 
 
 def _body(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
@@ -345,9 +349,7 @@ def _comparison(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) ->
     ]
     yield _card("Results (best first) and differing settings", columns(rows))
     for name, run, details in zip(names, runs, advice, strict=True):
-        word, color = STATES.get(run.how, STATES[""])
-        yield f'<details><summary><b>{escape(name)}</b> <span class="pill {color}">{word}</span>'
-        yield f"<small>{escape(_describe(run))}</small></summary>"
+        yield f"<details><summary><b>{escape(name)}</b> {_status(run)}</summary>"
         yield from _body(run, details)
         yield "</details>"
     yield "</main>"
@@ -395,21 +397,16 @@ def columns(rows: Sequence[Mapping[str, Any]]) -> str:
         return ""
     names = list(dict.fromkeys(name for row in rows for name in row))
     head = "".join(f"<th>{escape(name)}</th>" for name in names)
-    lines = (
-        "".join(f"<td{_wide(text)}>{escape(text)}</td>" for text in _cells(row, names))
-        for row in rows
-    )
+    lines = ("".join(_cell(row.get(name, "")) for name in names) for row in rows)
     body = "".join(f"<tr>{line}</tr>" for line in lines)
     return f'<div class="scroll"><table><tr>{head}</tr>{body}</table></div>'
 
 
-def _cells(row: Mapping[str, Any], names: Sequence[str]) -> Iterator[str]:
-    return (shorten(row.get(name, "")) for name in names)
-
-
-def _wide(text: str) -> str:
-    """Return the class attribute that lets a long cell wrap."""
-    return ' class="wide"' if len(text) > 40 else ""
+def _cell(value: Any) -> str:
+    """Return an HTML table cell. The CSS class "wide" lets a long text wrap."""
+    text = shorten(value)
+    attribute = ' class="wide"' if len(text) > 40 else ""
+    return f"<td{attribute}>{escape(text)}</td>"
 
 
 def shorten(value: Any) -> str:

@@ -60,13 +60,6 @@ class TaskConfig(Choice, frozen=True):
     best: str = AUTO
     maximize: tuple[str, ...] | None = None
 
-    def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dictionary, omitting `maximize` if it is not set."""
-        tree = super().to_tree()
-        if self.maximize is None:
-            tree.pop("maximize", None)
-        return tree
-
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]
     ) -> tuple[str, Any]:

@@ -82,6 +82,7 @@ def _image_model(facts: Facts) -> tuple[Setting, ...]:
     base = 16 if n < 5_000 else 32
     levels = min(5, max(1, round(math.log2(side / 7))))
     channels = [min(base << level, 256) for level in range(levels)]
+    fit = ": more units would overfit" if n < 5_000 else " are enough for a layer of this width"
     return (
         Setting("name", "cnn", f"{n:,} images {facts.shape}: a small net trains fast and well"),
         Setting(
@@ -89,9 +90,7 @@ def _image_model(facts: Facts) -> tuple[Setting, ...]:
             channels,
             f"{levels} level(s): pooling leaves about {side >> levels} of {side} pixels a side",
         ),
-        Setting("hidden", [4 * base], f"{n:,} samples: more units would overfit")
-        if n < 5_000
-        else Setting("hidden", [4 * base], f"{n:,} samples are enough for a layer of this width"),
+        Setting("hidden", [4 * base], f"{n:,} samples{fit}"),
     )
 
 

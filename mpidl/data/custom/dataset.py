@@ -94,7 +94,6 @@ class CustomDataset:
         *,
         setting: str = "",
         seed: int = 0,
-        collate: Collate | None = None,
     ) -> Self:
         """Construct a dataset from a class, function or object in a user's file.
 
@@ -122,7 +121,7 @@ class CustomDataset:
                 setting=_arguments_key(setting),
                 remedy="name a class or a function instead",
             )
-        dataset = cls(samples, code.name, setting, collate)
+        dataset = cls(samples, code.name, setting)
         dataset.code = code
         return dataset
 

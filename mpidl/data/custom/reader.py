@@ -36,7 +36,8 @@ class CustomReader(Reader):
     """Reads a custom dataset lazily. Its manifest lists no files, and no method is collective.
 
     Args:
-        identity: Describes the code and the arguments of the dataset, for `digest`.
+        identity: Describes the code and the arguments of the dataset, for `digest`, which
+            also covers the length of the dataset but not its samples.
         stack: Function that turns samples into the fields of a built-in task. If None, samples are
             collated for a user's `training_step`, and the manifest has no fields.
         workers: Number of worker processes, which the constructor forks.
@@ -54,7 +55,7 @@ class CustomReader(Reader):
         self.folder = Path(dataset.name)
         self.driver = "posix"
         self.copy = self.context = None
-        self._identity = identity
+        self.digest = hashlib.sha256(f"{identity}\0{len(dataset)}".encode()).hexdigest()
         self.describe({})
         self._load = partial(_load, dataset, stack)
         self._pool = WorkerPool(self._load, dataset, workers)
@@ -69,11 +70,6 @@ class CustomReader(Reader):
     def place(self) -> str:
         """Return the dataset's name and its setting, since two splits may share a name."""
         return f"{self.dataset.name} ({self.dataset.setting})"
-
-    @property
-    def digest(self) -> str:
-        """Return a SHA-256 of the code, arguments and length. It does not cover the samples."""
-        return hashlib.sha256(f"{self._identity}\0{len(self)}".encode()).hexdigest()
 
     @property
     def files_read(self) -> list[str]:

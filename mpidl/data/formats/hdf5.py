@@ -29,6 +29,7 @@ from mpidl.data.sources.hdf5_discovery import (
     doubt_rows,
     examine,
     list_variables,
+    match_paths,
     remarks,
 )
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
@@ -262,9 +263,7 @@ def _choose(path: Path, roles: Roles, part: str | None) -> _Chosen:
     if parts or part:
         part, note = choose_part(parts, part, roles.known, str(path))
         names = {name: field for field, name in parts[part].items()}
-        others = frozenset(
-            name for variables in parts.values() for name in variables.values()
-        ) - set(names)
+        others = frozenset(name for split in parts.values() for name in split.values()) - set(names)
         return _Chosen(names, False, tuple(parts), others, beside, (note,) if note else ())
     maps = bool(usable) and all(variable.is_map for variable in usable.values())
     whole = maps or _has_inner_sample_axis(path, usable, roles)
@@ -323,10 +322,7 @@ def _find_string_labels(path: Path, labels: Sequence[str]) -> dict[str, str]:
     paths = {}
     with reading(path), open_file(path) as file:
         for label in labels:
-            name = label.strip("/")
-            known = [name] if name in {*usable, *left_out} else [
-                other for other in (*usable, *left_out) if other.rpartition("/")[2] == name
-            ]  # fmt: skip
+            known = match_paths(label.strip("/"), [*usable, *left_out])
             strings = [other for other in known if left_out.get(other) == NO_NUMBERS]
             if len(known) == 1 and strings and kind_of(file[strings[0]].id) == "texts":
                 paths[label] = strings[0]

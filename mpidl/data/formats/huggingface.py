@@ -248,9 +248,8 @@ class _Records:
             return lists_to_array(cells, name, self._where)
         if cells.null_count:
             raise self._error(f"a row has no value in column {name!r}", "remove that row", name)
-        return lists_to_array(arrow.FixedSizeListArray.from_arrays(cells, 1), name, self._where)[
-            :, 0
-        ]
+        lists = arrow.FixedSizeListArray.from_arrays(cells, 1)
+        return lists_to_array(lists, name, self._where)[:, 0]
 
     def _mask(self, row: int) -> tuple[Path, NDArray[Any]]:
         name, reader = next(iter(self._readers.items()))

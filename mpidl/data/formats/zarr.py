@@ -124,10 +124,8 @@ def _keep_zeros(dataset: Any, arrays: Group) -> list[str]:
     ]
     for name in zeros:
         dataset[name].attrs.pop("_FillValue", None)
-    shown = [name for name in zeros if name in dataset.data_vars]
-    return [f"zeros of {', '.join(shown)} are values (--missing-value 0 marks them missing)"] * (
-        len(shown) > 0
-    )
+    shown = ", ".join(name for name in zeros if name in dataset.data_vars)
+    return [f"zeros of {shown} are values (--missing-value 0 marks them missing)"] if shown else []
 
 
 def _plain(path: Path, arrays: Group) -> Source:

@@ -202,9 +202,8 @@ class Drawing:
             return
         start, stop = int(borders[0]), int(borders[-1])
         self._dealing = SlotAllocation(strata, start, stop, len(lanes))
-        entries = self._draws = self._dealing.between(
-            self._slots, self._stops
-        )  # indexes the arrays below
+        # The arrays below have one element for each entry
+        entries = self._draws = self._dealing.between(self._slots, self._stops)
         draws, sizes = strata.draws[entries.stratum], strata.sizes[entries.stratum]
         low = entries.first * sizes // draws
         high = np.maximum(-(-(entries.first + entries.count) * sizes // draws), low + 1)

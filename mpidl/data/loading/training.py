@@ -194,9 +194,7 @@ def open_training(
         for folder in folders
     ]
     for reader in readers:
-        if names := [
-            name for name, spec in reader.manifest.fields.items() if _lacks_statistics(spec)
-        ]:
+        if names := [name for name, field in reader.fields.items() if _lacks_statistics(field)]:
             complete_labels(reader, names, context)
     if len(readers) == 1:
         return readers[0]

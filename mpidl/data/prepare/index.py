@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import reduce
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -202,8 +203,8 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     files = [examine(path, wanted).lacking(options.plan) for path in paths]
     check_alike(files)
     notes: list[str] = []
-    fields, chosen = _roles(files[0], options, notes)
-    files = [file.only(chosen) for file in files]
+    fields = _roles(files[0], options, notes)
+    files = [file.only(list(fields)) for file in files]
     plan = options.plan.with_words(_describe_axes(files[0], fields))
     rows = _select_rows([file.samples for file in files], options.rows)
     shards = tuple(files[number].shard(low, high) for number, low, high in rows)
@@ -237,10 +238,8 @@ def _plan_groups(
         return context.on_root(plan, "looking into the files", _Plan)
 
 
-def _roles(
-    first: ExaminedFile, options: IndexOptions, notes: list[str]
-) -> tuple[dict[str, Field], list[str]]:
-    """Return the feature and label fields and their names.
+def _roles(first: ExaminedFile, options: IndexOptions, notes: list[str]) -> dict[str, Field]:
+    """Return the fields of a file that are features or labels.
 
     Roles named by the user take precedence. Otherwise they are inferred from name, dtype and shape.
     """
@@ -268,7 +267,7 @@ def _roles(
             f"{', '.join(turned)}: channels or levels come first, but models expect them last: "
             "'mpidl shard' moves them; in place, the last axis counts as channels"
         )
-    chosen = [name for name in fields if name not in others]
+    chosen = {name: spec for name, spec in fields.items() if name not in others}
     if not chosen:
         raise DataError(
             "the features cannot be chosen automatically, because no dataset is a feature by its "
@@ -277,7 +276,7 @@ def _roles(
             option="--feature",
             remedy="name one with --feature",
         )
-    return {name: fields[name] for name in chosen}, chosen
+    return chosen
 
 
 def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan:
@@ -395,10 +394,10 @@ class _Pass:
                 for name in names:
                     tallies[name].finish_segment(segment)
         everywhere = self.context.allgather_object(local, dict[str, MissingValues])
-        merged = {name: MissingValues() for name in names}
-        for part in everywhere:
-            merged = {name: merged[name].merged(part[name]) for name in names}
-        return merged
+        return {
+            name: reduce(MissingValues.merged, (part[name] for part in everywhere), MissingValues())
+            for name in names
+        }
 
     def _may_lack(self, name: str) -> bool:
         """Return whether missing values of a field get imputed or masked."""

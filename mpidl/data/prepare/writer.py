@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -75,23 +74,6 @@ class WriteOptions:
     inputs: tuple[Path, ...] = ()
     amend: Callable[[Manifest], Manifest] = lambda manifest: manifest
 
-    def envelope(self) -> SealingKey | None:
-        """Return a new encryption key for the recipients, or None if there are none.
-
-        Raises:
-            SecurityError: A recipient is unknown.
-            DataError: `shared` is set.
-        """
-        protection = choose_protection(self.seal_for)
-        if protection and self.shared:
-            raise DataError(
-                "a shared file cannot be sealed while several ranks write it",
-                where="",
-                option="--shared",
-                remedy="remove --shared, or seal it afterwards: mpidl seal",
-            )
-        return protection.create_key()
-
 
 def write_dataset(
     source: Source,
@@ -132,7 +114,14 @@ def write_parts(
     """
     protection = choose_protection(options.seal_for, context)
     with context.fail_together("sealing for the recipients"):
-        seal = dataclasses.replace(options, seal_for=protection).envelope()
+        if protection and options.shared:
+            raise DataError(
+                "a shared file cannot be sealed while several ranks write it",
+                where="",
+                option="--shared",
+                remedy="remove --shared, or seal it afterwards: mpidl seal",
+            )
+        seal = protection.create_key()
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
         parts = {name: written.source for name, written in stored.items()}
@@ -240,8 +229,8 @@ class _Writer:
         """Write all files. Collective."""
         shards = self._write_shared() if self.options.shared else self._write_shards()
         everywhere = self.context.allgather_object(shards, list[tuple[int, Shard]])
-        ordered = sorted((item for part in everywhere for item in part), key=lambda item: item[0])
-        self.shards = tuple(shard for _, shard in ordered)
+        by_index = dict(item for part in everywhere for item in part)
+        self.shards = tuple(by_index[index] for index in sorted(by_index))
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
     def describe(self, writers: Mapping[str, _Writer]) -> Manifest:

@@ -7,7 +7,7 @@ samples, which are cut out when they are read.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -377,7 +377,8 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
         raise _manifest_error(path, "it is nested too deeply") from error
     except UnicodeDecodeError as error:
         raise _manifest_error(path, "it is not UTF-8") from error
-    _validate(path, manifest)
+    if problem := next(_find_problems(path, manifest), None):
+        raise _manifest_error(path, problem)
     return manifest
 
 
@@ -388,116 +389,102 @@ def _manifest_error(path: Path, what: str) -> DataError:
     return DataError(what, file=path, remedy=remedy)
 
 
-def _validate(path: Path, manifest: Manifest) -> None:
+def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
+    """Yield a description of each problem of a manifest.
+
+    The caller must stop at the first problem, because each check relies on the earlier checks.
+    """
     total = manifest.rows
     if manifest.windows is not None:
-        _check_windows(path, manifest, manifest.windows)
+        yield from _windows_problems(manifest, manifest.windows)
     elif manifest.samples != total:
-        raise _manifest_error(
-            path, f"it claims {manifest.samples} samples, but its shards add up to {total}"
-        )
+        yield f"it claims {manifest.samples} samples, but its shards add up to {total}"
     if not manifest.fields or not manifest.shards:
-        raise _manifest_error(path, "it has no fields or no shards")
+        yield "it has no fields or no shards"
     if len({shard.file for shard in manifest.shards}) != len(manifest.shards):
-        raise _manifest_error(path, "it names a shard file twice")
+        yield "it names a shard file twice"
     for shard in manifest.shards:
-        (_check_in_place if manifest.in_place else _check_shard)(path, shard)
+        yield from (_in_place_problems if manifest.in_place else _shard_problems)(shard)
         if shard.datasets is not None:
-            _check_datasets(path, manifest, shard)
+            yield from _datasets_problems(manifest, shard)
     for name, field in manifest.fields.items():
-        _check_field(path, name, field)
+        yield from _field_problems(path, name, field)
         if field.ragged and manifest.in_place and not all(s.groups for s in manifest.shards):
-            raise _manifest_error(
-                path, f"the ragged field {name!r} needs one group for each sample"
-            )
+            yield f"the ragged field {name!r} needs one group for each sample"
 
 
-def _check_windows(path: Path, manifest: Manifest, windows: StoredWindows) -> None:
-    """Check that the windows fit into the stored time steps and match the fields."""
+def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[str]:
+    """Yield a problem if the sliding windows do not match the stored time steps or the fields."""
     if manifest.samples != windows.samples or windows.steps > manifest.rows:
-        raise _manifest_error(
-            path,
-            f"it claims {manifest.samples} samples in {manifest.rows} steps, but its windows are "
-            f"{windows.samples} and need {windows.steps} time steps",
+        yield (
+            f"it claims {manifest.samples} samples in {manifest.rows} time steps, but its sliding "
+            f"windows make {windows.samples} samples and need {windows.steps} time steps"
         )
     if any(field.ragged for field in manifest.fields.values()):
-        raise _manifest_error(path, "windows of a series cannot have ragged fields")
+        yield "windows of a series cannot have ragged fields"
     for name in (*windows.features, *windows.labels):
         if name not in manifest.fields:
-            raise _manifest_error(path, f"its windows name the field {name!r}, which is missing")
+            yield f"its windows name the field {name!r}, which is missing"
     for name in windows.features:
         if manifest.fields[name].shape[:1] != (windows.frames,):
-            raise _manifest_error(
-                path, f"field {name!r} must have {windows.frames} steps, like its windows"
-            )
+            yield f"field {name!r} must have {windows.frames} steps, like its windows"
 
 
-def _check_shard(path: Path, shard: Shard) -> None:
+def _shard_problems(shard: Shard) -> Iterator[str]:
     if "/" in shard.file or shard.file in ("", ".", ".."):
-        raise _manifest_error(path, f"shard file {shard.file!r} is not a plain file name")
+        yield f"shard file {shard.file!r} is not a plain file name"
     if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
-        raise _manifest_error(
-            path,
-            f"shard {shard.file!r} has no SHA-256, or has entries that are only valid in place "
-            "(for files indexed by 'mpidl index')",
+        yield (
+            f"shard {shard.file!r} has no SHA-256, or has entries that are only valid for files "
+            "that 'mpidl index' uses in place"
         )
 
 
-def _check_in_place(path: Path, shard: Shard) -> None:
+def _in_place_problems(shard: Shard) -> Iterator[str]:
     if not Path(shard.file).is_absolute() or "\0" in shard.file:
-        raise _manifest_error(path, f"the path {shard.file!r} of a file in place is not absolute")
+        yield f"the path {shard.file!r} of a file in place is not absolute"
     if shard.mtime_ns is None or shard.datasets is None:
-        raise _manifest_error(
-            path,
-            f"{shard.file!r} lacks mtime_ns or datasets, which files in place need (files indexed "
-            "by 'mpidl index')",
-        )
+        yield f"{shard.file!r} lacks mtime_ns or datasets, which files in place need"
     if shard.groups is not UNSET and (len(shard.groups) != shard.samples or shard.first):
-        raise _manifest_error(path, f"{shard.file!r} must have one group for each sample")
+        yield f"{shard.file!r} must have one group for each sample"
 
 
-def _check_datasets(path: Path, manifest: Manifest, shard: Shard) -> None:
+def _datasets_problems(manifest: Manifest, shard: Shard) -> Iterator[str]:
     if set(shard.datasets or ()) != set(manifest.fields):
-        raise _manifest_error(path, f"the datasets of {shard.file!r} do not match the fields")
+        yield f"the datasets of {shard.file!r} do not match the fields"
     for name in (*(shard.datasets or {}).values(), *filter(None, shard.groups or ())):
         if not all(plain_name(step) for step in name.strip("/").split("/")):
-            raise _manifest_error(path, f"{name!r} is not the path of a dataset")
+            yield f"{name!r} is not the path of a dataset"
 
 
-def _check_field(path: Path, name: str, field: Field) -> None:
+def _field_problems(path: Path, name: str, field: Field) -> Iterator[str]:
     if not plain_name(name):
-        raise _manifest_error(path, f"field name {name!r} must not be an HDF5 path")
+        yield f"field name {name!r} must not be an HDF5 path"
     try:
         known = np.dtype(field.dtype).kind in "biuf"
     except (TypeError, ValueError, SyntaxError):
         known = False  # numpy reads "1,2" and "(2" as descriptions of structures
     if not known:
-        raise _manifest_error(path, f"field {name!r} has the unknown dtype {field.dtype!r}")
+        yield f"field {name!r} has the unknown dtype {field.dtype!r}"
     names = len(field.class_names or ())
     if names > (field.classes or 0):
-        raise _manifest_error(
-            path, f"field {name!r} has {names} class names for {field.classes} classes"
-        )
+        yield f"field {name!r} has {names} class names for {field.classes} classes"
     if list(field.axes) != [axis for axis in range(len(field.shape)) if axis in field.axes]:
-        raise _manifest_error(
-            path, f"the variable axes of field {name!r} must be ascending axes of its shape"
-        )
+        yield f"the variable axes of field {name!r} must be ascending axes of its shape"
     if field.ragged and (field.classes or field.statistics or field.instead):
-        raise _manifest_error(path, f"the ragged field {name!r} cannot have classes or statistics")
+        yield f"the ragged field {name!r} cannot have classes or statistics"
     text = len(field.shape) == len(field.axes) == 1
     if field.encoded and (field.dtype != "uint8" or (field.encoded == "text" and not text)):
-        raise _manifest_error(
-            path, f"the dtype or shape of field {name!r} cannot hold {field.encoded}"
-        )
+        yield f"the dtype or shape of field {name!r} cannot hold {field.encoded}"
     if field.statistics:
-        _check_statistics(path, name, field.shape, field.statistics)
+        yield from _statistics_problems(path, name, field.shape, field.statistics)
 
 
-def _check_statistics(
+def _statistics_problems(
     path: Path, name: str, shape: tuple[int, ...], statistics: Statistics
-) -> None:
+) -> Iterator[str]:
     if not statistics.is_finite:
-        raise _manifest_error(path, f"mean or std of field {name!r} is not finite")
+        yield f"mean or std of field {name!r} is not finite"
     if not statistics.is_intact:
         raise DataError(
             f"mean {statistics.mean} or std {statistics.std} of field {name!r}, or of its "
@@ -512,9 +499,7 @@ def _check_statistics(
         )
     counts = {len(statistics.channel_means), len(statistics.channel_stds)}
     if counts not in ({0}, set(shape[-1:])):
-        raise _manifest_error(
-            path, f"the statistics of field {name!r} do not match its channels (last axis)"
-        )
+        yield f"the statistics of field {name!r} do not match its channels (last axis)"
 
 
 def save_manifest(folder: Path, manifest: Manifest, seal: SealingKey | None = None) -> None:

@@ -195,12 +195,8 @@ def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
         len(array) for array in arrays.values() if array.ndim and array.dtype.kind in "biuf"
     )
     if len(lengths) != 1:  # no numeric arrays, or a mismatch that the caller reports
-        strings = {
-            name for name, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim
-        }
-        return {name: array for name, array in arrays.items() if name not in strings}, sorted(
-            strings
-        )
+        strings = [n for n, array in arrays.items() if array.dtype.kind in "SU" and not array.ndim]
+        return {n: array for n, array in arrays.items() if n not in strings}, sorted(strings)
     (length,) = lengths
     fitting = {name: array for name, array in arrays.items() if array.ndim and len(array) == length}
     return fitting, [name for name in arrays if name not in fitting]

@@ -40,6 +40,7 @@ LARGEST_SAMPLE = 1 << 36  # bytes
 MOST_OBJECTS = 10_000  # datasets and groups of a file
 NO_NUMBERS = "it does not hold numbers"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
+_NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
 SCALAR = "no first axis"
 REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of its plugin"
 
@@ -252,13 +253,7 @@ def _check_lengths(
             "its datasets have different lengths along the first axis, that of the samples: "
             f"{shown}",
             file=path,
-            remedy=MessageText(
-                "name those to use with ",
-                Option("--feature"),
-                " and ",
-                Option("--label"),
-                f"; {PER_SAMPLE}",
-            ),
+            remedy="name those to use with " + _NAME_FIELDS,
         )
 
 
@@ -357,9 +352,7 @@ def choose_datasets(
     chosen = {}
     for name in wanted:
         path = name.strip("/")
-        fitting = [path] if path in usable else [
-            other for other in usable if other.rpartition("/")[2] == path
-        ]  # fmt: skip
+        fitting = match_paths(path, usable)
         if len(fitting) > 1:
             raise DataError(
                 f"several datasets are named {name!r}: {list_names(fitting)}",
@@ -377,6 +370,11 @@ def choose_datasets(
             )
         chosen[fitting[0]] = usable[fitting[0]]
     return chosen
+
+
+def match_paths(name: str, paths: Collection[str]) -> list[str]:
+    """Return `[name]` if it is one of the HDF5 paths, else all paths with that base name."""
+    return [name] if name in paths else [path for path in paths if path.rpartition("/")[2] == name]
 
 
 def field_names(paths: Collection[str]) -> list[str]:
@@ -421,13 +419,8 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                     f"{name!r} is {words[0]} here, but {words[1]} in {first.path}",
                     file=file.path,
                     column=name,
-                    remedy=MessageText(
-                        "only index files of one kind together; name their common fields with ",
-                        Option("--feature"),
-                        " and ",
-                        Option("--label"),
-                        f"; {PER_SAMPLE}",
-                    ),
+                    remedy="only index files of one kind together; name their common fields with "
+                    + _NAME_FIELDS,
                 )
             _check_meaning(name, ours, other, (first.path, file.path))
 

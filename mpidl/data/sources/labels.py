@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unicodedata import normalize
 
@@ -23,6 +24,7 @@ from mpidl.messages import MessageText, Option
 
 BLOCKS, ROWS = 16, 256  # blocks, and rows per block, sampled to detect the label encoding
 SIGNS = ("-1", "1")  # names of two classes
+_CLASSES = ArrayPlan(kind="class")
 _PIECE = 1 << 16  # samples at a time
 _Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the first one's index
 
@@ -43,18 +45,18 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
     for name, field in source.labels.items():
         kind, real = said.array(name).kind or said.labels, np.dtype(field.dtype).kind == "f"
         if kind != "number" and _has_signs(source, name):
-            changes[name], known[name] = _signs_to_classes(name, where), {"class_names": SIGNS}
+            changes[name], known[name] = partial(_from_signs, name, where), {"class_names": SIGNS}
         elif len(field.shape) in (1, 3) and field.shape[-1] == 1 and not real:
             changes[name] = lambda labels, start: labels[..., 0]
         elif _is_one_hot(source, name, kind, trained=trained):
-            changes[name], plans[name] = _one_hot_to_classes(name, where), ArrayPlan(kind="class")
+            changes[name], plans[name] = partial(_from_one_hot, name, where), _CLASSES
             if kind is None:
                 notes.append(
                     f"{name!r} is one-hot: each sample has one class ("
                     f"{write_option('--read', name, 'number')} keeps the numbers)"
                 )
         elif kind == "class" and real and math.prod(field.shape) == 1:
-            changes[name], plans[name] = _floats_to_classes(name, where), ArrayPlan(kind="class")
+            changes[name], plans[name] = partial(_from_floats, name, where), _CLASSES
     plans |= {name: _with_axes(source, name, plans.get(name, ArrayPlan())) for name in changes}
     return _with_changes(source, changes, plans, notes).with_metadata(known)
 
@@ -173,56 +175,40 @@ def _has_signs(source: Source, name: str) -> bool:
     return bool((labels == -1).any() and (np.abs(labels) == 1).all())
 
 
-def _signs_to_classes(name: str, where: str) -> _Change:
-    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
-        labels = labels.reshape(len(labels))
-        if not (np.abs(labels) == 1).all():
-            row = int((np.abs(labels) != 1).argmax())
-            raise DataError(
-                f"sample {start + row} has {name!r} = {labels[row]}, where others have -1 or 1",
-                file=where,
-                column=name,
-                remedy="number the classes from 0; for a continuous target, add "
-                f"{write_option('--read', name, 'number')}",
-            )
-        return np.asarray((labels + 1) // 2, np.int64)
-
-    return change
+def _from_signs(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+    """Convert the labels -1 and 1 to the class indices 0 and 1."""
+    labels = labels.reshape(len(labels))
+    if not (np.abs(labels) == 1).all():
+        row = int((np.abs(labels) != 1).argmax())
+        what = f"sample {start + row} has {name!r} = {labels[row]}, where others have -1 or 1"
+        raise _no_class(name, where, what, "number the classes from 0; for a continuous target,")
+    return np.asarray((labels + 1) // 2, np.int64)
 
 
-def _one_hot_to_classes(name: str, where: str) -> _Change:
-    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
-        fitting = _one_hot_rows(labels)
-        if not fitting.all():
-            row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
-            raise DataError(
-                f"sample {row} does not have exactly one class in {name!r}, as the others have",
-                file=where,
-                column=name,
-                remedy="for multi-label or soft targets, add "
-                f"{write_option('--read', name, 'number')}",
-            )
-        return np.asarray(labels.argmax(axis=-1), np.int64)
-
-    return change
+def _from_one_hot(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+    """Convert one-hot labels to class indices."""
+    fitting = _one_hot_rows(labels)
+    if not fitting.all():
+        row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
+        what = f"sample {row} does not have exactly one class in {name!r}, as the others have"
+        raise _no_class(name, where, what, "for multi-label or soft targets,")
+    return np.asarray(labels.argmax(axis=-1), np.int64)
 
 
-def _floats_to_classes(name: str, where: str) -> _Change:
-    def change(labels: NDArray[Any], start: int) -> NDArray[Any]:
-        whole = np.rint(labels)
-        if not (whole == labels).all():
-            row = int((whole != labels).argmax())
-            raise DataError(
-                f"sample {start + row} has {name!r} = {labels.reshape(-1)[row]}, which is not a "
-                "class",
-                file=where,
-                column=name,
-                remedy="number the classes from 0, or add "
-                f"{write_option('--read', name, 'number')}",
-            )
-        return np.asarray(whole, np.int64)
+def _from_floats(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
+    """Convert floating-point labels with integer values to class indices."""
+    whole = np.rint(labels)
+    if not (whole == labels).all():
+        row = int((whole != labels).argmax())
+        value = labels.reshape(-1)[row]
+        what = f"sample {start + row} has {name!r} = {value}, which is not a class"
+        raise _no_class(name, where, what, "number the classes from 0, or")
+    return np.asarray(whole, np.int64)
 
-    return change
+
+def _no_class(name: str, where: str, what: str, advice: str) -> DataError:
+    remedy = f"{advice} add {write_option('--read', name, 'number')}"
+    return DataError(what, file=where, column=name, remedy=remedy)
 
 
 def number_words(source: Source, where: str) -> Source:
@@ -246,16 +232,15 @@ def number_words(source: Source, where: str) -> Source:
     classes = tuple(map(str, names))
 
     def read(start: int, stop: int) -> Arrays:
-        return {**source.read(start, stop), label: numbers[start:stop].astype(np.int64)}
+        return {**source.read(start, stop), label: column(label, start, stop)}
 
     def column(name: str, start: int, stop: int) -> NDArray[Any]:
         if name != label:
             return source.read_field(name, start, stop)
         return numbers[start:stop].astype(np.int64)
 
-    return source.with_metadata(
-        {label: {"role": "label", "class_names": classes}}, read=read, column=column
-    )
+    metadata: FieldMetadata = {"role": "label", "class_names": classes}
+    return source.with_metadata({label: metadata}, read=read, column=column)
 
 
 def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:

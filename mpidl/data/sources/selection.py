@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cache, partial
 
 import numpy as np
 
@@ -41,7 +42,12 @@ def reordered(source: Source, rows: Indices) -> Source:
     first = source.read(0, min(1, source.samples))
     size = sum(array.nbytes for array in first.values())
     if size * source.samples <= HELD_BYTES:
-        return replace(source, read=_ReorderedCache(source, rows, size).read, column=None)
+        cached = cache(partial(_load_reordered, source, rows, max(1, size)))
+        return replace(
+            source,
+            read=lambda start, stop: {name: array[start:stop] for name, array in cached().items()},
+            column=None,
+        )
 
     def read(start: int, stop: int) -> Arrays:
         wanted = rows[start:stop]
@@ -52,28 +58,18 @@ def reordered(source: Source, rows: Indices) -> Source:
     return replace(source, read=read, column=None)
 
 
-class _ReorderedCache:
-    """The permuted samples of a source, loaded at the first read."""
-
-    def __init__(self, source: Source, rows: Indices, size: int) -> None:
-        self._source, self._rows, self._size = source, rows, max(1, size)
-        self._arrays: Arrays = {}
-
-    def read(self, start: int, stop: int) -> Arrays:
-        if not self._arrays:
-            self._load()
-        return {name: array[start:stop] for name, array in self._arrays.items()}
-
-    def _load(self) -> None:
-        total = self._source.samples
-        places = np.empty(total, np.int64)
-        places[self._rows] = np.arange(total)
-        step = max(1, READ_BYTES // self._size)
-        for low in range(0, total, step):
-            for name, array in self._source.read(low, min(low + step, total)).items():
-                if name not in self._arrays:
-                    self._arrays[name] = np.empty((total, *array.shape[1:]), array.dtype)
-                self._arrays[name][places[low : low + len(array)]] = array
+def _load_reordered(source: Source, rows: Indices, sample_bytes: int) -> Arrays:
+    """Read all samples into memory, permuted by `rows`."""
+    total, step = source.samples, max(1, READ_BYTES // sample_bytes)
+    places = np.empty(total, np.int64)
+    places[rows] = np.arange(total)
+    arrays: Arrays = {}
+    for low in range(0, total, step):
+        for name, array in source.read(low, min(low + step, total)).items():
+            if name not in arrays:
+                arrays[name] = np.empty((total, *array.shape[1:]), array.dtype)
+            arrays[name][places[low : low + len(array)]] = array
+    return arrays
 
 
 def _gather(source: Source, wanted: Indices) -> Arrays:

@@ -104,9 +104,7 @@ class CopyTask:
         present = self.copy.present[first:last] > 0
         borders = [0, *(np.flatnonzero(np.diff(present)) + 1).tolist(), last - first]
         for low, high in pairwise(borders):
-            part = out[
-                low * PIECE : low * PIECE + self.copy.stream.length(first + low, first + high)
-            ]
+            part = out[low * PIECE :][: self.copy.stream.length(first + low, first + high)]
             if present[low]:
                 self._read_from(self._copied, self._copied_names, first + low, part)
                 continue

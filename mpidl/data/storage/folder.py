@@ -41,10 +41,8 @@ def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Pa
                 remedy="choose another --out",
             )
     for path in final.parent.glob(f"{glob.escape(final.name)}-{'[0-9a-f]' * 8}.partial"):
-        if (
-            time.time() - max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
-            > ABANDONED
-        ):
+        changed = max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
+        if time.time() - changed > ABANDONED:
             shutil.rmtree(path, ignore_errors=True)
     partial = partial_path(final.with_name(f"{final.name}-{secrets.token_hex(4)}"))
     partial.mkdir(parents=True)

@@ -62,17 +62,12 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
     def __init__(
         self, path: Path | str, mode: str, seal: SealingKey | None, options: dict[str, Any]
     ) -> None:
-        self._target = WrittenFile(path, mode, seal)
+        self.target = WrittenFile(path, mode, seal)
         try:
-            super().__init__(self._target, mode, **options)
+            super().__init__(self.target, mode, **options)
         except BaseException:
-            self._target.close()
+            self.target.close()
             raise
-
-    def check(self) -> None:
-        """Raise the OSError of a write that failed."""
-        if self._target.error is not None:
-            raise self._target.error
 
     def close(self) -> None:
         """Close the file.
@@ -84,10 +79,10 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
             return
         try:
             super().close()
-            self._target.finish()
+            self.target.finish()
         finally:
-            self._target.close()
-        self.check()
+            self.target.close()
+        check_written(self)
 
 
 class _SealedFile(h5py.File):  # type: ignore[misc]
@@ -119,8 +114,8 @@ def _close_sealed_files() -> None:
 
 def check_written(file: Any) -> None:
     """Raise the `OSError` of any failed write to a file from `open_file`, as closing it does."""
-    if isinstance(file, _WritableFile):
-        file.check()
+    if isinstance(file, _WritableFile) and file.target.error is not None:
+        raise file.target.error
 
 
 def sealed_of(file: Any) -> SealedFile | None:

@@ -58,6 +58,9 @@ class Reader:
         verification: Lets a training run defer the checksums of a large dataset, or skip those
             that an earlier job has verified.
 
+    Attributes:
+        digest: The SHA-256 of the manifest, which has the checksums of all files.
+
     Raises:
         DataError: On every rank, if the dataset or the driver cannot be used.
 
@@ -103,9 +106,7 @@ class Reader:
                 stored = self._read_manifest()
             self._open(stored, driver, fields)
             self._check_shards(stored, verify, verification)
-        if context is None:
-            return
-        if self.driver != "posix":
+        if context is not None and self.driver != "posix":
             self._shared_file = ShardFile(
                 self.path(0), self.manifest.shards[0], self._stored, comm=context.comm
             )
@@ -125,7 +126,7 @@ class Reader:
 
     def _open(self, stored: bytes, driver: str, fields: Sequence[str] | None) -> None:
         plaintext = decrypt_manifest(stored, self.folder / NAME)
-        self._digest = hashlib.sha256(plaintext).hexdigest()
+        self.digest = hashlib.sha256(plaintext).hexdigest()
         self.manifest: Manifest = parse_manifest(plaintext, self.folder / NAME)
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}
@@ -241,11 +242,6 @@ class Reader:
     def place(self) -> str:
         """Return the dataset's folder, or for a staged copy the folder or URL of the original."""
         return str(self.folder.absolute()) if self.copy is None else self.copy.about.source
-
-    @property
-    def digest(self) -> str:
-        """Return the SHA-256 of the manifest, which has the checksums of all files."""
-        return self._digest
 
     def wait_checked(self) -> None:
         """Wait until the staged files that this rank has read have passed their checksums.

@@ -124,6 +124,12 @@ class CopyDescription(msgspec.Struct, frozen=True):
     boot: str
     files: tuple[CopiedFile, ...]
 
+    @property
+    def map_size(self) -> int:
+        """Return the size in bytes of the state file that records the progress of the copy."""
+        pieces = len(PieceStream([file.size for file in self.files]))
+        return 8 * (_HEAD + WISHES) + len(self.files) + pieces
+
 
 class NodeCopy:
     """The shared progress state of a node-local dataset copy in `folder`, complete or not.
@@ -147,23 +153,18 @@ class NodeCopy:
         self.stream = PieceStream([file.size for file in self.about.files])
         self.numbers = {file.name: number for number, file in enumerate(self.about.files)}
         with reading(folder / STATE / MAP):
-            raw: Any = np.memmap(folder / STATE / MAP, np.uint8, "r+", shape=self._map_size())
+            raw: Any = np.memmap(folder / STATE / MAP, np.uint8, "r+", shape=self.about.map_size)
         numbers = raw[: 8 * (_HEAD + WISHES)].view(np.int64)
         self._head, self.wishes = numbers[:_HEAD], numbers[_HEAD:]
         rest = raw[8 * (_HEAD + WISHES) :]
         self.done: NDArray[np.uint8] = rest[: len(self.numbers)]
         self.present: NDArray[np.uint8] = rest[len(self.numbers) :]
 
-    def _map_size(self) -> int:
-        return 8 * (_HEAD + WISHES) + len(self.numbers) + len(self.stream)
-
     @staticmethod
     def create(folder: Path, about: CopyDescription) -> NodeCopy:
         """Create an empty copy in a new folder."""
         (folder / STATE).mkdir(parents=True)
-        size = 8 * (_HEAD + WISHES) + len(about.files)
-        size += len(PieceStream([file.size for file in about.files]))
-        (folder / STATE / MAP).write_bytes(bytes(size))
+        (folder / STATE / MAP).write_bytes(bytes(about.map_size))
         for file in about.files:
             (folder / file.name).touch()
         write_file(folder / STATE / FILES, msgspec.json.encode(about))

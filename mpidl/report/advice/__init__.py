@@ -22,6 +22,7 @@ from mpidl.data.custom.names import names_dataset
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import MpidlError
 from mpidl.report.facts import STEP, Rank, RunFacts
+from mpidl.task.metrics import ratio
 
 
 class Advice(NamedTuple):
@@ -79,12 +80,8 @@ def _leaking_columns(manifest: Manifest, folder: Path) -> list[str]:
     for name, spec in tables.items():
         shares = explain(arrays[name], targets, is_class=label.classes is not None)
         names = spec.columns or [f"{name}[{column}]" for column in range(len(shares))]
-        leaks += [
-            (share, column_name)
-            for share, column_name in zip(shares, names, strict=False)
-            if share > KNOWN
-        ]
-    return [name for _, name in sorted(leaks, key=lambda spec: -spec[0])]
+        leaks += [pair for pair in zip(shares, names, strict=False) if pair[0] > KNOWN]
+    return [name for _, name in sorted(leaks, key=lambda pair: -pair[0])]
 
 
 def spread(samples: int, most: int) -> list[tuple[int, int]]:
@@ -111,9 +108,7 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
         y = y - np.nanmean(y)
         common = np.nansum(x * y[:, None], axis=0) ** 2
         whole = total * np.nansum(y * y)
-        return [
-            float(v) for v in np.divide(common, whole, out=np.zeros(len(total)), where=whole > 0)
-        ]
+        return list(ratio(common, whole).tolist())
     between = np.zeros(x.shape[1])
     classes, places = np.unique(label, return_inverse=True)
     if len(classes) < 2 or len(classes) > len(label) // 5:
@@ -121,7 +116,7 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
     for number in range(len(classes)):
         members = x[places == number]
         between += len(members) * np.nanmean(members, axis=0) ** 2
-    return [float(v) for v in np.divide(between, total, out=np.zeros(len(total)), where=total > 0)]
+    return list(ratio(between, total).tolist())
 
 
 MOST_BYTES = 16 << 20  # read limit per dataset for the overlap check
@@ -135,9 +130,8 @@ def find_overlap(facts: RunFacts, split: str = "test") -> float:
     Compares a subsample of both datasets. Returns 0 if they cannot be read, or if duplicates are
     about as common within the training data, as with features that have few distinct values.
     """
-    names = "data.train", f"data.{split}"
-    pairs = [(facts.data.get(name), facts.settings.get(name)) for name in names]
-    (train, place), (test, other) = pairs
+    train, place = facts.data.get("data.train"), facts.settings.get("data.train")
+    test, other = facts.data.get(f"data.{split}"), facts.settings.get(f"data.{split}")
     if train is None or test is None or not (isinstance(place, str) and isinstance(other, str)):
         return 0.0
     try:
@@ -292,14 +286,9 @@ def learns_by_heart(facts: RunFacts) -> Advice | None:
     """Report a falling training loss with chance-level validation results."""
     losses, classes = smooth_losses(facts), facts.classes
     tests = facts.of_kind("evaluation", "loss")
-    if (
-        facts.is_custom
-        or len(losses) < FEW
-        or not tests
-        or tests[-1].get("samples", 0) < LEAST_TESTED
-    ):
+    if facts.is_custom or len(losses) < FEW or not tests:
         return None
-    if losses[-1] > 0.93 * losses[0]:
+    if tests[-1].get("samples", 0) < LEAST_TESTED or losses[-1] > 0.93 * losses[0]:
         return None
     accuracy = max(test.get("accuracy", 1.0) for test in tests)
     explained = max(test.get("r2", 1.0) for test in tests)
