@@ -29,7 +29,7 @@ from mpidl.registry import Registry
 
 
 def any_size(rank: int, size: int, length: int, core_algorithm: Algorithm) -> Schedule:
-    """Adapt `core_algorithm`, which requires a power-of-two P, to any P.
+    """Adapt an all-reduce that needs a power-of-two number of ranks to any number of ranks.
 
     Ranks above the largest power of two first send their buffer to a partner, and receive the
     result from it at the end.
@@ -199,7 +199,7 @@ DIRECT = anywhere(direct)
 
 
 def bruck(rank: int, size: int, length: int) -> Schedule:
-    """All-gather in ceil(log2 P) rounds that each double a rank's data (Bruck et al., 1997)."""
+    """All-gather in ceil(log2 P) rounds; each round doubles a rank's data (Bruck et al., 1997)."""
     gathered = 1
     while gathered < size:
         more = min(gathered, size - gathered)
@@ -213,7 +213,7 @@ def bruck(rank: int, size: int, length: int) -> Schedule:
 
 
 def dissemination(rank: int, size: int, length: int) -> Schedule:
-    """Barrier in ceil(log2 P) rounds (Hensgen et al., 1988).
+    """Run a barrier in ceil(log2 P) rounds (Hensgen et al., 1988).
 
     The buffer has two elements: one to send, one to receive.
     """
@@ -291,7 +291,7 @@ def fixed_order(placement: Placement) -> Algorithm | None:
 
 
 def _renumber(schedule: Schedule, ranks: Sequence[int]) -> Schedule:
-    """Map the peers of a subgroup's schedule from subgroup indices to `ranks`."""
+    """Yield the rounds of `schedule` with each peer index i replaced by `ranks[i]`."""
     for step in schedule:
         if not isinstance(step, Exchange):
             raise TypeError("a schedule for a subset of ranks must contain only exchanges")

@@ -118,11 +118,11 @@ ENCRYPTED = (
 
 
 class Window:
-    """One-sided (passive target) access to a memory region on each rank. Construction is
-    collective.
+    """An MPI window: memory on each rank that other ranks can read and write one-sidedly.
 
-    One access epoch spans the window's lifetime. Operations are atomic per element, so a read of
-    several elements may see a mix of old and new values.
+    Construction is collective. The window stays locked for passive-target access (`Lock_all`) until
+    it is freed. Operations are atomic per element, so a read of several elements may see a mix of
+    old and new values.
 
     Args:
         comm: Communicator of the participating ranks.
@@ -314,7 +314,7 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
 
 
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:
-    """Reduce `buffer` (n,) over all ranks into the root's. Other buffers become undefined."""
+    """Reduce `buffer` (n,) over all ranks onto the root. On other ranks it becomes undefined."""
     _run_rooted(algorithms.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
 
 
@@ -365,7 +365,7 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
 
 
 def _shares_blocks(buffer: Any, group: Group) -> bool:
-    """Return whether reduce-scatter and all-gather of `buffer` can use shared memory."""
+    """Return whether a reduce-scatter or all-gather of `buffer` can use shared memory."""
     able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
     return able and isinstance(buffer, ndarray) and buffer.dtype.kind != "c"
 
@@ -406,11 +406,11 @@ def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
     checks.buffer(receive, "all_to_all", name)
     if send.size != receive.size or send.size % group.size or send.dtype != receive.dtype:
         raise CollectiveError(
-            f"cannot run all_to_all of {send.size} x {send.dtype} into {receive.size} x "
-            f"{receive.dtype} "
-            f"among {group.size} ranks",
+            f"cannot run all_to_all on {group.size} ranks with a send buffer of {send.size} x "
+            f"{send.dtype} and a receive buffer of {receive.size} x {receive.dtype}",
             where=name,
-            remedy=f"use equal dtypes and equal lengths, a multiple of {group.size}",
+            remedy="give both buffers the same dtype and the same length, a multiple of "
+            f"{group.size}",
         )
     both = array_module(send).empty(2 * send.size, send.dtype)
     both[: send.size] = send

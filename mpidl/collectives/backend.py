@@ -23,9 +23,9 @@ _gpu: int | None = None
 
 
 def create_ops_together(name: str, context: Context, *, tf32: bool = False) -> Ops:
-    """Create each rank's backend, with the same optional fast paths on all GPUs. Collective.
+    """Create this rank's compute backend. Collective.
 
-    Collective.
+    All GPUs of the job enable the same set of optional fast kernels.
 
     Args:
         name: "auto", "numpy" or "cupy".
@@ -51,7 +51,7 @@ def take_gpu(name: str, context: Context) -> int:
 
 
 def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
-    """Give each rank a distinct GPU while free GPUs remain.
+    """Assign a GPU to each rank, so that ranks share GPUs only if there are too few.
 
     Args:
         wanted: For each rank: its node, its preferred GPU and the number of GPUs it sees.

@@ -55,7 +55,8 @@ def array(value: Any, what: str, name: str, *, writable: bool = True) -> None:
         )
     if not value.flags.c_contiguous:
         raise CollectiveError(
-            f"{what} needs a contiguous array, got shape {value.shape}, not contiguous",
+            f"{what} needs a contiguous array, but the array of shape {value.shape} is not "
+            "contiguous",
             where=name,
             remedy="work on a copy, and write it back: copy = numpy.ascontiguousarray(x); ...; "
             "x[...] = copy",
@@ -74,7 +75,7 @@ def refuse_read_only(what: str, name: str) -> NoReturn:
 
 
 def buffer(value: Any, what: str, name: str, *, writable: bool = True) -> None:
-    """Validate like `array`, and also require a 1-D shape."""
+    """Raise CollectiveError unless `value` is a contiguous 1-D array that MPI can send."""
     array(value, what, name, writable=writable)
     if value.ndim != 1:
         raise CollectiveError(
@@ -142,7 +143,7 @@ def wire_tag(tag: int, what: str) -> int:
 
 
 def agreement(group: Group, value: Any = None) -> None:
-    """Raise on every rank, listing each rank's call, unless all ranks make the same call.
+    """Check that all ranks make the same collective call; if not, raise on every rank.
 
     Compares the collective, reduction, root and buffer name, and the length and dtype of `value`.
     Takes about a microsecond on a single node, and a small native all-reduce otherwise.
@@ -213,7 +214,7 @@ def _refuse_overflow(value: Any, group: Group, name: str) -> None:
 def overflow(
     value: Any, op: str, group: Group, name: str, *, everywhere: bool = True
 ) -> Iterator[None]:
-    """Raise after the `with` block if the float16 reduction of `value` inside it overflowed.
+    """Return a context that raises on exit if a float16 reduction of `value` has overflowed.
 
     Args:
         everywhere: Whether all ranks hold the same result. If False, the ranks communicate to find

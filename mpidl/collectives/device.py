@@ -1,12 +1,12 @@
-"""Collectives on device arrays with NCCL, and selection of a group's device transport.
+"""NCCL collectives on GPU arrays, and the choice of how a process group sends GPU arrays.
 
-A group uses NCCL if no two ranks share a GPU, else GPU-aware MPI if that is known to work, else
-staging through host memory.
+A group uses NCCL if no two ranks share a GPU. Otherwise it uses GPU-aware MPI if that is known to
+work, and as a last resort copies through host memory.
 
 NCCL accumulates fp16 and bf16 in half precision, drops NaN in min and max, and sums in an order
-that depends on the number of ranks. When that matters, each rank instead receives its block from
-all ranks and reduces it in the order of `reduction.tree_reduce`; the blocks are then gathered. This
-sends as many bytes as a ring.
+that depends on the number of ranks. When that matters, NCCL is used only to send data: each rank
+receives one block of the array from all ranks and reduces it in the order of
+`reduction.tree_reduce`, and the blocks are then gathered. This sends as many bytes as a ring.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class DeviceCollectives:
         )
 
     def _reduce_local_block(self, array: Any, op: str) -> None:
-        """Reduce this rank's block over all ranks, leaving other blocks unchanged."""
+        """Reduce block `self.rank` of the array (one of P equal blocks) over all ranks."""
         blocks = self._blocks(array)
         step = max(1, SCRATCH // (self.size * array.itemsize))
         for low in range(0, max(stop - start for start, stop in blocks), step):
@@ -125,7 +125,7 @@ class DeviceCollectives:
         self.communicator.exchange(sent, received)
 
     def _all_to_all(self, both: Any) -> None:
-        """Send blocks from the first half of `both`; receive into the second half."""
+        """Run an all-to-all that sends the first half of `both` and fills the second half."""
         length = both.size // 2
         sent, received = both[:length], both[length:]
         blocks = [(rank, *block_range(rank, self.size, length)) for rank in self._others]
@@ -154,7 +154,7 @@ ENCRYPTED = "messages are encrypted, which NCCL does not support"
 
 
 class Route(NamedTuple):
-    """A group's transport for device arrays, the same on all ranks.
+    """How a process group sends GPU arrays: by NCCL, by GPU-aware MPI, or through the host.
 
     Attributes:
         by_nccl: NCCL collectives, or None if device arrays are sent with MPI.
@@ -168,7 +168,7 @@ class Route(NamedTuple):
 
 
 def choose_route(group: Any, *, messages: str = "") -> Route:
-    """Select the transport for a group whose ranks all use a GPU. Collective.
+    """Choose how a group sends GPU arrays. Collective; all its ranks must have a GPU.
 
     Args:
         messages: Reason not to use NCCL, or "" to allow it.

@@ -1,7 +1,8 @@
-"""Selects the algorithm for a validated call and runs it.
+"""Selects the algorithm for a collective and runs it.
 
-"auto" chooses by message size and rank placement, or from the table measured by `mpidl tune`. This
-layer also records the call, compares it across ranks and stages device memory.
+The algorithm "auto" depends on the message size and the placement of the ranks, or on the table
+that `mpidl tune` has measured. This module also records the call for the watchdog, checks that all
+ranks make the same call, and copies GPU arrays to the host if necessary.
 """
 
 from __future__ import annotations
@@ -112,10 +113,11 @@ def choose(
 
 
 def _suits_ring(nbytes: int, members: int) -> bool:
-    """Return whether a ring's 2 (members - 1) rounds carry enough data to justify their latency.
+    """Return whether a message is large enough for a ring all-reduce on `members` ranks.
 
-    At the limits, the cost model gives `ring` and `rabenseifner` about equal times at 100 Gbit/s.
-    Unless `members` is a power of two, `rabenseifner` sends twice as much, so the limit is lower.
+    A ring needs 2 (members - 1) rounds, so its latency dominates for small messages. At the
+    thresholds, the cost model gives `ring` and `rabenseifner` about equal times at 100 Gbit/s. If
+    `members` is not a power of two, `rabenseifner` sends twice as much, so the threshold is lower.
     """
     block = UNEVEN_RING_BLOCK if members & (members - 1) else RING_BLOCK
     return members <= SMALL_RING or nbytes >= members * block
@@ -223,7 +225,7 @@ def run_by_nccl(
 
 
 def _wait_or_raise(event: Any) -> None:
-    """Wait for `event`, and raise if a rank fails, since the result is then undefined."""
+    """Wait for a CUDA event. Raise if another rank fails, which invalidates the result."""
     from cupy.cuda import runtime
 
     before = losses.count()

@@ -1,4 +1,4 @@
-"""Executes a schedule over MPI.
+"""Executes the communication rounds of a collective (its schedule) over MPI.
 
 Small exchanges use a blocking `Sendrecv`. Large exchanges use `Isend` and `Irecv`, with up to two
 in flight, so that reduction overlaps with communication.
@@ -27,7 +27,7 @@ _NATIVE = {"sum": "SUM", "product": "PROD", "min": "MIN", "max": "MAX"}
 
 
 def message_tag(length: int, code: int, mark: int) -> int:
-    """Return an MPI tag derived from a call, so that messages of mismatched calls rarely match.
+    """Derive an MPI tag from a collective's arguments, so that mismatched calls use different tags.
 
     Args:
         length: Number of elements in the buffer.
@@ -40,7 +40,7 @@ def message_tag(length: int, code: int, mark: int) -> int:
 def execute(
     schedule: Iterable[Round], buffer: Any, group: Group, *, op: str = "sum", tag: int = FIRST_TAG
 ) -> None:
-    """Run this rank's rounds in place.
+    """Run this rank's communication rounds of a collective, in place on `buffer`.
 
     Args:
         schedule: Rounds of this rank, in order.
@@ -59,7 +59,7 @@ def execute(
 
 
 def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int) -> None:
-    """Run a few small exchanges like `_Execution`, but with minimal Python overhead."""
+    """Run the rounds of a collective on a small buffer, with less overhead than `_Execution`."""
     sendrecv = group.comm.Sendrecv
     nobody = group.nobody
     scratch = group.scratch(buffer, buffer.size, 0)
@@ -93,7 +93,7 @@ def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int
 
 
 class _Execution:
-    """Runs one schedule on one buffer, preparing each exchange while the previous one is in flight.
+    """Runs the rounds of one collective, posting each round while the previous one is in flight.
 
     MPI is not stream-aware. Reductions on the device are asynchronous, so the stream must be
     synchronized before MPI reads their output or overwrites their input.
@@ -145,7 +145,7 @@ class _Execution:
         self._round()
 
     def _incoming(self, step: Exchange) -> tuple[Any, Any]:
-        """Return the receive buffer as (view for MPI, view for the reducer or None)."""
+        """Return the array that MPI receives into, and the array to reduce or None."""
         start, stop = step.receive
         if stop > start:
             entry = latest.entry
@@ -177,7 +177,7 @@ class _Execution:
             self._reduce(receive, values)
 
     def _start(self, step: Exchange) -> None:
-        """Post an exchange, and complete the previous exchange.
+        """Start a nonblocking send and receive, then wait for the previous pair to complete.
 
         If the buffer ranges of the two exchanges overlap, the previous exchange is completed first.
         """

@@ -29,7 +29,7 @@ LONGEST = 64  # maximum number of rounds in a cached plan
 
 
 class Plan(list[Round]):
-    """One rank's schedule, materialized as a list.
+    """The list of communication rounds that one rank runs for a collective.
 
     Attributes:
         exchanges_only: Whether all rounds are exchanges.
@@ -52,7 +52,7 @@ class PlanCache:
         self._plans: dict[tuple[Algorithm, int], Plan] = {}
 
     def __call__(self, algorithm: Algorithm, length: int) -> Iterable[Round]:
-        """Return this rank's rounds for `length` elements; lazily for long schedules."""
+        """Return this rank's rounds for `length` elements. Long schedules are not cached."""
         key = (algorithm, length)
         cached = self._plans.get(key)
         if cached is not None:
@@ -184,10 +184,12 @@ class Group(Activity):
 
     @property
     def stream_ordered(self) -> bool:
-        """Whether device collectives are only enqueued on a stream, so a graph can capture them.
+        """Whether GPU collectives return without blocking the host, so a CUDA graph can capture
+        them.
 
-        With the guard on, each call also waits for the other ranks on the host. A rank that replays
-        a graph would skip that wait, and a rank that captures again would then hang.
+        This is False with MPIDL_GUARD=on, because each call then also synchronizes the ranks on the
+        host. A rank that replays a graph would skip that synchronization, and a rank that captures
+        a new graph would hang.
         """
         return self.size == 1 or (self._is_queued and self.guard != "on")
 
@@ -215,7 +217,7 @@ class Group(Activity):
                 pass
 
     def captured(self, drop: Callable[[], None]) -> None:
-        """Register `drop` to destroy a CUDA graph before the NCCL communicator is freed."""
+        """Register the callback `drop`, which destroys a CUDA graph before NCCL is shut down."""
         if self.route is not None and self.route.by_nccl is not None:
             self.route.by_nccl.communicator.captured(drop)
 

@@ -44,7 +44,7 @@ def is_half(dtype: np.dtype[Any]) -> bool:
 
 
 def call_hash(call: CollectiveCall | None) -> int:
-    """Return a 32-bit hash of a collective call, ignoring its buffer, for checks and MPI tags."""
+    """Return a 32-bit hash of a collective's name, reduction and buffer name."""
     return hash_words(call.what, call.op, call.name) if call is not None else 0
 
 
@@ -72,10 +72,10 @@ def tree_reduce(parts: Iterable[NDArray[Any]], op: str) -> NDArray[Any]:
 
 
 class Reducer:
-    """Reduces received ranges into a buffer.
+    """Adds received data to ranges of a buffer, or applies another reduction.
 
-    16-bit floats are kept in float32 from their first reduction until they are sent or the schedule
-    ends, so that an element is rounded as few times as the schedule allows.
+    For fp16 and bf16, partial results stay in float32 until they are sent or the collective ends,
+    to minimize rounding.
 
     Args:
         buffer: (n,) array.
@@ -103,7 +103,7 @@ class Reducer:
         self.function(self._wide[where], incoming.astype(np.float32), out=self._wide[where])
 
     def round(self, where: Range | None = None) -> None:
-        """Round float32 sums into the buffer, before it is sent or overwritten.
+        """Round the float32 partial sums to 16 bits and write them to the buffer.
 
         Args:
             where: Element range. All sums that overlap it are rounded. None means the whole buffer.

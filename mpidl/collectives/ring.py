@@ -33,7 +33,7 @@ def _circulate(
 
 
 def reduce_scatter(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """Run a ring reduce-scatter. On rank r, block r is the result; other blocks are partial."""
+    """Run a ring reduce-scatter: rank r ends with the full sum of block r of the buffer."""
     yield from _circulate(rank, size, length, rank - 1, segment, True)
 
 
@@ -43,13 +43,13 @@ def ring_all_gather(rank: int, size: int, length: int, segment: int = SEGMENT) -
 
 
 def ring(rank: int, size: int, length: int, segment: int = SEGMENT) -> Schedule:
-    """All-reduce `length` elements in segments of at most `segment` elements."""
+    """Run a ring all-reduce of `length` elements, in messages of at most `segment` elements."""
     yield from reduce_scatter(rank, size, length, segment)
     yield from ring_all_gather(rank, size, length, segment)
 
 
 def sealed_ring(rank: int, size: int, length: int) -> Schedule:
-    """Run the ring all-reduce with the segment size that suits encrypted intra-node messages."""
+    """Run a ring all-reduce with larger messages, which are faster if encrypted on one node."""
     yield from ring(rank, size, length, SEALED_SEGMENT)
 
 

@@ -40,7 +40,7 @@ class Native(NamedTuple):
 
 
 class Shared(NamedTuple):
-    """One round in which a node's ranks run a shared-memory collective on buffer[start:stop].
+    """A round in which the ranks of one node run a collective in shared memory.
 
     Attributes:
         what: "all_reduce"; "reduce" to the node's first rank (other buffers become undefined);
@@ -66,7 +66,7 @@ NOTHING: Range = (0, 0)
 
 @dataclass(frozen=True)
 class AllReduceAlgorithm:
-    """An entry of `ALL_REDUCE`: a schedule factory and its requirements.
+    """An all-reduce algorithm and its requirements, as registered in `ALL_REDUCE`.
 
     Attributes:
         make: Function that returns the algorithm for a rank placement. Must return the same object
@@ -87,7 +87,7 @@ class AllReduceAlgorithm:
 def anywhere(
     algorithm: Algorithm, *, half: bool = True, fallback: str = "ring"
 ) -> AllReduceAlgorithm:
-    """Return an `AllReduceAlgorithm` for a schedule that does not depend on the rank placement."""
+    """Wrap an algorithm that works for any placement of ranks in an `AllReduceAlgorithm`."""
     return AllReduceAlgorithm(lambda placement: algorithm, half=half, fallback=fallback)
 
 
@@ -121,7 +121,7 @@ def block_ranges(first: int, count: int, blocks: int, length: int) -> list[Range
 
 
 def segments(whole: Range, size: int) -> list[Range]:
-    """Split `whole` into ranges of at most `size` elements. An empty range yields itself."""
+    """Split the range `whole` into ranges of at most `size` elements; keep an empty range."""
     start, stop = whole
     return [(at, min(at + size, stop)) for at in range(start, stop, size)] or [whole]
 

@@ -83,7 +83,7 @@ def has_room(nbytes: int) -> bool:
 
 
 def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8]]:
-    """Allocate zeroed memory for each rank and map it on all. Collective within a node.
+    """Allocate zeroed shared memory per rank, mapped by all ranks of the node. Collective.
 
     Args:
         comm: The ranks of the node.
@@ -307,7 +307,7 @@ class SharedNode:
         self.check(self._kernel(self.node_address, None, number, 1, 0, 0, COMPARE, 0, self.mark))
 
     def check(self, status: int) -> None:
-        """Raise the matching error on all ranks of the node if the kernel's `status` is not 0."""
+        """Raise the error that the C kernel's `status` code stands for; 0 means success."""
         if status == 0:
             return
         if status & LOST:

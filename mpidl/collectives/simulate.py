@@ -1,4 +1,4 @@
-"""Simulates a schedule for P ranks in one process: results, deadlocks, rounds and bytes."""
+"""Simulates a collective algorithm in one process, to check its result and count its traffic."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Traffic:
 
 
 class _Rank:
-    """A simulated rank: its buffer, its current round, and whether that round's message is sent."""
+    """The state of one simulated rank: its buffer and its current communication round."""
 
     def __init__(self, rounds: Iterator[Round], buffer: NDArray[Any], op: str) -> None:
         self.rounds = rounds
@@ -72,7 +72,9 @@ def simulate(algorithm: Algorithm, buffers: Sequence[NDArray[Any]], op: str = "s
             stuck = {
                 index: rank.current for index, rank in enumerate(ranks) if rank.current is not None
             }
-            raise CollectiveError(f"deadlock: these ranks wait forever: {stuck}")
+            raise CollectiveError(
+                f"deadlock: these ranks wait forever in the given rounds: {stuck}"
+            )
     lost = {pair: len(queue) for pair, queue in mail.items() if queue}
     if lost:
         raise CollectiveError(
@@ -119,7 +121,7 @@ def _deliver(payload: NDArray[Any], rank: _Rank, step: Exchange, index: int) -> 
 
 
 def _try_together(ranks: Sequence[_Rank], op: str, traffic: Traffic) -> bool:
-    """Run a `Native` or `Shared` round that all its ranks have reached; return whether one ran."""
+    """Run a group-wide round if all its ranks have reached it; return whether one was run."""
     for step in {rank.current for rank in ranks if isinstance(rank.current, Native | Shared)}:
         members = list(step.members) if isinstance(step, Shared) else list(range(len(ranks)))
         if any(ranks[member].current != step for member in members):

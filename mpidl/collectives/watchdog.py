@@ -1,10 +1,12 @@
-"""Watchdog that reports the ranks missing from a stalled collective and aborts the job.
+"""A watchdog that reports the ranks missing from a stalled collective, and aborts the job.
 
 One thread per process monitors the collectives in progress. When a collective exceeds the timeout,
-the waiting ranks request a lease from a coordinator: the watchdog of rank 0, or of another rank if
-rank 0 does not reply. Only the holder of the lease queries the ranks of the group, so the number of
-messages is linear in the number of ranks. A busy rank replies with its stack; a stopped or dead
-rank does not reply.
+one waiting rank asks all other ranks of the group for their state. A busy rank replies with its
+stack; a stopped or dead rank does not reply.
+
+To keep the number of messages linear in the number of ranks, a rank must first get a lease (a
+temporary permission to ask) from a coordinator. The coordinator is rank 0, or another rank if rank
+0 does not reply.
 """
 
 from __future__ import annotations
@@ -155,7 +157,7 @@ def _find_group(group_id: bytes) -> Activity | None:
 
 
 def list_coordinators(size: int) -> list[int]:
-    """Return the ranks to request a lease from, in order: 0, then size / 2, size / 4, 3 size / 4.
+    """Return the ranks that may coordinate a timeout report: 0, size/2, size/4, 3 size/4, ...
 
     The ranks are far apart, so that one failed node rarely has two of them.
     """
@@ -170,7 +172,7 @@ def _format_missing(missing: dict[int, str]) -> list[str]:
 
 
 class Watchdog(threading.Thread):
-    """Thread that checks for stalled collectives ten times per timeout, and at least once a second.
+    """A thread that detects stalled collectives; it checks at least once a second.
 
     Only this thread uses its communicator and its state. It reads the `Activity` records while
     other threads update them. To avoid false alarms, it reports a collective only if that
@@ -277,7 +279,10 @@ class Watchdog(threading.Thread):
         self.stop()
 
     def _check_abandoned(self) -> None:
-        """Abort the job if ranks wait for a rank that has finished, in two consecutive checks."""
+        """Abort the job if some ranks wait in a collective for a rank whose program has ended.
+
+        The wait must be seen in two consecutive checks.
+        """
         now = self._clock()
         self._asked = min(self._asked, now)
         if now - self._asked < LEFT:
@@ -324,7 +329,7 @@ class Watchdog(threading.Thread):
         return now - before[1] > self._timeout(group)
 
     def _state(self, group: Activity | None, wanted: int) -> RankActivity:
-        """Return this rank's state, with its stack if it is not in collective number `wanted`."""
+        """Return this rank's state; include its stack if it has not reached collective `wanted`."""
         count, call = group.awaited() if group is not None else (-1, None)
         stack = ENDED if mpi.is_ending() else ""
         frame = sys._current_frames().get(self.main or 0)
@@ -369,7 +374,7 @@ class Watchdog(threading.Thread):
             self._end_ranks(group_id, ranks)
 
     def _collect(self, value: tuple[Any, ...], ranks: Sequence[int], tag: int) -> dict[int, Any]:
-        """Send a query (ASK) or a request (REQUEST) to `ranks`, and return the replies by rank.
+        """Send a message to the watchdogs of `ranks`, and return their replies by rank.
 
         Only polls that find no reply count toward the deadline, and each reply restarts it. No
         reply is therefore missed because this thread is slow.
@@ -408,14 +413,18 @@ class Watchdog(threading.Thread):
 
     # --- leases ---
     def _send_progress(self) -> None:
-        """Notify rank 0 if this rank has advanced in a long task; see `phases.note_progress`."""
+        """Tell rank 0 that this rank is making progress in a long task, to delay the timeout."""
         count, now = phases.progress(), self._clock()
         if count != self._progress and now - self._progress_sent > min(self.limit() / 4, 30.0):
             self._progress, self._progress_sent = count, now
             self._send(None, 0, PROGRESS)
 
     def _acquire(self, group: Activity, *, is_ending: bool) -> bool:
-        """Return whether this rank may query the group. It may if no coordinator replies."""
+        """Ask the coordinator for permission to query the group's ranks, and return whether it
+        agrees.
+
+        If no coordinator replies, permission is assumed.
+        """
         topic = _group_id(group.key), is_ending
         if not self.may_talk:
             return True
@@ -431,7 +440,7 @@ class Watchdog(threading.Thread):
         return not self._stopped.is_set()
 
     def _grant(self, topic: Topic, rank: int) -> bool:
-        """Grant or renew the lease of `rank`, as coordinator. Return False to deny it."""
+        """As coordinator, decide whether `rank` may query a group; only one rank at a time may."""
         now, (group_id, is_ending) = self._clock(), topic
         if not is_ending:
             since, timeout = self._since.get(group_id), self._timeout(_find_group(group_id))
@@ -505,7 +514,7 @@ class Watchdog(threading.Thread):
         return True
 
     def _end_ranks(self, group_id: bytes, ranks: list[int]) -> None:
-        """Kill those of `ranks` (in MPI.COMM_WORLD) that are on this node, this process last."""
+        """Kill the given global ranks if they run on this node. This process is killed last."""
         self._ended.add(group_id)
         self._since.pop(group_id, None)  # allow a whole timeout to notice the loss
         others = [rank for rank in ranks if self._ranks.get(rank) != self.rank]

@@ -1,8 +1,8 @@
-"""Tracks the collective in progress on each communicator.
+"""Records which collective is in progress on each communicator.
 
-`mpidl.collectives.watchdog` reads these records to identify missing ranks. Collectives of a watched
-communicator are recorded automatically. Collectives enqueued on a GPU return immediately on the
-host, so CUDA events are used to track their completion.
+The watchdog (`mpidl.collectives.watchdog`) reads these records to find the ranks that are missing
+from a collective. A communicator wrapped by `watched` records its collectives automatically. For
+collectives that are enqueued on a GPU, CUDA events show when they complete.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Queued(NamedTuple):
     begun: int
 
     def finish(self) -> None:
-        """Write the collective's end time to its journal entry, unless the entry was reused."""
+        """Record the end time in the collective's journal entry, if it is not yet overwritten."""
         if self.entry is not None and self.entry[BEGUN] == self.begun:
             self.entry[ENDED] = monotonic_ns()
 
@@ -278,7 +278,7 @@ def _watched_type() -> Any:
 
 
 def on_messages(hook: Callable[[str], None] | None) -> None:
-    """Call `hook` with the collective's name before each send on a watched communicator.
+    """Install `hook(name of the collective)`, called before each message that mpidl sends.
 
     Fault injection uses this to kill a rank between two messages. Pass None to remove the hook.
     """

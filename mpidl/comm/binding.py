@@ -28,12 +28,12 @@ class Cores:
     allotted: int
 
     def problem(self) -> PlatformError | None:
-        """Return an error if the rank can use fewer cores than allotted, else None."""
+        """Return an error if the rank is bound to fewer cores than the job allots it, else None."""
         if self.used >= self.allotted:
             return None
         return PlatformError(
-            f"a rank may use {self.used} of the {self.allotted} cores allotted to it; "
-            "the launcher has bound the rank to that subset",
+            f"a rank may use {self.used} of the {self.allotted} cores allotted to it, "
+            "because the launcher has bound it to too few cores",
             remedy="mpirun --bind-to none, or I_MPI_PIN=off for Intel MPI (mpidl divides a node's "
             "cores among its ranks); "
             "with srun, --cpus-per-task=N; in a batch script of SLURM 21.08, "
@@ -42,7 +42,7 @@ class Cores:
 
 
 def allowed_cores() -> tuple[int, ...]:
-    """Return the cores in this process's affinity mask, by socket and physical core."""
+    """Return the cores in this process's affinity mask, sorted by socket and physical core."""
     if hasattr(os, "sched_getaffinity"):
         return tuple(sorted(os.sched_getaffinity(0), key=_place))
     return tuple(range(os.cpu_count() or 1))
@@ -89,7 +89,7 @@ def slurm_cores(local_size: int) -> int | None:
 
 
 def allotted_cores(local_size: int, allowed: int) -> int:
-    """Return the cores per rank: from SLURM, else an equal part of the launcher's affinity mask.
+    """Return the number of cores per rank, from SLURM or from the launcher's affinity mask.
 
     Args:
         local_size: Number of ranks on this node.
@@ -113,7 +113,7 @@ def _launcher_cores() -> int:
 def _with_others(
     local_rank: int, allowed: Sequence[tuple[int, ...]]
 ) -> tuple[int, Sequence[tuple[int, ...]]]:
-    """Adjust `local_rank` and `allowed` for ranks on this node that are outside the communicator.
+    """Extend `local_rank` and `allowed` to count the node's ranks outside the communicator.
 
     Such ranks, which may run a simulation, need cores too. If the launcher did not bind the ranks,
     all ranks of the node are assumed to have this rank's affinity mask. If the launcher did bind

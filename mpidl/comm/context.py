@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 @cache
 def hold_environment(prefix: str = sys.prefix) -> None:
-    """Keep a shared lock on a `mpidl stage-env` copy, so that it is not deleted while in use.
+    """Lock the Python environment against deletion, if it is a copy made by `mpidl stage-env`.
 
-    Does nothing if the environment at `prefix` is not a staged copy.
+    The lock is shared, and lasts until the process exits.
     """
     with suppress(OSError):  # no copy
         using = os.open(f"{Path(prefix).parent}.use", os.O_RDWR | os.O_CLOEXEC)
@@ -196,7 +196,7 @@ class Context:
 
     @property
     def is_connected(self) -> bool:
-        """Return whether `comm` can be used; False while `mpidl submit` rehearses a job."""
+        """Return whether `comm` can be used; False during the dry run of `mpidl submit`."""
         return True
 
     @property
@@ -205,7 +205,7 @@ class Context:
         return bool(self.thread_level >= mpi.load().THREAD_MULTIPLE)
 
     def select(self, color: int) -> Context:
-        """Split the communicator; return the context of the ranks with `color`. Collective."""
+        """Split the ranks by `color`, and return the context of this rank's subset. Collective."""
         comm: Any = self.comm.Split(color, self.rank)
         return replace(self, comm=comm, rank=comm.Get_rank(), size=comm.Get_size())
 
@@ -226,7 +226,7 @@ class Context:
         return objects.allgather(self.comm, value, kind)
 
     def join_arrays(self, arrays: dict[str, NDArray[Any]]) -> None:
-        """Replace each array (n,) in `arrays` with its concatenation over ranks. Collective."""
+        """Replace each 1-D array in `arrays` by its concatenation over all ranks. Collective."""
         objects.join_arrays(self.comm, arrays)
 
     def raise_on_all(self, error: Exception | None, activity: str) -> None:
@@ -296,7 +296,7 @@ class Context:
 
 
 def _shared_error(error: MpidlError, rank: int) -> MpidlError:
-    """Return a copy of `error` to raise on all ranks, tagged with the originating rank."""
+    """Return a copy of `error` that names the rank it came from, to be raised on all ranks."""
     shared = error.replace(agreed=True)
     return shared if error.where.startswith("rank ") else shared.with_rank(rank)
 
@@ -390,7 +390,9 @@ def renew(comm: MPITypes.Intracomm) -> Context:
 
 
 def protect(context: Context, comm: Any, channel: str) -> Context:
-    """Return `context` with an encrypted communicator. Later calls to `init` return it too.
+    """Return a copy of `context` that uses the encrypted communicator `comm`.
+
+    If `context` is this process's context, later calls to `init` return the copy.
 
     Args:
         comm: Encrypted communicator of the same ranks.
@@ -455,7 +457,8 @@ def _check_channels(channels: list[str]) -> None:
     for rank, channel in enumerate(channels):
         if channel != channels[0]:
             raise SecurityError(
-                f"rank 0 has {CHANNEL.name}={channels[0]}, rank {rank} has {channel}",
+                f"the encryption settings differ: rank 0 has {CHANNEL.name}={channels[0]}, rank "
+                f"{rank} has {channel}",
                 where=CHANNEL.name,
                 remedy="give all ranks the same environment (Open MPI: mpirun -x; SLURM: --export)",
                 agreed=True,

@@ -49,7 +49,7 @@ on_round: RoundListener | None = None
 
 
 def listen(listener: Listener | None) -> None:
-    """Set the callback that each `Span` calls on its own thread when it ends. None removes it."""
+    """Set the callback that is called whenever a `Span` ends; None removes the callback."""
     global _listener
     _listener = listener
 
@@ -96,7 +96,7 @@ def hash_words(what: str, op: str, name: str) -> int:
 
 @lru_cache(4096)
 def signature(what: str, op: str, name: str) -> bytes:
-    """Return 48 bytes that identify a call: its hash and its truncated description."""
+    """Return 48 bytes that identify a collective call: a hash, and a truncated description."""
     text = what + (f" ({op})" if op else "") + (f", {name}" if name else "")
     return struct.pack(f"=I{WORDS}s", hash_words(what, op, name), text.encode())
 
@@ -153,7 +153,7 @@ def read_entries(memory: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class Latest:
-    """The journal and entry that this process currently writes to.
+    """Holds this process's active journal of collectives, and the entry being written.
 
     Attributes:
         journal: Active journal, or None if no flight recorder is running.

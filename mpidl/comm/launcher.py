@@ -74,7 +74,10 @@ def read_variable(name: str) -> str:
 
 
 def read_count(names: Iterable[str], default: int) -> int:
-    """Return the integer at the start of the first variable that has one: "2(x3)" gives 2."""
+    """Return the leading integer of the first environment variable in `names` that has one.
+
+    For example, SLURM's value "2(x3)" gives 2.
+    """
     matches = (re.match(r"\d{1,9}", read_variable(name)) for name in names)
     return next((int(match.group()) for match in matches if match), default)
 
@@ -106,7 +109,9 @@ def local_rank() -> int | None:
 
 
 def check(size: int, library: str) -> None:
-    """Raise if MPI started each launched process as a one-rank job; all would share one folder.
+    """Raise if the launcher started several processes, but MPI did not connect them into one job.
+
+    Each process would then act as rank 0 and write to the same folder.
 
     Args:
         size: Number of ranks in COMM_WORLD.
@@ -214,7 +219,7 @@ def restart_count() -> int:
 
 
 def set_parallel(is_parallel: bool) -> None:
-    """Declare whether this program divides its work among ranks, as is assumed by default."""
+    """Declare whether this program uses several ranks; if not, no launcher warning is given."""
     global _is_parallel
     _is_parallel = is_parallel
 

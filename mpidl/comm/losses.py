@@ -31,7 +31,7 @@ def reported() -> bool:
 
 
 def survivable() -> bool:
-    """Return whether fault tolerance is on, in which case MPI-IO and MPI windows are forbidden."""
+    """Return whether fault tolerance is on. MPI-IO and MPI windows must not be used if it is."""
     return end_ranks is not None
 
 
@@ -41,7 +41,7 @@ def count() -> int:
 
 
 def happened(since: int) -> bool:
-    """Return whether ranks have failed, for code that waits for other ranks outside MPI.
+    """Return whether any rank has failed since `count()` returned `since`.
 
     Args:
         since: Earlier result of `count`.
@@ -83,7 +83,7 @@ def end_waits() -> None:
 
 
 def allow_waits() -> None:
-    """Forget the revoked communicators and clear `STOP`, before new communicators are created."""
+    """Reset the failure state after ranks were lost, so that new communicators can be used."""
     for activity in activities():
         activity.forget()
     STOP.value = 0

@@ -296,7 +296,7 @@ def is_ending() -> bool:
 
 
 def meet_at_end(limit: float = math.inf) -> bool:
-    """Wait up to `limit` seconds for all ranks to exit, and return whether they did."""
+    """Wait up to `limit` seconds for all ranks to reach their exit; return whether they did."""
     # Polled, so that other threads keep running.
     request = load().COMM_WORLD.Ibarrier()  # encrypted or not: it has no contents to seal
     over = time.monotonic() + limit
@@ -308,7 +308,7 @@ def meet_at_end(limit: float = math.inf) -> bool:
 
 
 def all_end(limit: float) -> bool:
-    """Wait up to `limit` seconds for all ranks to exit, and return whether they did.
+    """Wait up to `limit` seconds for all ranks to reach their exit; return whether they did.
 
     Unlike `meet_at_end`, return False if ranks have failed or MPI cannot be finalized.
     """
@@ -340,7 +340,7 @@ def _finalize(mpi: Any) -> None:
 
 
 def _finalize_at_exit(mpi: Any) -> None:
-    """Finalize MPI, and keep this rank's exit status from being replaced by srun.
+    """Finalize MPI at exit. Under srun, ignore SIGTERM to preserve this rank's exit status.
 
     When one rank exits with an error status, srun sends SIGTERM to the others and reports the
     highest status. A job that has stopped for its time limit would then look killed.

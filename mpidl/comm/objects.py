@@ -151,7 +151,7 @@ def allgather(
 
 
 def join_arrays(comm: MPITypes.Intracomm, arrays: dict[str, NDArray[Any]]) -> None:
-    """Replace each local array (n,) with the concatenation over all ranks. Collective.
+    """Replace each 1-D array in `arrays` by its concatenation over all ranks. Collective.
 
     The result has the common dtype of the non-empty arrays, so a rank without rows has no effect.
 
@@ -259,7 +259,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
 
 
 def _encodable(text: str) -> str | Parts:
-    """Return a message in serializable form, keeping its references to options and settings.
+    """Convert an error message for serialization, keeping its option and setting markup.
 
     A message with invalid Unicode is returned as a plain string with those characters escaped.
     """

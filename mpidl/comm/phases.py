@@ -59,9 +59,9 @@ def forget(listener: Listener) -> None:
 
 
 def note_progress() -> None:
-    """Record that a long task has advanced, such as the checksum of a shard. Any thread may call.
+    """Record that a long task, such as checksumming a shard, has made progress. Thread-safe.
 
-    The watchdog does not report a timeout while a rank of the job makes such progress.
+    The watchdog does not report a timeout while any rank of the job makes such progress.
     """
     global _progress
     _progress += 1

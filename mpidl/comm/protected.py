@@ -49,7 +49,8 @@ def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
     """
     if is_protected(comm):
         raise SecurityError(
-            f"{what} would send unencrypted messages between ranks that encrypt theirs",
+            f"{what} would send unencrypted messages, but this job encrypts all messages between "
+            "its ranks",
             setting="security.channel",
             remedy=remedy,
         )

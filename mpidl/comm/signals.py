@@ -41,14 +41,14 @@ class StopRequest:
         return self._requested
 
     def install(self) -> None:
-        """Install the signal handlers, also for Ctrl-C unless it is ignored or already handled."""
+        """Catch SIGUSR1 and SIGTERM, and also Ctrl-C if it still has the default handler."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         self._install(*[signal.SIGINT] * heeded)
 
     @classmethod
     @contextmanager
     def installed(cls, *more: signal.Signals) -> Iterator[StopRequest]:
-        """Handle the signals in `SIGNALS` and in `more` for the duration of a `with` block."""
+        """Return a context that catches SIGUSR1, SIGTERM and the extra signals in `more`."""
         request = cls()
         request._install(*more)
         try:

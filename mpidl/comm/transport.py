@@ -113,9 +113,10 @@ def settle(buffer: Any) -> None:
 
 @contextmanager
 def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
-    """Yield `buffer` if MPI can read it, else a pinned host copy that is copied back on exit.
+    """Yield an array that MPI can read: `buffer` itself, or a pinned host copy of it.
 
-    The device stream is synchronized before MPI may read, and before the copy returns to the pool.
+    A host copy is written back to `buffer` on exit. The CUDA stream is synchronized before MPI
+    reads the array, and again before the copy is freed.
 
     Args:
         buffer: Host or device array.
@@ -165,7 +166,7 @@ def in_chunks(buffer: Any, work: Callable[[NDArray[Any]], None], chunk: int = CH
 
 
 def _fetch(piece: Any, host: NDArray[Any], stream: Any) -> Any:
-    """Start a copy from the device; returns the event that marks its end."""
+    """Start a device-to-host copy, and return the CUDA event that marks its end."""
     piece.get(out=host, stream=stream, blocking=False)
     return stream.record()
 
@@ -208,7 +209,7 @@ class SideStream:
         self._stream.use()
 
     def finish(self, work: Callable[[], None], event: Any) -> None:
-        """Run `work` after `event` and synchronize. The thread must have called `enter`."""
+        """Run `work` on the side stream after `event`, and wait for it. Call `enter` first."""
         self._stream.wait_event(event)
         work()
         self._stream.synchronize()

@@ -27,7 +27,7 @@ _LAUNCHERS = {
 
 @dataclass(frozen=True)
 class MpiVersion:
-    """An MPI library or its launcher.
+    """The name and version of an MPI library or of its launcher (mpirun).
 
     Attributes:
         name: Name as mpi4py writes it: "Open MPI", "MPICH" or "Intel MPI".
@@ -65,7 +65,7 @@ class MpiVersion:
 
 
 def identify_library(name: str, version: Sequence[int], text: str) -> MpiVersion:
-    """Return an MPI library. mpi4py reports Cray MPICH as the MPICH that it derives from.
+    """Return the name and version of an MPI library, telling Cray MPICH from plain MPICH.
 
     Args:
         name: Vendor name from `mpi4py.MPI.get_vendor`.

@@ -23,7 +23,7 @@ from mpidl.optim import RunState
 
 
 def add_error_feedback(inner: Compressor) -> Compressor:
-    """Return a copy of a compressor with error feedback, as earlier releases did."""
+    """Return a copy of a compressor with error feedback enabled. Kept for older programs."""
     return type(inner)(replace(inner.options, error_feedback=True), seed=inner.seed)
 
 

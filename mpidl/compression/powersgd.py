@@ -46,7 +46,7 @@ class PowerSGD(Compressor):
         self._right: dict[str, Arrays] = {}  # factors (columns, rank) by bucket
 
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
-        """All-reduce (rows + columns) x rank elements per matrix instead of rows x columns."""
+        """All-reduce a low-rank approximation of each gradient matrix in the bucket."""
         residual = None
         if self.options.error_feedback:
             residual = self.residuals.of(key, values.shape, values)
@@ -72,7 +72,7 @@ class PowerSGD(Compressor):
             drop_nonfinite(residual)  # may also come from another rank's non-finite values
 
     def _factors(self, key: str, matrices: Arrays) -> Arrays:
-        """Return the previous step's right factors, or seeded random factors at first."""
+        """Return the right factors of the previous step, or random factors in the first step."""
         previous = self._right.get(key)
         if previous is not None:
             return previous

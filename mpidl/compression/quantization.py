@@ -1,9 +1,9 @@
 """Quantizing gradient compressors: fp16, bf16, int8 and sign.
 
-The all-reduce is a reduce-scatter and an all-gather of quantized packets, as in 1-bit Adam (Tang et
-al., 2021). Each rank sends a packed part of the bucket to that part's owner, which sums in float32
-and packs the sum for all ranks. The sender keeps the first quantization error as a residual, and
-the owner keeps the second.
+The all-reduce is a reduce-scatter followed by an all-gather, as in 1-bit Adam (Tang et al., 2021).
+The bucket is split into one part per rank. Each rank quantizes every part into a packet and sends
+it to the rank that owns the part. The owner sums the packets in float32, quantizes the sum, and
+sends it to all ranks. The errors of both quantizations are kept as residuals for the next step.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class Quantized(Compressor):
     def _pack_part(
         self, part: NDArray[Any], packet: NDArray[Any], residual: NDArray[Any] | None, seed: int
     ) -> None:
-        """Pack `part` plus its residual, and store the quantization error as the new residual."""
+        """Quantize `part` plus `residual`, and store the quantization error in `residual`."""
         if residual is None:
             self.pack(part, packet, seed)
             return
@@ -166,7 +166,7 @@ class Quantized(Compressor):
     def _pack_total(
         self, total: NDArray[Any], packet: NDArray[Any], part: NDArray[Any], group: Group
     ) -> None:
-        """Pack the sum of this rank's part, leaving the quantization error in `total`."""
+        """Quantize `total`, the sum that this rank owns, and leave the quantization error in it."""
         self.pack(total, packet, self._packet_seed(group.rank, group.size))
         self.unpack(packet, part)
         with np.errstate(invalid="ignore"):  # infinite sums, dropped below
@@ -174,7 +174,7 @@ class Quantized(Compressor):
         self._drop_nonfinite(packet, total)
 
     def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
-        """Zero non-finite residuals. The packet's scales are checked first, which is faster."""
+        """Zero the non-finite elements of `residual`, if the packet has a non-finite scale."""
         if not np.isfinite(self.scales(packet)).all():
             drop_nonfinite(residual)
 
@@ -228,7 +228,7 @@ class Int8(Quantized):
     bits = 8
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
-        """Round stochastically to multiples of the block's scale."""
+        """Quantize to int8 with stochastic rounding, using one scale per block of elements."""
         cut = len(x) // self.block * 4
         ops_for(x).int8_pack(
             x, self.block, seed, packet[:cut].view(np.float32), packet[cut:].view(np.int8)
@@ -251,7 +251,7 @@ class Sign(Quantized):
     block = 128
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
-        """Store each block's mean magnitude, followed by the sign bits."""
+        """Store the mean magnitude of each block of elements, followed by the sign bits."""
         cut = len(x) // self.block * 4
         ops_for(x).sign_pack(x, self.block, packet[:cut].view(np.float32), packet[cut:])
 

@@ -71,7 +71,7 @@ class Taken:
 
 
 def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
-    """Wrap an array for a collective that only copies data, and so also accepts booleans."""
+    """Validate an array for a collective that only copies data; booleans are allowed."""
     if devices.is_on_accelerator(given):
         torch = sys.modules["torch"]
         return Taken(given.view(torch.uint8) if given.dtype == torch.bool else given, what, name)

@@ -188,7 +188,7 @@ class Channel:
         return handle
 
     def enqueue(self, operation: Operation, group: Group, like: Any) -> Handle:
-        """Enqueue an NCCL operation on the side stream, after the current stream's pending work.
+        """Enqueue an NCCL operation on a side stream, after the current stream's pending work.
 
         Args:
             group: Group of the synchronous operations, whose communicator orders all NCCL calls.
@@ -224,7 +224,7 @@ class Channel:
             raise _unseen(handle) from handle._error
 
     def close(self) -> None:
-        """End the thread after the operations that are queued."""
+        """Finish the queued operations and stop the worker thread."""
         while self._enqueued:
             self._enqueued.popleft()._event.synchronize()
         if self._thread is not None:
@@ -381,7 +381,7 @@ def checksum(sizes: list[int], names: list[str]) -> str:
 
 
 def _unseen(handle: Handle) -> MpidlError:
-    """Return the error for a failed handle that was never waited for."""
+    """Return the error to report for a failed operation whose `wait` was never called."""
     error = handle._error
     if not isinstance(error, Exception):
         error = RuntimeError(repr(error))

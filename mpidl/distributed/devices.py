@@ -45,7 +45,8 @@ def stream_module(tensor: Any) -> Any:
 def stream_of(value: Any) -> AbstractContextManager[None]:
     """Return a context manager in which CuPy enqueues its work on PyTorch's current stream.
 
-    It does nothing unless `value`, or the first item of a list, is a tensor that CuPy reads.
+    The context has no effect unless `value` is a CUDA tensor that CuPy can access, or a list that
+    starts with such a tensor.
     """
     if isinstance(value, list | tuple) and value:
         value = value[0]
@@ -71,7 +72,7 @@ def _cupy_stream(stream: Any) -> Any:
 
 
 class _StreamHandle:
-    """Adds the CUDA stream protocol, which older versions of PyTorch lack, to a stream."""
+    """Wraps a PyTorch stream to provide `__cuda_stream__`, which older PyTorch versions lack."""
 
     def __init__(self, stream: Any) -> None:
         self.stream = stream
@@ -81,7 +82,7 @@ class _StreamHandle:
 
 
 def on_caller_stream(operation: Function) -> Function:
-    """Decorate an operation so that it runs within `stream_of` its array argument."""
+    """Decorate a collective so that CuPy uses PyTorch's current stream if given a CUDA tensor."""
 
     @wraps(operation)
     def run(*args: Any, **options: Any) -> Any:
@@ -97,8 +98,8 @@ def on_caller_stream(operation: Function) -> Function:
 class StagedTensor:
     """A copy of an accelerator tensor in pinned host memory.
 
-    Both copies are enqueued on the stream that is current at construction, and are complete when
-    the call returns. Any thread may call `store`.
+    The constructor copies the tensor to the host, and `store` copies it back. Both block, and use
+    the stream that was current at construction. Any thread may call `store`.
 
     Args:
         tensor: Dense accelerator tensor.

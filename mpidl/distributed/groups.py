@@ -63,7 +63,7 @@ def launch(operation: Operation, group: ProcessGroup, async_op: bool, like: Any 
 
 
 def uses_nccl(array: Any, group: Group) -> bool:
-    """Return whether collectives on `array` use NCCL. The first call on a GPU is collective."""
+    """Return whether collectives on `array` use NCCL. Collective for the first GPU array."""
     if devices.is_on_accelerator(array):
         if not devices.is_read_by_cupy(array):
             return False
@@ -315,7 +315,7 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
 
 
 def communicator_of_members(members: Sequence[int], name: str) -> Any:
-    """Return a new communicator of some world ranks, in the given order. Collective among them."""
+    """Create a communicator of the world ranks `members`, in that order. Only they call this."""
     everyone = world().group().comm
     chosen = everyone.Get_group().Incl(members)
     return everyone.Create_group(chosen, zlib.crc32(name.encode()) % GROUP_TAGS)

@@ -38,7 +38,7 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
     """
     if not world().joinable:
         raise CollectiveError(
-            "this world is not joinable, which join requires",
+            "join requires a joinable world group",
             where="join",
             remedy="start with init(joinable=True)",
         )
@@ -46,7 +46,7 @@ def join(stand_in: Callable[[int], None] | None = None) -> int:
 
 
 def wait_for_all(stand_in: Callable[[int], None] | None) -> int:
-    """Run `join` without requiring that all-reduces on arrays are announced."""
+    """Wait until all ranks have joined, like `join`, but without requiring `joinable=True`."""
     everyone = world()
 
     def take_part(call: Call) -> None:
@@ -83,8 +83,7 @@ def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
     checks.operation(op, array.dtype, "")
     if array.dtype.num not in NUMBERS:
         raise CollectiveError(
-            f"all_reduce ({op}) of {array.dtype} cannot be joined: joinable=True does not support "
-            "this dtype",
+            f"all_reduce ({op}) does not support {array.dtype} with joinable=True",
             remedy="use a float or integer dtype",
         )
     arguments = {"length": array.size, "dtype": array.dtype.name, "op": op}
@@ -112,14 +111,14 @@ def reduce_among_active(array: Any, op: str, group: Group, active: int) -> None:
 
 
 def _count_active(everyone: ProcessGroup, joined: list[int]) -> int:
-    """Update `everyone.active`, and return the number of ranks that have not joined."""
+    """Update `everyone.active`, and return the number of ranks that have not called `join`."""
     everyone.active = np.ones(everyone.size, bool)
     everyone.active[joined] = False
     return everyone.size - len(joined)
 
 
 def _contribute(group: Group, active: int, length: int, dtype: str, op: str) -> None:
-    """Contribute identity elements to an all-reduce of the active ranks."""
+    """Take part in the other ranks' all-reduce with identity elements, such as zeros for a sum."""
     kind = next(known for known in CODES if known.name == dtype)
     limits: Any = np.iinfo(kind) if kind.kind in "iu" else None
     low, high = (limits.min, limits.max) if limits is not None else (-np.inf, np.inf)

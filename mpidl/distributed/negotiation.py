@@ -54,12 +54,12 @@ class CallRequest(msgspec.Struct, array_like=True):
 
 
 class RoundMessage(msgspec.Struct, array_like=True):
-    """A rank's part of one round.
+    """The message that each rank sends to all others in one negotiation round.
 
     Attributes:
-        requests: Its calls since the previous round.
-        has_joined: Whether it waits in `join`.
-        is_stuck: Whether its main thread has been waiting for more than `DEADLOCK_SECONDS`.
+        requests: The calls that the rank has started since the previous round.
+        has_joined: Whether the rank is waiting in `join`.
+        is_stuck: Whether the rank's main thread has waited for more than `DEADLOCK_SECONDS`.
     """
 
     requests: list[CallRequest]
@@ -81,10 +81,10 @@ class InvalidCallError(CollectiveError, ValueError):
 
 
 class Call(Handle):
-    """A collective call of this rank, and the handle of its result.
+    """A collective that this rank has submitted; also the handle to wait for its result.
 
     Attributes:
-        payload: The local input of the runner. None on a rank that has joined.
+        payload: This rank's input data. None on a rank that is waiting in `join`.
         result: What `wait` returns.
         joined: The ranks that were waiting in `join` when the call became ready.
         is_awaited: Whether the callers on all ranks block until the call has completed.
@@ -128,10 +128,11 @@ class Call(Handle):
 
 
 class Negotiator:
-    """Matches and runs the calls of one process group. Creating and closing it are collective.
+    """Matches collective calls by name across the ranks of a process group, and runs them.
 
-    The thread that holds `_driving` runs the rounds and the ready calls, and owns the group and
-    the table of requests. That is a waiting caller if there is one, or else a background thread.
+    Construction and `close` are collective. One thread at a time (marked by `_driving`) negotiates
+    and runs the calls: a waiting caller if there is one, otherwise a background thread. Only that
+    thread may use the group and the table of requests.
 
     Attributes:
         members: The process group.
@@ -159,13 +160,13 @@ class Negotiator:
         mpi.before_finalize(self._at_exit)
 
     def submit(self, request: CallRequest, payload: Any = None, name: str | None = None) -> Call:
-        """Register a call, which proceeds after `start` or while its caller waits for it.
+        """Register a collective call. It makes progress after `start`, or during `wait`.
 
         Calls without a name are matched in the order of submission.
 
         Raises:
-            KeyError: A call with this name is pending, or the caller cannot know yet that it has
-                completed. The error therefore does not depend on timing.
+            KeyError: The name is in use. To make this independent of timing, a name stays in use
+                until the caller has waited for a call.
         """
         request.key = JOIN if request.kind == JOIN else f"{request.kind}.{name}" if name else ""
         earlier = self._pending.get(request.key)
@@ -184,7 +185,7 @@ class Negotiator:
         return call
 
     def _next_key(self, kind: str) -> str:
-        """Return the key of the next unnamed call. Calls without a runner are counted apart."""
+        """Return the key of the next unnamed call. Barrier-like calls have a separate counter."""
         series = "call" if kind in runners else "synchronization"
         self._counts[series] += 1
         return f"{UNNAMED}{series} {self._counts[series]}"
@@ -262,7 +263,11 @@ class Negotiator:
 
     # --- rounds ---
     def _negotiate(self) -> list[dict[int, CallRequest]]:
-        """Run rounds until calls are ready, and return the ranks' requests for each of them."""
+        """Exchange requests with the other ranks until some calls are ready to run.
+
+        Returns:
+            {rank: request} for each ready call.
+        """
         size, pause = self.group.size, LONGEST_PAUSE / 64
         with self._changed:
             oldest = next(iter(self._pending.values())).request
@@ -285,7 +290,7 @@ class Negotiator:
                 time.sleep(pause := min(2 * pause, LONGEST_PAUSE))
 
     def _record(self, messages: list[RoundMessage]) -> None:
-        """Add the new requests to the table, and list the joined ranks in the order of joining."""
+        """Store the ranks' new requests, and update the list of ranks that called `join`."""
         joined = [rank for rank, message in enumerate(messages) if message.has_joined]
         earlier = [rank for rank in self._joined if messages[rank].has_joined]
         self._joined = list(dict.fromkeys(earlier + joined))
@@ -294,7 +299,7 @@ class Negotiator:
                 self._table.setdefault(request.key, {})[rank] = request
 
     def _exchange(self) -> list[RoundMessage]:
-        """Return the messages of all ranks. Usually they are equal, and a hash shows that."""
+        """All-gather one `RoundMessage` per rank; if their hashes are equal, skip the transfer."""
         with self._changed:
             call, since = self._main_wait or (None, 0.0)
             is_waiting = call is not None and not call._finished
@@ -308,7 +313,7 @@ class Negotiator:
         return objects.allgather(self.group.comm, message, RoundMessage)
 
     def _break_deadlock(self) -> None:
-        """Fail all incomplete calls, because every rank waits for a call that others lack."""
+        """Fail the pending calls when each rank waits for a call that other ranks have not made."""
         started = "; ".join(
             f"{_label(next(iter(requests.values())))} only on {self._listed(list(requests))}"
             for requests in list(self._table.values())[:8]
@@ -343,13 +348,13 @@ class Negotiator:
             self._finish([self._pending[JOIN]], failure)
 
     def _stand_in(self, calls: Sequence[Call], group: Group) -> None:
-        """Pass calls without a runner to the callback of `join`, if this rank has joined."""
+        """If this rank is waiting in `join`, pass the other ranks' calls to its `join` callback."""
         for call in calls if group.rank in self._joined else ():
             with call.on_device():
                 self._pending[JOIN].payload(call)
 
     def _accepted(self, ready: list[dict[int, CallRequest]]) -> Iterator[Call]:
-        """Yield this rank's call for each valid set of requests, and fail its other calls."""
+        """Yield the ready calls whose arguments match on all ranks, and fail the other calls."""
         for requests in ready:
             first = next(iter(requests.values()))
             absent = [rank for rank in self._joined if rank not in requests]
@@ -420,7 +425,7 @@ def negotiator_of(members: ProcessGroup) -> Negotiator:
 
 
 def synchronize_ranks(members: ProcessGroup, request: CallRequest) -> list[int]:
-    """Wait until every rank has made an equal request or has joined; return the joined ranks.
+    """Wait until each rank has sent the same request or called `join`; return the joined ranks.
 
     Raises:
         CollectiveError: On all ranks that have not joined, if their requests differ.

@@ -75,7 +75,7 @@ def _packed(value: Any, members: Group) -> tuple[bytes, str]:
         return PLAIN + values.encode(value), ""
     except (TypeError, ValueError, RecursionError) as error:
         if members.protected:
-            return b"", f"{error}, and ranks that encrypt their messages take no pickles"
+            return b"", f"{error}, and pickles are not allowed if messages are encrypted"
     try:
         return PICKLED + pickle.dumps(value, protocol=pickle.HIGHEST_PROTOCOL), ""
     except Exception as error:  # whatever the object's own methods raise
@@ -89,7 +89,7 @@ def _unpacked(raw: Any, members: Group) -> Any:
         return values.decode(content)
     if form != PICKLED or members.protected:
         raise CollectiveError(
-            "another rank has sent an object in a form that is not accepted",
+            "another rank has sent an object in a serialization format that is not accepted",
             remedy="run the same version and configuration on all ranks",
         )
     return pickle.loads(content)

@@ -349,8 +349,9 @@ def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = No
 
 @on_caller_stream
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
-    """Receive into `array` from rank `source`, and return it. Size and dtype must match the
-    sender's.
+    """Receive into `array` from rank `source`, and return `array`.
+
+    Its size and dtype must match those of the sent array.
     """
     taken = Taken(array, "recv")
     collectives.recv(taken.flat, source, comm=resolve_group(group).group(), tag=tag)

@@ -66,7 +66,7 @@ class BackwardPasses:
         self.is_idle = False
 
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        """Accumulate the gradients [start, stop); send them in the last pass."""
+        """Accumulate the flat gradient range [start, stop); in the last backward pass, send it."""
         if self.done == self.count:
             raise self._miscounted(self.done + 1)
         self._weigh(self.samples)
@@ -79,7 +79,7 @@ class BackwardPasses:
             self.done += 1
 
     def finish(self, count: int) -> None:
-        """Complete the gradients before a step.
+        """Finish accumulating and scaling the gradients, before the optimizer step.
 
         Args:
             count: The local sample count. A rank without samples need not have run a pass.
@@ -95,7 +95,7 @@ class BackwardPasses:
         self._share = None
 
     def _stand_in(self) -> None:
-        """Send zero gradients, because the other ranks wait for this rank."""
+        """Send zero gradients if this rank has no samples, so that the other ranks do not hang."""
         if self.model.needs_collective or self.model.parameters.gathers_in_passes:
             raise ConfigError(
                 "every rank must run the forward and backward pass if parameters are sharded or "
@@ -241,7 +241,7 @@ class DistributedOptimizer:
         self.strategy.start()
 
     def _begin(self, step: int) -> None:
-        """Start a micro-batch of a step, so that layers such as dropout draw new random masks."""
+        """Reseed random layers such as dropout for the next micro-batch of `step`."""
         self._step = step
         self._shared.begin(step, self._passes.done, self._passes.count)
 
@@ -251,7 +251,7 @@ class DistributedOptimizer:
         return self.optimizer.state
 
     def loss_divisor(self, own: int) -> int:
-        """Return the divisor for the loss gradient that weights all samples of all ranks equally.
+        """Return the number to divide the loss by, so that all samples on all ranks count equally.
 
         Uneven sample counts are corrected when the gradients are synchronized.
 
@@ -320,7 +320,7 @@ class DistributedOptimizer:
             )
 
     def iterate_steps(self, steps: int) -> Iterator[int]:
-        """Yield step numbers until the workers have run `steps` steps each on average. Collective.
+        """Yield step numbers; each worker gets `steps` steps on average. Collective.
 
         With an asynchronous strategy, faster ranks get more steps. Parameter server ranks serve
         during the loop and get none. The loop may be left with `break`.

@@ -128,7 +128,7 @@ def init(
 
 
 def chosen() -> SyncConfig:
-    """Return the [sync] settings of the last `init`."""
+    """Return the [sync] settings that the last call to `init` selected."""
     if _settings is None:
         raise ConfigError(
             "no strategy has been chosen",
@@ -139,12 +139,12 @@ def chosen() -> SyncConfig:
 
 
 def members() -> Context:
-    """Return the context of the last `init`, or of all ranks if there was none."""
+    """Return the `Context` of the ranks given to `init`, or of all ranks before `init`."""
     return _context or ranks.init()
 
 
 def create_ops(name: str = "auto") -> Ops:
-    """Create this rank's compute backend, with a dedicated GPU or share of the cores. Collective.
+    """Create this rank's compute backend, using its own GPU or its share of the cores. Collective.
 
     Args:
         name: "numpy", "cupy", or "auto" to use a GPU if there is one.

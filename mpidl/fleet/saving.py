@@ -138,7 +138,7 @@ class LoopCheckpoints:
 
     # --- saving ---
     def state(self) -> RunState:
-        """Return all state except the model-sized buffers. Call it before synchronizing."""
+        """Return the state of all `stateful` objects. Call it before synchronizing the ranks."""
         return collect_state(self.stateful)
 
     def load_state(self, state: RunState) -> None:
@@ -174,10 +174,10 @@ class LoopCheckpoints:
         on_host = self.model.ops.name == "numpy"
         snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
         single = target.suffix == SUFFIX
-        path = target if single else ckpt.checkpoint_path(_home(target), step)
+        path = target if single else ckpt.checkpoint_path(_checkpoint_folder(target), step)
         if not single:
             self.lock.before_save(path.parent, self.context)
-        finish = (lambda: None) if single else partial(_tidy, path, step, keep)
+        finish = (lambda: None) if single else partial(_prune, path, step, keep)
         ckpt.begin_writing(path, snapshot, self.context, finish).finish()
         return path
 
@@ -232,7 +232,7 @@ class LoopCheckpoints:
             else:
                 path, snapshot = ckpt.load_newest(Path(place), self.context, admission.file)
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
-            for text in _normalized(snapshot.meta, str(path)):
+            for text in _normalization_notices(snapshot.meta, str(path)):
                 logger.status(text)
             state = self.arrays.fill([snapshot])
             state = keep_usable(state, snapshot.meta, self.sync, self.arrays)
@@ -273,7 +273,7 @@ class LoopCheckpoints:
             )
 
 
-def _home(folder: Path) -> Path:
+def _checkpoint_folder(folder: Path) -> Path:
     """Return the checkpoint directory; runs of `mpidl train` use a subdirectory."""
     inner = folder / "checkpoints"
     return inner if inner.is_dir() else folder
@@ -283,12 +283,12 @@ def _find(source: Path) -> str:
     """Return the checkpoint file or directory, or "" if there is no checkpoint yet."""
     if source.is_file():
         return str(source)
-    home = _home(source)
+    home = _checkpoint_folder(source)
     return str(home) if ckpt.list_checkpoints(home) else ""
 
 
-def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
-    """Yield a reminder to normalize each input field that `mpidl train` had normalized."""
+def _normalization_notices(meta: ckpt.Meta, file: str) -> Iterator[str]:
+    """Yield a notice for each field that `mpidl train` normalized, with its mean and std."""
     spec = ckpt.read_input_spec(meta, file) if meta.inputs else None
     for field in (*spec.features, *spec.target.fields) if spec else ():
         if {*field.mean} != {0.0} or {*field.std} != {1.0}:
@@ -301,8 +301,8 @@ def _normalized(meta: ckpt.Meta, file: str) -> Iterator[str]:
             )
 
 
-def _tidy(path: Path, step: int, keep: int) -> None:
-    """Prune old checkpoints, and move aside any after `step`, which an abandoned run wrote."""
+def _prune(path: Path, step: int, keep: int) -> None:
+    """Move aside checkpoints later than `step` (left by an abandoned run), and prune old ones."""
     with route_messages(logger.notice):
         ckpt.set_aside_later(path.parent, path, step)
     if keep:

@@ -16,10 +16,11 @@ class Stops:
 
     Attributes:
         agreed: Whether all ranks have learned of a stop request.
-        apart: Whether the ranks train asynchronously, so that each acts on its local signals.
-        carried: Whether a training step has all-reduced the stop requests along with its gradients.
-        poll: A collective that returns whether any rank passed True to it. PyTorch loops use it
-            until `carried` is set, which never happens if mpidl does not average their gradients.
+        apart: Whether the ranks train asynchronously, in which case each rank stops on its own
+            signal.
+        carried: Whether stop requests are being all-reduced together with the gradients.
+        poll: A collective that returns whether any rank passed True to it. PyTorch loops use it to
+            share stop requests while `carried` is False.
     """
 
     def __init__(self) -> None:

@@ -113,7 +113,7 @@ def build_layers(
     size = given.pop("size", "")
     sizes = MODELS[name].sizes
     if size and size not in sizes:
-        what = f"model.size is {size!r}, but {name!r} has no such size"
+        what = f"model.size is {size!r}, but the model {name!r} has no such size"
         raise ConfigError(what, where="", setting="model.size", remedy=nearest(str(size), sizes))
     tree = {**sizes[size], **given} if size else given
     read = asdict(MODELS.options(name).read(tree, Place(("model",))))

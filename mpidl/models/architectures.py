@@ -182,8 +182,8 @@ def unet(
     step = 1 << (len(channels) - 1)
     if input_shape[0] % step or input_shape[1] % step:
         raise ShapeError(
-            f"with {len(channels)} levels height and width must be divisible by {step}, not "
-            f"{input_shape[:2]}",
+            f"a U-Net with {len(channels)} levels needs a height and width divisible by {step}, "
+            f"got {input_shape[:2]}",
             where="model unet",
             setting="model.channels",
             remedy="set fewer levels (model.channels), or pad the images",
@@ -367,7 +367,7 @@ def vit(
     rows, columns = input_shape[0] // patch, input_shape[1] // patch
     if not rows or not columns:
         raise ShapeError(
-            f"images {input_shape} are smaller than a patch of {patch} x {patch}",
+            f"images of shape {input_shape} are smaller than a patch of {patch} x {patch}",
             where="model vit",
             setting="model.patch",
             remedy="choose a smaller patch",

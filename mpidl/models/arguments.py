@@ -39,7 +39,7 @@ class FieldArguments:
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> Self | None:
-        """Inspect a module class or model function. Return None if it takes one array."""
+        """Return the inputs of a module class or model function; None if it takes one array."""
         first = next(iter(inspect.signature(function).parameters), "")
         if not inspect.isclass(function) and first == FIELDS:
             return cls()
@@ -76,7 +76,7 @@ class FieldArguments:
         return tuple(name for name in self.names if name not in self.optional or name in features)
 
     def match(self, fields: Sequence[str], where: str) -> tuple[str, ...]:
-        """Return the argument for each field: by name, or by position if no name matches.
+        """Match dataset fields to `forward` arguments by name, or by position if no name matches.
 
         Args:
             fields: Names of the fields that the model gets.
@@ -92,7 +92,8 @@ class FieldArguments:
         if not {*fields} & {*self.names} and len(needed) <= len(fields) <= len(self.names):
             return self.names[: len(fields)]
         raise ConfigError(
-            f"forward takes {', '.join(self.names)}, but the fields are {', '.join(fields)}",
+            f"forward takes {', '.join(self.names)}, but the dataset's input fields are "
+            f"{', '.join(fields)}",
             where=where,
             setting="data.feature",
             remedy="rename the arguments to match the fields, or list the fields in data.feature "

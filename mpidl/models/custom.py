@@ -39,10 +39,11 @@ _stored_kernels: ContextVar[str] = ContextVar("stored_kernels", default="")
 
 @contextmanager
 def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
-    """Build modules as they were built for a checkpoint: run by PyTorch, or converted to layers.
+    """Return a context in which modules are built the same way as when a checkpoint was saved.
 
-    The parameter names of the checkpoint show which was used. Releases differ in which modules they
-    convert, so `kernels = "auto"` must not decide again.
+    A module either runs in PyTorch or is converted to mpidl layers, and the checkpoint's parameter
+    names show which. `kernels = "auto"` must not decide again, because releases differ in which
+    modules they can convert.
     """
     in_pytorch = any(name.startswith(f"{TORCH}1.") for name in parameter_names)
     token = _stored_kernels.set("pytorch" if in_pytorch else "mpidl" if parameter_names else "")
@@ -69,7 +70,7 @@ class ModuleOptions(CustomOptions, frozen=True):
 
 
 def _make_disposable(make: Callable[[], Any]) -> Any:
-    """Call a model function without advancing random generators; under ZeRO-3, shard its module."""
+    """Call a model function, preserving RNG state. With ZeRO stage 3, shard the new module."""
     if "torch" not in sys.modules:
         return make()
     from mpidl.nn.torch.device import PROCESSORS
@@ -142,7 +143,7 @@ class OwnModel:
         """
         fields = input_shape if isinstance(input_shape, Mapping) else {}
         if self.arguments is not None and not fields:
-            what = "the model takes several fields, so a dataset is needed for their shapes"
+            what = "the model takes several fields, so a dataset is needed to get their shapes"
             raise self._error(what, "model.name", "pass a run's TOML file, as for 'mpidl plan'")
         given, settings = self._split_options(options)
         shape = dict(fields) if fields else tuple(input_shape)
@@ -174,7 +175,7 @@ class OwnModel:
         return defines(_make_disposable(make), method)
 
     def step_layer(self, options: Mapping[str, Any]) -> Layer:
-        """Return the layer of a module with `training_step`.
+        """Build the layer that wraps a PyTorch module with a `training_step` method.
 
         Raises:
             ConfigError: The code does not return such a module, or an option does not apply.
@@ -185,8 +186,8 @@ class OwnModel:
         given, settings = self._split_options(options)
         for name in self._missing(options):
             what = (
-                f"the argument {name!r} must be set: a custom step takes no sizes from the data "
-                "(mpidl does not infer constructor arguments for a module with training_step)"
+                f"the constructor argument {name!r} must be set, because mpidl does not infer "
+                "sizes from the data for a module with training_step"
             )
             raise self._error(what, f"model.{name}", f"set model.{name}, or give it a default")
         if settings.pop("kernels", "pytorch") == "mpidl":
@@ -196,7 +197,8 @@ class OwnModel:
         def make_module() -> Any:
             module = self._run(**given)
             if not (isinstance(module, torch.nn.Module) and defines(module, "training_step")):
-                what = f"must be a module with training_step, but is a {type(module).__name__}"
+                kind = type(module).__name__
+                what = f"the model must be a module with training_step, but is a {kind}"
                 raise self._error(what, "task.name", "define the method, or remove task.name")
             return module
 
@@ -205,7 +207,7 @@ class OwnModel:
         return layer
 
     def _split_options(self, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Split the options that are set into arguments of the user's code and `ModuleOptions`."""
+        """Split the given options into (arguments of the user's code, `ModuleOptions` settings)."""
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         return given, {key: given.pop(key) for key in MODULE if key in given.keys() - self._names}
 

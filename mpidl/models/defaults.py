@@ -31,7 +31,7 @@ def add_former_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def shorten(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the [model] section without options at their legacy defaults, for storing."""
+    """Return the [model] section for saving, omitting options that have their legacy defaults."""
     added = ADDED.get(str(model.get("name")), {})
     return {
         key: value

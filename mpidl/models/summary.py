@@ -75,7 +75,7 @@ def sum_rows(rows: list[Row]) -> Totals:
 
 
 def say_remarks(model: Model) -> None:
-    """Log the notes of the layers, and the parameters that are unused and therefore not trained."""
+    """Log each layer's notices, and list the parameters that no output depends on."""
     for layer in model.walk():
         if layer.remark:
             logger.info(layer.remark)

@@ -29,7 +29,7 @@ def divide_anew(config: ParallelConfig, ranks: int) -> ParallelConfig | None:
 
 
 def count_fitting(config: ParallelConfig, ranks: int) -> int:
-    """Return how many of `ranks` ranks `divide_anew` uses; 0 if no layout fits."""
+    """Return how many of the remaining `ranks` the new parallel layout uses; 0 if none fits."""
     layout = divide_anew(config, ranks)
     if layout is None:
         return 0

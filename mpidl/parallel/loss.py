@@ -102,12 +102,12 @@ class _Labels:
         self.numbers = [xp.where(self.own, logits[self.place], 0)]
 
     def combine(self, every: Any) -> tuple[Any, Any, Any]:
-        """Return each row's weight, weighted target logit and top target's logit."""
+        """Return each row's weight, weighted target logit, and logit of the main target class."""
         logit = every[:, 0].sum(axis=0)
         return self.known, logit, logit
 
     def subtract(self, gradient: Any, factor: float) -> None:
-        """Subtract the targets from the softmax in `gradient`."""
+        """Subtract `factor` times the one-hot targets from the softmax stored in `gradient`."""
         gradient[self.place] -= (self.own * factor).astype(gradient.dtype)
 
 
@@ -135,7 +135,7 @@ class _SoftLabels:
 
 
 class DividedRelativeL2(RelativeL2Loss):
-    """||output - target|| / ||target|| of samples whose rows are partitioned among ranks.
+    """The relative L2 loss ||output - target|| / ||target|| of samples split among ranks.
 
     The norms are taken over whole samples; averaging per-part errors would be a different loss.
     """

@@ -70,7 +70,7 @@ class Mesh:
 
 
 def _refuse(ranks: int, sizes: dict[str, int], *, fills: bool) -> ConfigError:
-    """Return the error for sizes that do not match `ranks`; `fills` means one size was -1."""
+    """Return the error for axis sizes that do not fit `ranks`. `fills` is True if a size is -1."""
     count = math.prod(sizes.values())
     near = (ranks // count * count, ranks + -ranks % count) if fills else (count,)
     counts = " or ".join(str(total) for total in near if total)

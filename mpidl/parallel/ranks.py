@@ -33,9 +33,10 @@ REPEATED = 0.1  # report if a larger fraction of the work is redundant
 
 @dataclass(frozen=True)
 class Replicas(Context):
-    """The context of the ranks that hold the same model shard, one from each replica.
+    """The `Context` of a data-parallel group: the ranks that hold the same shard of the model.
 
-    Errors raised through it abort the job, because the other ranks of each replica do not see them.
+    An error raised through this context aborts the job, because ranks outside the group do not see
+    it.
     """
 
     def raise_on_all(self, error: Exception | None, activity: str) -> None:
@@ -202,7 +203,10 @@ class Division:
             )
 
     def connect(self, model: Model) -> None:
-        """Install the reductions for model-wide norms. Call this before creating a strategy."""
+        """Make gradient and parameter norms sum over all model shards.
+
+        Call this before creating a synchronization strategy.
+        """
         parameters = model.parameters
         if self.stages.size > 1:
             parameters.reduce_layers = partial(
@@ -213,7 +217,7 @@ class Division:
             parameters.reduce_parts = _PartSums(parameters, groups)
 
     def lend(self, model: Model) -> TiedCopies:
-        """Return the manager of the model's tied parameters, creating it once. Collective."""
+        """Return the model's `TiedCopies`, creating it on the first call. Collective."""
         if self.lending is None or self.lending.parameters is not model.parameters:
             self.lending = TiedCopies(model.parameters, self.stages)
         return self.lending
@@ -268,7 +272,7 @@ def reject_torch_module(layers: Sequence[Layer], config: ParallelConfig) -> None
 
 
 class _PartSums:
-    """Sums per-tensor values over the sharding groups, counting replicated tensors once."""
+    """Sums one value per parameter over all model shards; replicated parameters count once."""
 
     def __init__(self, parameters: FlatParameters, groups: Mapping[str, Group]) -> None:
         slabs = [slot.spec.slab for slot in parameters.slots.values()]

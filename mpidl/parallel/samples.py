@@ -74,7 +74,7 @@ class RankInGroup(NamedTuple):
 
 @dataclass(frozen=True)
 class SampleParts:
-    """The partition of a sample's first axis among ranks.
+    """How sequence parallelism splits a sample's first axis (tokens or rows) among the ranks.
 
     Attributes:
         length: Length of the axis.
@@ -100,7 +100,7 @@ class SampleParts:
             )
 
     def blocks(self, rank: int) -> list[slice]:
-        """Return the slices that `rank` holds, in order."""
+        """Return the slices of the split axis that belong to `rank`, in order."""
         size = self.group.size
         if not self.balanced:
             each = self.length // size
@@ -113,14 +113,14 @@ class SampleParts:
         return replace(self, length=length).blocks(self.group.rank)
 
     def take(self, whole: Any, ops: Ops) -> Any:
-        """Return this rank's part (n, local length, ...) of samples (n, length, ...)."""
+        """Return this rank's slice along axis 1 of a batch of shape (n, length, ...)."""
         parts = [whole[:, block] for block in self.own_blocks(whole.shape[1])]
         return (
             ops.xp.ascontiguousarray(parts[0]) if len(parts) == 1 else ops.xp.concatenate(parts, 1)
         )
 
     def gather(self, own: Array, whole: Array, ops: Ops, name: str) -> None:
-        """All-gather the local parts into `whole`, (n, length, ...). Collective."""
+        """All-gather the ranks' slices `own` into `whole`, of shape (n, length, ...)."""
         gathered = ops.xp.empty((self.group.size, *own.shape), own.dtype)
         gathered[self.group.rank] = own
         all_gather(gathered.reshape(-1), comm=self.group, name=name)
@@ -128,7 +128,7 @@ class SampleParts:
             self.put(gathered[rank], rank, whole)
 
     def put(self, part: Any, rank: int, whole: Any) -> None:
-        """Write the part that `rank` holds into `whole`, (n, length, ...)."""
+        """Copy `part`, the slice of `rank`, to its place in `whole`, of shape (n, length, ...)."""
         low = 0
         for block in replace(self, length=whole.shape[1]).blocks(rank):
             high = low + block.stop - block.start

@@ -1,4 +1,4 @@
-"""The section [parallel] of a run."""
+"""The [parallel] section of a run's configuration."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class ParallelConfig(Section, frozen=True):
         filled = [name for name, size in self.sizes.items() if size == -1]
         if len(filled) > 1:
             raise place.error(
-                f"{' and '.join(map(place.name, filled))} are both -1",
+                f"{' and '.join(map(place.name, filled))} are both -1, but only one size may be",
                 filled[0],
                 remedy="give numbers for all axes but one",
             )

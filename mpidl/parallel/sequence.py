@@ -137,7 +137,7 @@ def _refuse(layer: Layer, shape: Shape, ranks: int) -> ConfigError:
 
 
 def _works_on_parts(layer: Layer, shape: Shape, parts: SampleParts) -> bool:
-    """Return whether samples of this shape have positions (tokens, rows) the layer can split."""
+    """Return whether a sample of `shape` can be split by position (token or row) for `layer`."""
     return len(shape) > 1 - layer.takes_ids and _is_divisible(layer, shape, parts)
 
 

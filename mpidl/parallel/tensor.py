@@ -64,7 +64,7 @@ def divide_tensors(
 def find_splits(
     layers: Sequence[Layer], shape: Shape, ranks: int, rules: Mapping[str, Split]
 ) -> dict[str, Split]:
-    """Return how each layer is sharded, by name; layers that are not listed are replicated.
+    """Return {layer name: tensor-parallel sharding}. Layers that are not listed are replicated.
 
     Layers with fewer outputs than ranks are replicated unless a rule overrides this.
     """
@@ -108,7 +108,7 @@ def _are_pair(first: Layer, second: Layer) -> bool:
 
 
 def _follow(rules: Mapping[str, Split], names: list[str]) -> dict[str, Split]:
-    """Resolve the model's rules to a split for each matching layer."""
+    """Apply the model's sharding rules to layer names, and return {layer name: sharding}."""
     matches: dict[str, tuple[str, Split]] = {}
     for pattern, split in rules.items():
         matching = [name for name in names if fnmatchcase(name, pattern)]
@@ -116,7 +116,7 @@ def _follow(rules: Mapping[str, Split], names: list[str]) -> dict[str, Split]:
         if not matching or twice or split not in get_args(Split):
             what = "matches no layer that can be divided"
             if twice:
-                what = f"matches {twice}, and so does {matches[twice][0]!r}"
+                what = f"matches the layer {twice}, and so does the rule {matches[twice][0]!r}"
             elif matching:
                 what = f"is {split!r}, but must be one of {get_args(Split)}"
             raise ConfigError(
@@ -139,10 +139,10 @@ def _check_pairs(layers: Sequence[Layer], splits: Mapping[str, Split]) -> None:
             if needs != bool(sharded_by) and (needs or not isinstance(layer, BY_CHANNEL)):
                 name = layer.name if layer is not None else "the end of the sequence"
                 raise ConfigError(
-                    f"{sharded_by} leaves its outputs divided, but {name} needs whole ones "
-                    "(unsharded inputs)"
+                    f"{sharded_by} leaves its outputs divided among the ranks, but {name} needs "
+                    "unsharded inputs"
                     if sharded_by
-                    else f"{name} needs divided inputs, but gets whole ones",
+                    else f"{name} needs divided inputs, but its inputs are not sharded",
                     where="the rules of the model (split)",
                     remedy='follow a layer split by "columns" with a layer split by "rows", '
                     "with nothing but activations and pooling between them",

@@ -1,4 +1,4 @@
-"""Benchmark the all-reduce algorithms against each other and the MPI library, interleaved.
+"""Benchmarks mpidl's all-reduce algorithms against each other and against the MPI library.
 
 Bandwidths follow the convention of nccl-tests. Algorithm bandwidth is bytes / time. Bus bandwidth
 multiplies it by 2 (P - 1) / P, the minimum that each rank must send.
@@ -78,7 +78,7 @@ def compare(
     seconds: float = 1.0,
     say: Callable[[str], None] = lambda line: None,
 ) -> list[Row]:
-    """Time all contenders at each size. Collective.
+    """Time each all-reduce implementation at each message size. Collective.
 
     Args:
         contenders: Implementations by name, from `make_contenders` or from other libraries.

@@ -1,4 +1,4 @@
-"""Correct predicted steps with the user's measured runs, and give each prediction a range.
+"""Corrects predicted step times with measured runs, and gives each prediction an error range.
 
 The constants and `ACCURACY` come from scripts/published.py; a test keeps them in agreement.
 """
@@ -26,7 +26,7 @@ _BISECTIONS = 40
 
 
 def efficiency_range(efficiency: float, above: float = RANGE_ABOVE) -> tuple[float, float]:
-    """Return the lowest and highest likely efficiency, within a factor of two of the prediction."""
+    """Return the likely (low, high) bounds around a predicted scaling efficiency."""
     low = max(efficiency + above - RANGE_WIDTH, efficiency / 2)
     return low, min(efficiency + above, 2 * efficiency, 1.0)
 
@@ -34,9 +34,10 @@ def efficiency_range(efficiency: float, above: float = RANGE_ABOVE) -> tuple[flo
 class Calibration:
     """The cost model, corrected so that it reproduces measured step times.
 
-    The smallest run determines the compute time. Time that the model does not explain in the
-    largest run on one node is added to every larger job. Further unexplained time on several nodes
-    is attributed to the network, and grows with the bytes that cross a node's link.
+    The run with the fewest ranks determines the compute time. The residual (measured minus
+    predicted time) of the largest single-node run is added to all larger jobs. Any further residual
+    of multi-node runs is attributed to the network, and is scaled by the bytes that cross a node's
+    link.
 
     Args:
         measured: Seconds per step by number of ranks, with the same batch size per rank. If empty,
@@ -71,7 +72,7 @@ class Calibration:
         return replace(step, unexplained=unexplained, seconds=seconds, efficiency=efficiency)
 
     def likely_range(self, step: Step) -> tuple[float, float]:
-        """Return a step's efficiency range; it is a point for one rank and for a measured run."""
+        """Return a step's (low, high) efficiency; they are equal for one rank or if measured."""
         if step.ranks == 1 or step.ranks in self._residuals:
             return step.efficiency, step.efficiency
         return efficiency_range(step.efficiency)
@@ -80,7 +81,8 @@ class Calibration:
         """Return the compute time for which the model predicts `seconds` on `size` ranks."""
         if size > self.machine.ranks_per_node:
             raise ConfigError(
-                f"one run must be on a single node, but the smallest has {size} ranks and a node "
+                f"one measured run must be on a single node, but the smallest has {size} ranks and "
+                "a node "
                 f"has {self.machine.ranks_per_node}",
                 option="--measured",
                 remedy="add a run on one node, or correct --ranks-per-node",
@@ -92,7 +94,7 @@ class Calibration:
             low, high = (middle, high) if step.seconds < seconds else (low, middle)
         if not low:
             raise ConfigError(
-                f"a step on {size} rank(s) took {1e3 * seconds:.3g} ms, but the model needs "
+                f"a step on {size} rank(s) took {1e3 * seconds:.3g} ms, but the cost model needs "
                 f"{1e3 * step.seconds:.3g} ms for communication and input alone",
                 option="--measured",
                 remedy="check --gradient-mb, --gpu-link-gb-s, --machine and --storage-gb-s, or "
@@ -101,7 +103,7 @@ class Calibration:
         return high
 
     def _unexplained(self, size: int) -> float:
-        """Return the seconds to add on `size` ranks, from the nearest measured runs."""
+        """Return the correction in seconds for `size` ranks, based on the nearest measured runs."""
         node = self.machine.ranks_per_node
         smaller = [ranks for ranks in self._residuals if ranks <= min(size, node)]
         local = self._residuals[max(smaller)] if smaller else 0.0

@@ -13,7 +13,7 @@ MAY_BE_ZERO = ("cores_per_node", "gpu_link_gb_s", "node_spread")
 
 @dataclass(frozen=True)
 class Machine:
-    """The parameters of the cost model.
+    """The hardware parameters (latencies, bandwidths, FLOP/s) of the cost model.
 
     Latencies are those of a whole round, with the overhead of Python and MPI, in microseconds.
     Bandwidths are in GB/s (10^9 bytes).
@@ -86,12 +86,12 @@ class Machine:
         return -(-size // self.ranks_per_node)
 
     def thinning(self, node: int, other: int) -> float:
-        """Return the factor by which oversubscription slows messages from `node` to node `other`.
+        """Return the slowdown of messages from `node` to node `other` due to switch
+        oversubscription.
 
-        The model assumes that all nodes on a switch send over the same distance. A ring is an
-        exception: only one node per switch uses the uplink, so it gets the full bandwidth. The
-        first node also gets the full bandwidth, because its neighbor is on the same switch, so
-        evaluating the first node is correct for a ring too.
+        It is 1 if both nodes are on the same switch. The cost model evaluates only the first node,
+        and assumes that all other nodes send over the same distance. This is also correct for a
+        ring: only one node per switch uses the uplink, so all nodes get the full bandwidth.
         """
         apart = node // self.nodes_per_switch != other // self.nodes_per_switch
         return self.oversubscription if apart else 1.0

@@ -119,7 +119,7 @@ def measure_gflops() -> float:
 
 
 def _count_cores(group: Group, ranks: int) -> int:
-    """Return the core count of the smallest node, or 0 if every node has at least `ranks` cores."""
+    """Return the smallest number of cores on any node if it is below `ranks`, else 0."""
     allowed = objects.allgather(group.comm, binding.allowed_cores(), tuple[int, ...])
     every = (
         (node, core) for node, cores in zip(group.nodes, allowed, strict=True) for core in cores
@@ -130,7 +130,7 @@ def _count_cores(group: Group, ranks: int) -> int:
 
 
 def _measure_node(group: Group) -> dict[str, Any]:
-    """Measure the intra-node parameters, interleaved so that all see the same load."""
+    """Measure the cost model's parameters for communication and computation within a node."""
     ranks = max(group.nodes.count(node) for node in set(group.nodes))
     known: dict[str, Any] = {"ranks_per_node": ranks, "cores_per_node": _count_cores(group, ranks)}
     total, added = np.ones((2, LARGE // 4), np.float32)

@@ -1,4 +1,4 @@
-"""Predict the time of a collective with the algorithm that a run uses for it.
+"""Predicts the time of a collective, using the algorithm that a real run would choose.
 
 On CPUs, the algorithm is chosen by the rule that runs use, and its schedule is evaluated by
 `mpidl.performance.cost`. On GPUs, the formulas have the form of NCCL's own cost model
@@ -73,7 +73,7 @@ def price_all_gather(machine: Machine, size: int, nbytes: int) -> Price:
 
 
 def compare_all_reduces(machine: Machine, size: int, nbytes: int) -> dict[str, float]:
-    """Return the seconds of each host all-reduce algorithm that applies; empty with GPUs."""
+    """Return the predicted seconds of each CPU all-reduce algorithm; empty for a GPU machine."""
     if machine.gpu_link_gb_s:
         return {}
     return {
@@ -96,7 +96,7 @@ def _shares_memory(machine: Machine) -> bool:
 def _price_blocks(
     machine: Machine, size: int, nbytes: int, on_node: Algorithm, name: str, schedule: Algorithm
 ) -> Price:
-    """Predict a reduce-scatter or all-gather: by NCCL, in shared memory or by `schedule`."""
+    """Predict the time of a reduce-scatter or all-gather on the transport a run would use."""
     if machine.gpu_link_gb_s:
         return Price("nccl", _nccl_ring(machine, size, nbytes))
     if 1 < size <= machine.ranks_per_node:

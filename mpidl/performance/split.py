@@ -61,7 +61,7 @@ class Links:
         return self.sizes[axis] > self._machines[axis].ranks_per_node
 
     def waiting(self, axis: str) -> float:
-        """Return the seconds spent waiting for a mesh axis's last rank to reach a collective."""
+        """Return the seconds that a collective on a mesh axis waits for its slowest rank."""
         return self._wait * (self.sizes[axis] - 1)
 
     def seconds(self, axis: str, kind: Kind, elements: int, itemsize: int = 4) -> float:
@@ -345,7 +345,7 @@ class _Plan:
         )
 
     def _sums(self, stage: Stage) -> Iterator[tuple[str, int]]:
-        """Yield each mesh axis with the gradient elements all-reduced along it per step."""
+        """Yield (mesh axis, number of gradient elements that are all-reduced along it per step)."""
         yield "sequence", stage.parameters
         yield "expert", stage.parameters - stage.own_experts
         yield "data", stage.parameters

@@ -174,7 +174,7 @@ def messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
 
 @dataclass(frozen=True)
 class Blueprint:
-    """A model description from which new instances of the model's layers can be built.
+    """A recipe for building a model's layers, with the settings that control their sharding.
 
     Attributes:
         make: Returns new layers on every call, because partitioning modifies them.
@@ -196,7 +196,9 @@ class Blueprint:
 
 @dataclass(frozen=True)
 class Stage:
-    """The work of one rank. FLOPs, activations, inputs and messages are per sample.
+    """The size and cost of the part of a model that one rank holds.
+
+    FLOPs, activations, inputs and messages are per sample.
 
     Attributes:
         parameters: Number of trainable parameters.
@@ -229,7 +231,9 @@ class Divider:
         self._cuts: dict[int, list[range]] = {}  # by number of stages
 
     def stages(self, mesh: Mesh) -> list[Stage]:
-        """Return the work of each pipeline stage on its first rank, which has the largest shard.
+        """Return the parameters, FLOPs and messages per rank for each pipeline stage.
+
+        The figures are for the first rank of each stage, because that rank has the largest shard.
 
         Raises:
             ConfigError: The model cannot be partitioned over this mesh.
@@ -265,7 +269,7 @@ def _stage(
     part: Sequence[range],
     samples: DividedSamples | None,
 ) -> Stage:
-    """Sum up the work of the layers in the index ranges `part`.
+    """Total the parameters, FLOPs, activations and messages of the layers in the ranges `part`.
 
     Args:
         layers: All layers of a rank.
@@ -302,7 +306,7 @@ def _stage(
 
 
 def _division(mesh: Mesh) -> Division:
-    """Return the model-parallel context of rank 0, without communicators and with all layers."""
+    """Return a `Division` for planning: rank 0 of the mesh, with no communicators or pipeline."""
     places: Any = {name: RankInGroup(0, size) for name, size in vars(mesh).items()}
     nobody = cast(Any, None)
     return Division(

@@ -76,7 +76,7 @@ BACKWARD = 2 / 3  # fraction of the compute time
 
 @dataclass(frozen=True)
 class Work:
-    """The work of each rank in one step.
+    """The inputs for predicting a step: each rank's compute time, gradients and settings.
 
     Attributes:
         gradient_bytes: Total size of the model's gradients.
@@ -193,9 +193,9 @@ def _overlaps(machine: Machine, nodes: int, work: Work) -> bool:
 
 
 def _exposed(buckets: int, bucket_seconds: float, backward: float) -> float:
-    """Return the communication time that remains after a backward pass of `backward` seconds.
+    """Return the all-reduce time that a backward pass of `backward` seconds does not hide.
 
-    Either each bucket waits for the preceding bucket, or only the last bucket remains.
+    On a fast network only the last bucket is exposed. On a slow network the buckets queue up.
     """
     return max(bucket_seconds, buckets * bucket_seconds - backward * (buckets - 1) / buckets)
 

@@ -1,4 +1,4 @@
-"""Find the fastest all-reduce algorithm per message size, for the table that "auto" uses."""
+"""Measures the fastest all-reduce algorithm for each message size, for `mpidl tune`."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def fastest_by_size(rows: list[tuple[int, dict[str, float]]]) -> list[tuple[int,
 def save_table(
     path: Path, layout: str, table: list[tuple[int, str]], machine: dict[str, Any]
 ) -> None:
-    """Save the table of one rank placement, keeping the file's other tables.
+    """Save the fastest algorithms for one rank placement, keeping the file's other entries.
 
     Args:
         path: The file, replaced atomically.
-        layout: Key of the placement, from `select.layout_key`.
+        layout: Key of the placement, from `dispatch.layout_key`.
         table: Result of `fastest_by_size`.
         machine: Description of the machine, stored for information only.
     """

@@ -49,7 +49,7 @@ _first = itemgetter(0)
 
 
 class _Differentiable(torch.autograd.Function):  # type: ignore[misc]
-    """A collective on several tensors, whose gradient is another collective."""
+    """An autograd function that runs one collective forward and another one backward."""
 
     @staticmethod
     def forward(ctx: Any, kind: str, forward: _Map, backward: _Map, *tensors: Any) -> Any:

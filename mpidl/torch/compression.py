@@ -45,5 +45,5 @@ class Compression:
 
 
 def settings_of(compression: Any) -> Any:
-    """Return the value of `sync.compression`: a name, or a table with a name and options."""
+    """Convert a `compression` argument to a value of the setting `sync.compression`."""
     return getattr(compression, "name", compression) or "none"

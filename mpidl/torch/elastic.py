@@ -35,8 +35,9 @@ class State(SavedState):
     """The state of an elastic loop.
 
     Args:
-        folder: Directory of the commits. Defaults to `elastic/NAME` for the program NAME. If
-            that holds a state with other names, a checksum of the names is appended.
+        folder: Directory of the checkpoints. Defaults to `elastic/NAME`, where NAME is the script's
+            name. If that directory belongs to a state with different keyword names, a checksum of
+            the names is appended to the path.
         keep: Number of commits to keep.
         values: The objects and values to save, as for `mpidl.torch.State`.
     """
@@ -52,7 +53,7 @@ class State(SavedState):
         self._keep_initial()
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute; a module, optimizer or sampler replaces the one that is saved."""
+        """Set an attribute. If it replaces a module, optimizer or sampler, save the new object."""
         super().__setattr__(name, value)
         contents = vars(self).get("_contents")
         if contents is not None and contents.parts.get(name, value) is not value:
@@ -98,9 +99,10 @@ class State(SavedState):
         self._note_commit()
 
     def restore(self) -> bool:
-        """Return to the last commit, and return whether there is one. Collective.
+        """Load the last commit, and return whether a commit exists. Collective.
 
-        Without a commit, return to the state after `sync`, or else after construction.
+        If there is no commit, reset to the state after `sync`, or to the initial state if `sync`
+        has not been called.
         """
         if self._resume():
             return True
@@ -132,8 +134,8 @@ class State(SavedState):
     def sync(self) -> None:
         """Resume from the last commit of an earlier job, or broadcast rank 0's state. Collective.
 
-        As in Horovod, objects keep their current state, and plain values return to their last
-        commit.
+        As in Horovod, modules and optimizers are broadcast in their current state, while plain
+        values such as counters are first reset to their last committed values.
         """
         if self._committed is None and self._resume():
             self.on_reset()
@@ -236,7 +238,7 @@ class ElasticSampler(torch.utils.data.Sampler):  # type: ignore[misc]
         self.processed_num += batch_size * self.num_replicas
 
     def reset(self) -> None:
-        """Skip the processed samples from the next iteration on."""
+        """Recompute the indices that remain in this epoch, for the next iteration."""
         order = list(range(len(self.dataset)))
         if self.shuffle and self._position_key == _POSITION:
             random.Random(self.seed + self.epoch).shuffle(order)

@@ -1,7 +1,7 @@
 """Horovod's `join`, for ranks that run out of batches before the others.
 
-Each gradient all-reduce is announced like a named call, so that a joined rank can contribute zeros
-to it.
+The ranks that still have data announce each gradient all-reduce, so that the ranks waiting in
+`join` can contribute zeros to it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class JoinableExchange(Protocol):
 
 
 class Members:
-    """The registry of this process's gradient exchanges (`JoinableExchange`) over all ranks."""
+    """A registry of the gradient all-reduces (`JoinableExchange`) that support `join`."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
@@ -41,7 +41,7 @@ class Members:
         self._was_joinable = False
 
     def add(self, exchange: JoinableExchange) -> int:
-        """Register an exchange and return its id, which is the same on all ranks."""
+        """Register a `JoinableExchange` and return its id, which is the same on all ranks."""
         number = next(self._numbers)
         self._exchanges[number] = exchange
         return number
@@ -53,12 +53,16 @@ class Members:
             self._record_uneven(number)
 
     def stand_in(self, number: int) -> None:
-        """Contribute zeros to the gradient exchange with id `number`, which other ranks run."""
+        """Contribute zeros to the other ranks' gradient all-reduce with the id `number`."""
         self._record_uneven(number)
         self._exchanges[number].stand_in()
 
     def _record_uneven(self, number: int) -> None:
-        """Make `mpidl.distributed` announce its all-reduces too, such as a closure's loss."""
+        """Record that a gradient all-reduce ran while some ranks were waiting in `join`.
+
+        From then on, other all-reduces (such as that of a closure's loss) are also announced to the
+        waiting ranks.
+        """
         if not self._uneven:
             self._was_joinable, world().joinable = world().joinable, True
         self._uneven.add(number)

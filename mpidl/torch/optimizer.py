@@ -35,7 +35,7 @@ _REPEATED = (
 
 
 class _Distributed:
-    """The methods that are mixed into the class of a distributed optimizer."""
+    """A mixin that makes a PyTorch optimizer all-reduce its gradients."""
 
     _exchange: StepExchange
     _skips: bool
@@ -44,7 +44,7 @@ class _Distributed:
 
     @property
     def _parameter_names(self) -> dict[Any, str]:
-        """Return each parameter's name, where extensions of Horovod's optimizer look for it."""
+        """Return {parameter: name}. Extensions of Horovod's optimizer read this attribute."""
         return {tensor: name for name, tensor in self._exchange.tracked.named.items()}
 
     def synchronize(self) -> None:
@@ -64,7 +64,7 @@ class _Distributed:
             self._skips = False
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Change the number of backward passes, between two steps."""
+        """Set the number of backward passes to accumulate per step. Call it between steps."""
         self._exchange.passes = passes
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -95,7 +95,7 @@ class _Distributed:
         return base.step()
 
     def _synchronized(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """Return a closure that computes the loss and the gradients of all ranks."""
+        """Wrap a closure so that it all-reduces the gradients and the loss."""
         if self._exchange.averages_locally:
             raise ConfigError(
                 "step(closure) requires a strategy that averages the gradients of all ranks",
@@ -234,7 +234,7 @@ def DistributedOptimizer(
 
 
 def _unique_names(optimizer: Any, named: Iterable[tuple[str, Any]] | None) -> dict[int, str]:
-    """Return the names of parameters by `id`, and reject a name that trained parameters share."""
+    """Return {id(parameter): name}; raise if two trainable parameters have the same name."""
     names = {id(tensor): name for name, tensor in named or ()}
     trained = {id(tensor) for tensor in optimized_tensors(optimizer) if tensor.requires_grad}
     counts = Counter(name for key, name in names.items() if key in trained)

@@ -72,7 +72,7 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
         self._started_exchange()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the synchronization state; a copy creates its own in its first training pass."""
+        """Return the state for pickling, without the gradient synchronization, which is rebuilt."""
         return {**super().__getstate__(), "_exchange": None}
 
     def _started_exchange(self) -> _ModuleExchange:
@@ -85,7 +85,7 @@ class DistributedDataParallel(torch.nn.Module):  # type: ignore[misc]
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Return a context whose gradients accumulate locally, until the next pass outside it."""
+        """Return a context in which backward passes accumulate gradients without an all-reduce."""
         exchange = self._started_exchange()
         was_on, exchange.is_on = exchange.is_on, False
         try:
@@ -112,7 +112,7 @@ class _ModuleExchange(BackwardExchange):
 
     @with_horovod_errors
     def _announce(self) -> None:
-        """Raise if a rank has called `join`: it would not take part in the buffers' broadcast."""
+        """Raise if any rank has called `join`, because it would miss the buffer broadcast."""
         if self.context.size > 1:
             members = resolve_group(group_of(self.process_set))
             synchronize_ranks(members, CallRequest("DistributedDataParallel"))

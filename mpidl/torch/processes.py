@@ -70,7 +70,10 @@ def create_group(options: Any) -> MessageGroup:
 
 
 def _join_job(rank: int, size: int) -> None:
-    """Start MPI for a group that must span all ranks, because its parent has another backend."""
+    """Start MPI for an mpidl process group if there is no default group with the mpidl backend.
+
+    The new group must then contain all ranks.
+    """
     if c10d.is_initialized() and size != c10d.get_world_size():
         raise ConfigError(
             "a subgroup can use the mpidl backend only if the default group uses it",
@@ -94,7 +97,7 @@ def _default_timeout() -> timedelta:
 
 
 def _check_placement(rank: int, size: int) -> None:
-    """Raise ConfigError unless a rank and a world size are those of MPI, or are -1."""
+    """Raise ConfigError if `rank` or `size` differs from the MPI value; -1 means unspecified."""
     if rank not in (-1, dist.rank()) or size not in (-1, dist.size()):
         raise ConfigError(
             f"expected MPI's rank {dist.rank()} and world size {dist.size()}, got rank {rank} and "
@@ -163,7 +166,7 @@ def _export_variables(host: str, port: int) -> None:
 
 
 def init_process_group(*args: Any, timeout: timedelta | None = None, **_: Any) -> None:
-    """Initialize `torch.distributed` with the mpidl backend, for code that names another backend.
+    """Initialize `torch.distributed` with the mpidl backend, whatever backend is requested.
 
     Collective. Trainers that look for a process group, such as those of transformers and
     Accelerate, then use this group. Later calls to this function or to

@@ -33,7 +33,7 @@ class ProcessSet:
         ranks: The global ranks of its members, or their mpi4py communicator; None for all.
 
     Attributes:
-        process_set_id: Its number, which is 0 for all ranks, or None while it is not registered.
+        process_set_id: The id of the set: 0 for the set of all ranks, None until it is registered.
         mpi_comm: The communicator, if one was given.
     """
 
@@ -60,7 +60,7 @@ class ProcessSet:
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the ranks without their group, which must be added again."""
+        """Pickle only the ranks. The unpickled process set must be registered again."""
         return ProcessSet, (self._ranks,)
 
     @property
@@ -108,13 +108,14 @@ class ProcessSet:
 
 
 def _members_of(comm: Any) -> list[int]:
-    """Return the global ranks of a communicator, which is null on all other ranks. Collective."""
+    """Return the global ranks of the members of `comm`. Collective; non-members pass COMM_NULL."""
     everyone = world().group()
     local = [everyone.world.index(rank) for rank in numbers_in_world(comm)] if comm else []
     given = objects.allgather(everyone.comm, tuple(sorted(local)), tuple[int, ...])
     if len(distinct := set(given) - {()}) != 1:
         raise InvalidSetupError(
-            f"a process set requires one communicator, but the ranks passed {len(distinct)}",
+            "all members of a process set must pass the same communicator, but the ranks passed "
+            f"{len(distinct)} different ones",
             where="mpidl.torch",
             remedy="pass MPI.COMM_NULL on the other ranks, or define the set by a list of ranks",
             agreed=True,

@@ -93,8 +93,8 @@ def save_model(
     try:
         if (home / "checkpoints").is_dir():
             what = (
-                "contains a run of mpidl train, whose model would be loaded instead of the module "
-                "being saved"
+                "already contains a run of mpidl train; later commands would load that run's model "
+                "instead of this module"
             )
             raise ConfigError(what, file=folder, remedy="name another folder")
         saved = _rebuild(_unwrap(module), samples, y, model, task, _statistics(mean, std))
@@ -134,7 +134,7 @@ class _Samples(NamedTuple):
 
 
 class _Saved(NamedTuple):
-    """The contents of a checkpoint that has been verified."""
+    """The contents of a checkpoint, after the rebuilt model has passed verification."""
 
     config: Config
     meta: ckpt.Meta
@@ -144,7 +144,7 @@ class _Saved(NamedTuple):
 
 
 def _unwrap(module: Any) -> Any:
-    """Return the module without the wrappers that train or compile it."""
+    """Remove the `DistributedDataParallel` and `torch.compile` wrappers from a module."""
     while True:
         inner = getattr(module, "_orig_mod", module)
         if type(inner).__name__ == "DistributedDataParallel":
@@ -185,7 +185,7 @@ def _rebuild(
 
 
 def _forward(model: Model, task: Task, batch: Batch) -> Any:
-    """Run the model on samples that are laid out as the module takes them."""
+    """Run the mpidl model on a batch in PyTorch's layout (channels first)."""
     shapes = task.spec.fields
     arrays = {name: to_channels_last(torch.tensor(batch[name])).numpy() for name in shapes}
     if task.spec.apart:
@@ -235,7 +235,7 @@ def _describe(module: Any, samples: _Samples, y: Any, statistics: Statistics) ->
 
 
 def _shape(tensor: Any) -> tuple[int, ...]:
-    """Return the dataset shape of a sample: channels last, or (height, width) if grayscale."""
+    """Return the shape of one sample with channels last; (height, width) for grayscale images."""
     shape = tuple(to_channels_last(tensor).shape[1:])
     return shape[:-1] if len(shape) == 3 and shape[-1] == 1 else shape
 
@@ -247,7 +247,7 @@ def _staging_folder() -> TemporaryDirectory[str]:
 
 
 def _configure(model: Any, samples: _Samples, task: str) -> Config:
-    """Return the model's configuration, without recording its temporary code file as trusted."""
+    """Return the model's configuration. Its temporary code file is not marked as trusted."""
     try:
         named = name_model(model, Path(_staging_folder().name))
     except ConfigError as error:

@@ -75,7 +75,7 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         self.epoch, self.step = self.epoch + 1, 0
 
     def _tensor(self, array: Any) -> Any:
-        """Copy an array out of the loader's reused memory; a ragged field gives a list."""
+        """Copy an array from the loader's buffer to a tensor, or to a list of tensors if ragged."""
         if isinstance(array, Ragged):
             return [torch.from_numpy(np.array(sample)) for sample in array]
         if array.dtype in (np.uint16, np.uint32, np.uint64):

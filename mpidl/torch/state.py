@@ -48,15 +48,18 @@ def _warn_once(warned: set[str], text: str) -> None:
 class State:
     """Modules, optimizers, schedulers and values of a loop, saved and restored together.
 
-    Besides the `state_dict` of each object, a file holds the buffers and plain attributes of
-    modules, gradients that wait for a step, the state of compressors and strategies, the global
-    generators of PyTorch, NumPy and `random`, and all generators in the given objects. Each rank
-    gets its own state back. On another number of ranks all get the state of rank 0, except for the
-    generators; a warning names what differed between the ranks.
+    A checkpoint holds:
 
-    A file is complete, with checksums, or absent. The folder is locked from the first optimizer
-    step after `restore`, or from the first `commit`, until this object is deleted or the process
-    ends. A second job stops at that point.
+    - the `state_dict` of each object, and the buffers and plain attributes of modules
+    - accumulated gradients, and the state of gradient compressors and strategies
+    - the global random generators of PyTorch, NumPy and `random`, and those in the given objects
+
+    Each rank gets its own state back. If the number of ranks has changed, all ranks get the state
+    of rank 0 (except for the random generators), and a warning lists the state that is lost.
+
+    Checkpoints have checksums and are written atomically. The folder is locked at the first
+    `commit`, or at the first optimizer step after `restore`; a second job that uses the folder
+    fails at that point. The lock is released when this object is deleted or the process ends.
 
     Args:
         folder: Directory of the checkpoint files.
@@ -100,7 +103,7 @@ class State:
         return sources.find(values | contents.parts | contents.loaders)
 
     def iterate(self, loader: Iterable[T]) -> Iterator[T]:
-        """Yield the batches of one epoch; a `commit` in the loop's body also saves the position.
+        """Yield the batches of one epoch, so that `commit` can save the position in the epoch.
 
         After `restore`, the first call loads and discards the batches before that position. Use
         it for the training loader only. Give the loader to `State` too if it has generators and
@@ -178,7 +181,7 @@ class State:
             )
 
     def restore(self) -> bool:
-        """Load the newest intact file, and return whether there was one. Collective.
+        """Load the newest intact checkpoint, and return whether one exists. Collective.
 
         Raises:
             CheckpointError: On all ranks, if the file belongs to another program.

@@ -56,7 +56,7 @@ def broadcast_parameters(
 
 @contextmanager
 def keeping_originals(tensors: Iterable[Any]) -> Iterator[None]:
-    """Record the values of those tensors that a `with` block overwrites.
+    """Return a context that saves the old values of any tensors overwritten inside it.
 
     Unlike Horovod's optimizer, `DistributedOptimizer` broadcasts the first rank's parameters. A
     following `broadcast_parameters` from another root must still send that root's own values.
@@ -74,13 +74,13 @@ def _is_dense(tensor: Any) -> bool:
 
 
 def _fingerprint(tensor: Any) -> tuple[Any, ...]:
-    """Return values that change when a tensor is written to, even through `.data`."""
+    """Return a tensor's shape, version and checksum, to detect writes (even through `.data`)."""
     buffer = TensorBuffer(tensor, host=True)
     return tensor.shape, tensor._version, zlib.crc32(buffer.array.data)
 
 
 def copy_parameters(named: dict[str, Any], root: int, group: ProcessGroup | None) -> None:
-    """Broadcast tensors from a rank of the group, without announcing it to joined ranks."""
+    """Broadcast tensors in place from `root`. Ranks waiting in `join` are not notified."""
     tensors = {name: value for name, value in named.items() if torch.is_tensor(value)}
     dense = {name: _bits(value) for name, value in tensors.items() if value.layout == torch.strided}
     dist.broadcast_parameters(dense, root, group=group)
@@ -91,7 +91,8 @@ def copy_parameters(named: dict[str, Any], root: int, group: ProcessGroup | None
 def _check_sparse(tensor: Any, name: str, root: int, group: ProcessGroup | None) -> None:
     """Check that a sparse tensor is equal on all ranks.
 
-    A `state_dict` holds shallow copies of sparse tensors, so it cannot be changed in place.
+    It cannot be broadcast in place, because a `state_dict` holds only shallow copies of sparse
+    tensors.
     """
     digest = hashlib.sha256(codec.encode(tensor, name).data).digest()
     if len(set(dist.all_gather_object(digest, group=group))) > 1:
@@ -135,8 +136,8 @@ def _named(params: Any) -> dict[str, Any]:
 def broadcast_optimizer_state(optimizer: Any, root_rank: int = 0, model: Any = None) -> None:
     """Broadcast an optimizer's state and hyperparameters from `root_rank` to all ranks.
 
-    As in Horovod, an optimizer without state gets zero gradients where it has none, except for
-    `SparseAdam`.
+    As in Horovod, if the optimizer has no state yet, missing gradients are set to zero (except for
+    `SparseAdam`).
 
     Args:
         model: Ignored; accepted for compatibility with Horovod.
@@ -187,7 +188,7 @@ def allgather_object(
 
 
 def _message(value: Any) -> Any:
-    """Encode a value with its types, or leave unsupported objects to `mpidl.distributed`."""
+    """Serialize a value for sending. If the codec does not support it, only extract its tensors."""
     try:
         return codec.encode_parts(value, "object")
     except CheckpointError:

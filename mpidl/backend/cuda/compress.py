@@ -17,7 +17,7 @@ BINS = 1 << 16  # histogram bins: the upper 16 bits of a magnitude
 
 
 class DeviceCompressOps(CompressOps):
-    """CompressOps for device arrays; packets, indices and their values are host arrays."""
+    """Gradient compression of GPU arrays. The compressed data is in host arrays."""
 
     @abstractmethod
     def to_device(self, host: NDArray[Any]) -> Array: ...
@@ -35,7 +35,7 @@ class DeviceCompressOps(CompressOps):
         return tuple(self.to_device(part) for part in packet)
 
     def topk(self, x: Array, k: int) -> tuple[HostArray, HostArray]:
-        """Find the threshold with a histogram, then collect the elements that reach it."""
+        """Return the indices and values of the `k` largest magnitudes, found with a histogram."""
         counts = self.xp.zeros(BINS, np.int64)
         self.launch("topk_count", x, counts, x.size, BINS)
         reaching = np.cumsum(self.to_host(counts)[::-1])[::-1]  # count in each bin or above

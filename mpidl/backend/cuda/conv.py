@@ -64,7 +64,7 @@ def tiling(
 
 
 class DeviceConvOps(ConvOps):
-    """Convolutions as implicit GEMMs, or direct for narrow groups, with im2col as the fallback.
+    """GPU convolutions: implicit GEMM, direct kernels for small groups, or im2col as a fallback.
 
     Attributes:
         capability: The compute capability of the device, (major, minor).

@@ -17,10 +17,11 @@ Work = Callable[[], None]
 
 
 def _allocate(size: int) -> Any:
-    """Allocate a block for the pool of the graphs.
+    """Allocate GPU memory for the memory pool that CUDA graphs use.
 
-    On CUDA's out-of-memory error, a CuPy pool frees its unused blocks and tries again. Graphs still
-    have the addresses of those blocks, so raise an error that the pool does not handle.
+    If CUDA runs out of memory, a CuPy pool normally frees its unused blocks and retries. Captured
+    graphs still refer to those blocks, so this function raises MemoryError, which the pool does not
+    handle.
     """
     try:
         return cp.cuda.MemoryPointer(cp.cuda.Memory(size), 0)
@@ -80,7 +81,7 @@ class Graphs:
             return stream.end_capture()
 
     def _release(self) -> None:
-        """Count a destroyed graph, and free the unused memory of the pool after the last one."""
+        """Record that a graph was destroyed; after the last graph, free unused memory."""
         self._live -= 1
         if not self._live and not nccl_abort.is_set():
             with self._device:

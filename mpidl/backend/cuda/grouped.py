@@ -70,9 +70,11 @@ def tile_grouped(
 def _fit_height(
     g: ConvGeometry, direction: Direction, slab: int, width: int
 ) -> list[tuple[int, int]]:
-    """Return [(work, height)] for the tallest tiles of this width that fit, or [] if none fits.
+    """Find the tallest tile of this width that fits in a thread block and its shared memory.
 
-    The work is the number of pixels of one image that threads load, compute or idle for.
+    Returns:
+        [(work, height)], or [] if no tile fits. The work is the number of pixels per image that
+        threads load, compute or idle for.
     """
     _, rows, cols = g.size if direction == "input" else g.out_size
     capacity = THREADS * PIXELS_PER_THREAD // slab

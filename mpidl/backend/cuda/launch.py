@@ -1,4 +1,4 @@
-"""Compile and launch the kernels in kernels/cuda according to the kernel table."""
+"""Compiles and launches the CUDA kernels in kernels/cuda, using their signatures in `KERNELS`."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class KernelLauncher:
         return cp.zeros(TICKETS, np.uint32)
 
     def __call__(self, name: str, *args: Any) -> None:
-        """Launch kernel `name` with its arguments in the order of the table."""
+        """Launch kernel `name` with `args` in the order of its signature in `KERNELS`."""
         caller = self._callers.get(name)
         if caller is None:
             caller = self._callers[name] = _Caller(name, self.function, self._long_indices)
@@ -192,8 +192,8 @@ class _Caller:
         for position in self._arrays:
             if isinstance(args[position], np.ndarray):
                 raise BackendError(
-                    "the kernel takes an array on the GPU as "
-                    f"{self._kernel.arguments[position].name!r}, got one in host memory",
+                    f"the argument {self._kernel.arguments[position].name!r} must be an array on "
+                    "the GPU, but it is in host memory",
                     where=f"kernel {self._name}",
                     remedy="copy it with ops.to_device(...)",
                 )
@@ -213,7 +213,7 @@ def _picker(positions: list[int]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]
 
 
 def _fix(arguments: tuple[Argument, ...], args: tuple[Any, ...]) -> Iterator[tuple[int, Any]]:
-    """Yield (position, CuPy value) for each argument that is None, a struct or an integer."""
+    """Yield (position, converted value) for each None, struct or integer kernel argument."""
     for position, (argument, arg) in enumerate(zip(arguments, args, strict=True)):
         if arg is None:
             yield position, np.uint64(0)

@@ -166,7 +166,7 @@ class DeviceGroupNormOps(GroupNormOps):
         slopes: Pair | None,
         strips: int,
     ) -> None:
-        """Turn partial sums into parameter gradients and the coefficients b, c of `segment_dx`."""
+        """Compute group norm's parameter gradients and input-gradient coefficients from sums."""
         samples, rows, cols = x.shape
         count = samples * norm.groups
         warps = (count if slopes else 0) + (8 * -(-cols // 32) if gradients else 0)

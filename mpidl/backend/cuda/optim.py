@@ -20,7 +20,7 @@ _CONTROL = codes("CONTROL")
 
 @dataclass(frozen=True)
 class Pieces(Slots):
-    """Tensor ranges that are split into chunks, so that a large tensor uses the whole device.
+    """The ranges of tensors in a flat buffer, split into chunks for separate thread blocks.
 
     Attributes:
         pieces: The chunks of all ranges.
@@ -149,7 +149,7 @@ class DeviceOptimOps(OptimOps):
         beta2: float,
         interval: int,
     ) -> None:
-        """Compute on the device whether to apply this step, and its clipping and loss scaling.
+        """Compute the step's gradient clipping, loss scale and skip flag, entirely on the GPU.
 
         Args:
             sums: The step's scalars summed over all ranks, laid out as in `mpidl.sync.StepScalars`.

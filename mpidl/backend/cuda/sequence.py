@@ -121,5 +121,5 @@ class DeviceAttentionOps(SequenceOps):
         )
 
     def _splits_floats(self, q: Array) -> bool:
-        """Return whether tensor cores must keep float32 accuracy (3xTF32)."""
+        """Return whether `q` is float32 and TF32 is off, so that the 3xTF32 kernels are needed."""
         return q.dtype == np.float32 and not self.tf32

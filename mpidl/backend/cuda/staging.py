@@ -65,7 +65,7 @@ class PinnedStaging:
 
 
 class _Slot:
-    """A pair of buffers that are used alternately.
+    """Two staging buffers for one input, used alternately (double buffering).
 
     Attributes:
         consumed: The event after which the next buffer is free.

@@ -18,7 +18,7 @@ MOST_PADDING = 2  # the rewritten convolution may have this many times the multi
 
 
 class PackedStem(NamedTuple):
-    """A convolution and its equivalent with full 16-byte vectors.
+    """A convolution with few input channels, and an equivalent one padded to 16-byte pixels.
 
     Attributes:
         pixels: Number of neighboring pixels that become one.
@@ -40,7 +40,7 @@ class PackedStem(NamedTuple):
         return packed
 
     def allocate_weights(self, xp: Any, dtype: Any) -> tuple[Array, Array]:
-        """Return zero weights of the packed convolution, and the view that the original has."""
+        """Return zeroed weights for the padded convolution, and a view to hold the original."""
         g = self.packed
         packed: Array = xp.zeros((*g.kernel, g.in_channels, g.out_channels), dtype)
         taps = packed.reshape(*g.kernel[:2], -1, self._channels, g.out_channels)
@@ -52,7 +52,7 @@ class PackedStem(NamedTuple):
 
 
 def pack_stem(g: ConvGeometry, itemsize: int) -> PackedStem | None:
-    """Return the packed form of a convolution, or None if it needs none or would waste too much."""
+    """Return a `PackedStem` for a convolution, or None if padding is unneeded or too wasteful."""
     vector = 16 // itemsize
     if g.groups > 1 or g.in_channels >= vector or g.out_channels % vector:
         return None

@@ -66,7 +66,7 @@ def _ask_mpich(library: Any) -> int:
 
 @cache
 def tried(device: int) -> bool:
-    """Return whether a device-to-device message arrives intact.
+    """Test GPU-aware MPI by sending a GPU array, and return whether it arrives intact.
 
     The test runs in subprocesses, because an MPI that wrongly reports CUDA support crashes (mpi4py
     issues 36, 58, 115). It uses two processes if a launcher is available, else one that sends to

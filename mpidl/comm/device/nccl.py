@@ -150,17 +150,16 @@ class Communicator:
         return ""
 
     def captured(self, drop: Callable[[], None]) -> None:
-        """Register `drop`, which destroys a CUDA graph that captured calls of this communicator.
+        """Register the callback `drop`, which destroys a CUDA graph that uses this communicator.
 
         Freeing an NCCL communicator blocks until all such graphs are destroyed.
         """
         self._graphs.append(drop)
 
     def Revoke(self) -> None:
-        """Abort pending calls, from any thread. The contents of their buffers are undefined
-        afterwards.
+        """Abort the pending NCCL calls, leaving their buffers undefined. Any thread may call this.
 
-        Named after MPI's `Comm.Revoke`, and called together with it when ranks fail.
+        It is named after MPI's `Comm.Revoke`, and is called together with it when ranks fail.
         """
         if not self.lost:
             self.lost = True
@@ -231,7 +230,7 @@ def connect(comm: Any, world: list[int]) -> tuple[Communicator | None, str]:
 
 
 def _connect(comm: Any) -> Communicator | str:
-    """Return a tested communicator or, on all ranks, the reason why there is none. Collective."""
+    """Create and test an NCCL communicator; on failure, return the reason. Collective."""
     from cupy.cuda import nccl
 
     # A rank whose step failed issues eagerly the calls that other ranks replay from CUDA graphs.

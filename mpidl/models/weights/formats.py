@@ -93,7 +93,7 @@ class Format(ABC):
 
     @staticmethod
     def check(about: Mapping[str, str]) -> str:
-        """Reject a file whose tensors fit the model but whose metadata names another architecture.
+        """Raise if the file's metadata names an architecture that mpidl does not implement.
 
         Args:
             about: Metadata of the file, and the settings of a config.json in the same folder.
@@ -118,7 +118,7 @@ class Format(ABC):
 
 
 class OwnFormat(Format):
-    """The format of `save_weights`: tensors have the current or deprecated parameter names."""
+    """mpidl's own weights format, in which tensors are named after the model's parameters."""
 
     @staticmethod
     def matches(names: Collection[str]) -> bool:

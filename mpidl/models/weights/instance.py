@@ -1,4 +1,4 @@
-"""Fills a model from an existing PyTorch module, and verifies that both compute the same."""
+"""Copies the state of a user's PyTorch module into a rebuilt model, and compares their outputs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def as_reference(module: Any) -> Iterator[Any]:
 
 
 def as_input(array: Any, module: Any) -> Any:
-    """Return a copy of an array as a tensor; real numbers get the precision of the module."""
+    """Copy an array to a tensor; cast floats to the dtype of the module's parameters."""
     tensor = torch.tensor(array)
     dtypes = [parameter.dtype.to_real() for parameter in module.parameters()]
     dtypes = [dtype for dtype in dtypes if dtype.is_floating_point] or [torch.float32]
@@ -67,10 +67,13 @@ class RebuiltModule:
         self._call, self._probes, self._where = call, probes, where
 
     def fill(self) -> tuple[Tensors, bytes]:
-        """Copy the original module's state to the model, and return its tensors and Python state.
+        """Load the original module's state into the rebuilt model.
+
+        Returns:
+            The original module's tensors, and its serialized non-tensor state.
 
         Raises:
-            CheckpointError: The two modules have different tensors.
+            CheckpointError: The original and the rebuilt module have different tensors.
         """
         reference, source = self._reference, find_module_source(self._model)
         if any(map(is_lazy, chain(reference.parameters(), reference.buffers()))):
@@ -83,7 +86,7 @@ class RebuiltModule:
         try:
             load_module_tensors(self._model, tensors, python_state, self._where)
         except CheckpointError as error:
-            what = f"the rebuilt module does not take the original's weights: {error.what}"
+            what = f"the original's weights do not fit the rebuilt module: {error.what}"
             remedy = error.remedy if error.setting else CONSTRUCT
             raise CheckpointError(
                 what, where=self._where, setting=error.setting, remedy=remedy
@@ -91,7 +94,7 @@ class RebuiltModule:
         return tensors, python_state
 
     def verify(self, forward: Function | None, *, training: bool) -> str:
-        """Compare the original's outputs with the rebuilt module and the model. Modifies the model.
+        """Check that the rebuilt model gives the original module's outputs. Modifies the model.
 
         Args:
             forward: Runs the model on a batch; None if a custom step calls the module itself.
@@ -151,7 +154,7 @@ class RebuiltModule:
 
 
 def _export_state(layer: Any, reference: Any) -> bytes:
-    """Return the original module's Python state, including buffers outside the flat state."""
+    """Serialize the module's non-tensor attributes, and any buffers that `layer` cannot hold."""
     slots = dict(layer.module.named_buffers(remove_duplicate=False))
     with sandbox(reference) as module:
         for name, buffer in list(module.named_buffers(remove_duplicate=False)):

@@ -1,4 +1,4 @@
-"""Accesses weights by their names in a PyTorch module, even if it was converted to mpidl layers."""
+"""Loads and reads a model's weights under their PyTorch `state_dict` names."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def refresh_module(model: Model) -> Any:
 
 
 def find_submodule(model: Model, is_wanted: Callable[[Any], bool], kind: str) -> Any:
-    """Return the outermost matching submodule with the model's current weights, or None.
+    """Return the outermost submodule for which `is_wanted` is true, with current weights, or None.
 
     Raises:
         ConfigError: Several submodules match, and not exactly one of them is trainable.
@@ -62,7 +62,7 @@ def find_submodule(model: Model, is_wanted: Callable[[Any], bool], kind: str) ->
 
 
 def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[str]] | None:
-    """Translate tensors that are named as in the `state_dict` of the model's module.
+    """Rename tensors from PyTorch `state_dict` keys to the model's parameter names.
 
     Returns:
         The tensors under the model's parameter names, and a list of mismatches. None if the
@@ -96,12 +96,14 @@ def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[st
 
 
 def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dict[str, Tensor]]:
-    """Load the tensors that do not fit the flat state buffer directly into the module.
+    """Load directly into the module the tensors that the model's flat state buffer cannot hold.
 
-    These are PyTorch's extra state, and buffers that were None or had another size at construction.
+    These are `_extra_state` entries, and buffers that were None or had another size when the module
+    was constructed.
 
     Returns:
-        The names of these tensors, and the unchanged values of their slots in the flat state.
+        The names of the loaded tensors, and zero arrays for any flat-buffer entries that they
+        replace.
     """
     from mpidl.nn.torch.device import device_of
     from mpidl.nn.torch.state import stored
@@ -138,7 +140,7 @@ def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dic
 def _adopt_converted(
     source: Any, tensors: Mapping[str, Tensor], last_layer: str, problems: list[str]
 ) -> Tensors:
-    """Rearrange the tensors of a module for its converted layers, and extend `problems`."""
+    """Convert `state_dict` tensors for mpidl's layers, and add mismatches to `problems`."""
     from mpidl.nn.torch.convert.weights import state_of
 
     current, adopted = state_of(source.module), {}
@@ -163,8 +165,8 @@ def _adopt_converted(
         is_counter = name.endswith("num_batches_tracked")
         if not is_counter and not np.array_equal(tensors[name], current[name]):
             raise CheckpointError(
-                f"the buffer {name} differs from the one that __init__ creates, which mpidl's "
-                "kernels use as a constant",
+                f"the buffer {name} in the file differs from its value after __init__, and mpidl's "
+                "kernels treat that buffer as a constant",
                 setting="model.kernels",
                 remedy='set model.kernels = "pytorch"',
             )

@@ -155,7 +155,7 @@ class TorchvisionResNet(Format):
             raise CheckpointError(
                 f"the file has the weights of {name or 'a resnet'!r}"
                 + (f" with another {' and '.join(changed)}" if changed else "")
-                + ", which has the tensors of a plain resnet but a different architecture",
+                + "; its tensors match a plain resnet, but its architecture is different",
                 remedy="choose the weights of a plain resnet, such as timm/resnet50.a1_in1k, or "
                 'train it as a PyTorch module: model.name = "net.py:Net"',
             )

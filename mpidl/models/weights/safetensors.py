@@ -215,7 +215,7 @@ def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -
 
 
 def save_module_tensors(tensors: Tensors, python_state: bytes, path: Path) -> None:
-    """Write the `state_dict` of a module with its `PythonState`, which `load_weights` restores."""
+    """Save a module's `state_dict` and its non-tensor state, for `load_weights` to restore."""
     about = {"format": "pt", PYTHON_STATE: base64.b64encode(python_state).decode()}
     save_tensors(tensors, path, about)
 
@@ -240,7 +240,7 @@ def load_module_tensors(
 def load_tensors(
     model: Model, tensors: Tensors, path: Path | str, *, new_outputs: bool = False
 ) -> list[str]:
-    """Load the weights of a model from tensors of any format in FORMATS, or of its module.
+    """Load a model's weights from tensors in a known format, or from its module's `state_dict`.
 
     Args:
         model: The model; it is unchanged if an error is raised.
@@ -283,7 +283,7 @@ def _reject(problems: list[str], path: Path | str) -> None:
         raise CheckpointError(
             "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
             file=path,
-            remedy="build the model with the options of the file, that is, those used when the "
+            remedy="build the model with the options of the file: the options it had when the "
             "weights were saved",
         )
 
@@ -325,7 +325,7 @@ def _shape(model: Model, name: str) -> tuple[int, ...]:
 def _convert(
     model: Model, tensors: Tensors, sources: Mapping[str, WeightSource]
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Convert a file's tensors to parameters. Return them and the mismatches, by parameter."""
+    """Convert a file's tensors for the model; return them and any mismatches, by parameter name."""
     names = [*model.parameters.slots, *model.parameters.state_slots]
     names = [name for name in names if not name.startswith(OF_LOSS)]
     misfits = {name: f"{name} is not in the file" for name in names if name not in sources}

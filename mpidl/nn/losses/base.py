@@ -48,7 +48,7 @@ class LossResult:
 
     @property
     def present(self) -> float:
-        """The sample count, weighted by the fraction of targets that are not ignored."""
+        """The number of samples, weighted by the fraction of targets that are not ignored."""
         if self.weight is not None:
             return self.weight / self.elements_per_sample
         if self.known_mask is None:
@@ -75,7 +75,7 @@ class LossResult:
         return int(self.correct_mask.sum(dtype=np.int64)) / self.elements_per_sample
 
     def write_present(self, ops: Ops, out: Array) -> None:
-        """Write `present` to the device array `out` (1,), without a host sync."""
+        """Write the `present` sample count to the device array `out` (1,), without a host sync."""
         if self.known_mask is None:
             out[...] = self.present
         else:
@@ -154,7 +154,7 @@ class Loss(ABC):
             targets = self.ops.to_device(np.asarray(targets))
         if len(outputs) != len(targets):
             raise ShapeError(
-                f"there are {len(targets)} targets for {len(outputs)} outputs",
+                f"the batch has {len(targets)} targets for {len(outputs)} outputs",
                 where="loss",
                 remedy="give one target per sample",
             )
@@ -295,7 +295,7 @@ class WeightedLoss(RegressionLoss):
 
     @property
     def recordable(self) -> bool:  # type: ignore[override]
-        """Whether the loss can be replayed: it has no weights and no missing targets."""
+        """Whether `Ops.record` can replay the loss: only without weights and missing targets."""
         plain = self.present is None and not self.options.weights
         return plain and type(self).compute is WeightedLoss.compute
 

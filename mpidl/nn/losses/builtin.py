@@ -78,7 +78,7 @@ class CrossEntropy(Loss):
 
     @property
     def recordable(self) -> bool:  # type: ignore[override]
-        """Whether the loss can be replayed: it has no weights and no ignored labels."""
+        """Whether `Ops.record` can replay the loss: only without weights and ignored labels."""
         plain = self.weights is None and not self.lacks_labels
         return plain and type(self).compute is CrossEntropy.compute
 
@@ -301,7 +301,7 @@ class H1Loss(RegressionLoss):
     def check_outputs(self, output_shape: Shape) -> None:
         if len(output_shape) < 2 or min(output_shape[:-1]) < len(ENDS):
             raise ConfigError(
-                f"derivatives need fields of at least {len(ENDS)} points along each axis, but "
+                f"the H1 loss needs fields of at least {len(ENDS)} points along each axis, but "
                 f"outputs have the shape {tuple(output_shape)}",
                 setting="loss.name",
                 remedy="choose a model of fields (fno, unet), or the loss relative_l2",
@@ -327,7 +327,7 @@ class H1Loss(RegressionLoss):
         return LossResult(doutputs, len(outputs), (size / norm).reshape(-1), channels)
 
     def _derivative(self, field: Any, axis: int) -> Any:
-        """Return the derivative of fields (n, *size, channels) along an axis."""
+        """Return the finite-difference derivative of `field` (n, *size, channels) along `axis`."""
         xp, points = self.ops.xp, field.shape[axis]
         slope = (xp.roll(field, -1, axis) - xp.roll(field, 1, axis)) * (points / 2)
         if not self.options.periodic:

@@ -67,7 +67,7 @@ class OwnLoss:
         return TorchLoss(ops, function, self.code.name)
 
     def arguments(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the options that are set, converting lists for arguments annotated as tensors."""
+        """Return the loss options that are set; lists become tensors if annotated as `Tensor`."""
         torch = load_extra("torch", f"the loss {self.code.name!r}")
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}
         for key, parameter in parameters_of(self.function).items():

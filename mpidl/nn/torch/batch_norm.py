@@ -1,9 +1,11 @@
-"""Synchronized batch norm for PyTorch modules, by intercepting the batch norm operation.
+"""Synchronized batch norm for PyTorch modules, implemented by wrapping `torch.batch_norm`.
 
-`torch.batch_norm`, which `F.batch_norm` and every batch norm layer call, is wrapped once. The
-wrapper searches the call stack for a method of a registered module, and otherwise calls PyTorch's
-function. A `TorchFunctionMode` would slow down every other operation, and is not active when a
-checkpoint is recomputed. Hooks would travel with copies of the module and prevent scripting it.
+`F.batch_norm` and all batch norm layers call `torch.batch_norm`. The wrapper synchronizes a call if
+a method of a registered module is on the call stack, and otherwise calls PyTorch's function.
+
+A `TorchFunctionMode` is not used because it would slow down every other operation, and is not
+active during activation recomputation. Hooks are not used because they would be copied with the
+module and would prevent scripting it.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ Reduce = Callable[[Any], Any]
 
 
 class NormReduction:
-    """How the batch norms of a module combine their statistics in the current pass.
+    """Controls how a module's batch norm layers combine their statistics across ranks.
 
     Attributes:
         reduce: Sums a float64 tensor of shape (n,) over the ranks, in place. None: each rank uses
@@ -36,8 +38,8 @@ class NormReduction:
             gradients.
         weight: The factor that this rank's gradients get when they are combined with those of the
             other ranks, up to a common constant. It matters if local batches differ in size.
-        lockstep: Whether all ranks are currently known to run the same passes, each on its share of
-            a batch. If so, batch norm is also synchronized in copies of the module and in passes in
+        lockstep: Whether all ranks are known to run the same passes right now, each on its part of
+            a batch. If True, batch norm is also synchronized in copies of the module and in
             evaluation mode.
     """
 
@@ -48,7 +50,7 @@ class NormReduction:
 
 
 class _Call(NamedTuple):
-    """The non-differentiable arguments of a batch norm call, and its `NormReduction` state."""
+    """The non-differentiable arguments of one synchronized batch norm call."""
 
     reduce: Reduce
     absent: bool
@@ -61,7 +63,7 @@ class _Call(NamedTuple):
 
 @cache
 def warn_once(text: str) -> None:
-    """Print a warning the first time that it applies."""
+    """Log a warning, unless the same text has been logged before."""
     logger.warning(text)
 
 
@@ -150,7 +152,7 @@ def _sum(local: Any, call: _Call) -> Any:
 
 
 def _weighted_sum(gradient: Any, call: _Call) -> Any:
-    """All-reduce a gradient with each rank's loss weight, relative to this rank's own weight."""
+    """Sum a gradient over the ranks, weighted by loss weight; divide by this rank's weight."""
     if call.weight == 1 and not call.absent:
         return _sum(gradient, call)
     total = _sum(gradient.double() * call.weight, call)
@@ -158,10 +160,11 @@ def _weighted_sum(gradient: Any, call: _Call) -> Any:
 
 
 def _differentiable_sum(gradient: Any, call: _Call) -> Any:
-    """Sum a gradient over the ranks in a backward pass that creates a graph.
+    """Sum a gradient over the ranks during a backward pass with `create_graph=True`.
 
-    `backward()` differentiates the loss, so the ranks' weights apply. `autograd.grad` with
-    `create_graph` differentiates a sum over samples (forces, gradient penalties), so they do not.
+    Under `backward()`, the loss is being differentiated, so each rank's loss weight is applied.
+    Under `autograd.grad`, a plain sum over samples is being differentiated (as for forces or
+    gradient penalties), so the weights are not applied.
     """
     if call.weight in (0, 1) or not torch.autograd._is_checkpoint_valid():
         return _AllReduce.apply(gradient, call)
@@ -169,9 +172,11 @@ def _differentiable_sum(gradient: Any, call: _Call) -> Any:
 
 
 def _global_moments(x: Any, call: _Call) -> tuple[Any, Any]:
-    """Return the mean and biased variance as float64 (2, c), and the number of values per channel.
+    """Compute the per-channel mean and biased variance of `x` over all ranks.
 
-    The number is a tensor, so that a GPU need not synchronize, or None if all batches are empty.
+    Returns:
+        A float64 tensor (2, channels), and the number of values per channel. That number is a
+        tensor, to avoid a GPU synchronization, or None if all ranks have empty batches.
     """
     local_count = 0 if call.absent else x.numel() // x.shape[1]
     if local_count:
@@ -312,7 +317,7 @@ def local_batch_norm() -> Iterator[None]:
 
 
 class BatchNormCalls(TorchFunctionMode):  # type: ignore[misc]
-    """Records the operations within a `with` block that normalize by batch statistics.
+    """A context manager that records the training-mode batch norm calls made inside it.
 
     Attributes:
         count: The number of such operations.
@@ -351,7 +356,7 @@ def _script_of(module: Any) -> str:
 
 @cache
 def _install() -> None:
-    """Wrap PyTorch's functions, such that TorchScript and torch.compile still handle them."""
+    """Patch PyTorch's batch norm functions, keeping TorchScript and torch.compile working."""
     from torch._dynamo import eval_frame, trace_rules
 
     global _train, _is_synchronized
@@ -373,7 +378,7 @@ def _install() -> None:
 
 
 def batch_norm(*args: Any, **kwargs: Any) -> Any:
-    """Compute `torch.batch_norm`, over all ranks if a registered module is the caller."""
+    """Replace `torch.batch_norm`; use all ranks' statistics if a registered module calls it."""
     values = args + tuple(kwargs[name] for name in ARGUMENTS[len(args) :] if name in kwargs)
     if len(values) == len(ARGUMENTS) and values[5]:
         output = _train(values[:5], values[6], values[7])
@@ -383,7 +388,7 @@ def batch_norm(*args: Any, **kwargs: Any) -> Any:
 
 
 def _train(tensors: Operands, momentum: float, eps: float) -> Any:
-    """Return the output of the synchronized operation, or None if the call is local."""
+    """Run a synchronized batch norm; return None if this call should not be synchronized."""
     x = tensors[0]
     if not isinstance(x, torch.Tensor) or x.is_meta or _is_tracing():
         return None
@@ -392,7 +397,7 @@ def _train(tensors: Operands, momentum: float, eps: float) -> Any:
 
 
 def _verify_batch_size(size: Any) -> None:
-    """Run PyTorch's batch size check, unless a synchronized batch norm has one local sample."""
+    """Run PyTorch's batch size check, but allow one local sample if batch norm is synchronized."""
     if size[0] != 1 or not _is_synchronized():
         _torch_verify_batch_size(size)
 
@@ -408,7 +413,7 @@ def _is_tracing() -> bool:
 
 
 def _find_reduction() -> NormReduction | None:
-    """Return the reduction that applies to the calling operation, or None if it is local."""
+    """Return the `NormReduction` for the current batch norm call, or None to not synchronize."""
     if _is_local.get():
         return None
     reduction, layer, checkpoints = None, None, []
@@ -432,7 +437,7 @@ def _find_reduction() -> NormReduction | None:
 
 
 def _callers() -> Iterator[Any]:
-    """Yield the modules and the activation checkpoints on the stack, from the innermost."""
+    """Yield the modules and activation checkpoints on the call stack, innermost first."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         code = frame.f_code
@@ -453,10 +458,11 @@ def _callers() -> Iterator[Any]:
 
 
 def _reduction_of_copy(layer: Any) -> NormReduction | None:
-    """Return the reduction for a copy of a synchronized layer, if the ranks run in lockstep.
+    """Return the `NormReduction` for a batch norm layer outside all registered modules, or None.
 
-    Otherwise return None. If the ranks run in lockstep and the layer is not such a copy, also warn
-    that it uses per-rank statistics.
+    Such a layer is synchronized only if it is a copy of a registered layer and all ranks run the
+    same passes (`lockstep`). In lockstep, any other layer causes a warning that it uses per-rank
+    statistics.
     """
     for reduction in _reductions:
         if reduction.lockstep and reduction.reduce is not None:

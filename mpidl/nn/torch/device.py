@@ -26,11 +26,11 @@ class TorchDevice:
 
     @property
     def generators(self) -> tuple[Any, ...]:
-        """Return the global generators from which a module on this device draws."""
+        """Return the global random generators that a module on this device uses."""
         return (torch.default_generator,)
 
     def working(self) -> AbstractContextManager[None]:
-        """Return a context in which PyTorch's work is ordered with the backend's work."""
+        """Return a context in which PyTorch uses the same stream as mpidl's backend."""
         return nullcontext()
 
     def tensor(self, array: Array) -> Any:
@@ -44,7 +44,7 @@ class TorchDevice:
         return array
 
     def seeded(self, *key: int, exact: bool = False) -> Seeding:
-        """Return a context manager that seeds the global generators from a key; see `Seeding`."""
+        """Return a context manager that seeds the global RNGs with a hash of the integers `key`."""
         return Seeding(self.generators, seed_of(key), exact=exact)
 
 
@@ -61,7 +61,7 @@ def seed_of(key: Sequence[int]) -> int:
 class Seeding:
     """A context manager that seeds the global generators of PyTorch, NumPy and `random`.
 
-    The program's generators continue after the block as if it had not run.
+    On exit, the generators are restored to their earlier states.
 
     Args:
         generators: The global generators of PyTorch.

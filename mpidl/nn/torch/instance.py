@@ -90,7 +90,7 @@ def _spectral_options(norm: Any) -> str:
 
 
 def amend_layers(module: Any, new: Any) -> Iterator[str]:
-    """Generate statements that share layers and apply weight norm, spectral norm and pruning."""
+    """Yield source lines that give `new` the shared layers and reparametrizations of `module`."""
     new_layers, first_paths = named_layers(new), dict[int, str]()
     for path, layer in named_layers(module).items():
         first = first_paths.setdefault(id(layer), path)
@@ -109,7 +109,7 @@ def amend_layers(module: Any, new: Any) -> Iterator[str]:
 
 
 def amend_tensors(module: Any, new: Any) -> Iterator[str]:
-    """Generate statements that tie tensors and set their dtypes and `requires_grad`."""
+    """Yield source lines that give `new` the weight tying, dtypes and freezing of `module`."""
     new_tensors, first_names = tensors_of(new), dict[int, str]()
     for name, tensor in tensors_of(module).items():
         first, other = first_names.setdefault(id(tensor), name), new_tensors.get(name)
@@ -126,7 +126,7 @@ def amend_tensors(module: Any, new: Any) -> Iterator[str]:
 
 
 def amend_attributes(module: Any, new: Any, definitions: Definitions) -> Iterator[str]:
-    """Generate statements that set attributes whose values are constants or named functions."""
+    """Yield source lines that give `new` the constant and function attributes of `module`."""
     new_layers = named_layers(new)
     for path, layer in module.named_modules():
         other = new_layers.get(path)
@@ -140,7 +140,7 @@ def amend_attributes(module: Any, new: Any, definitions: Definitions) -> Iterato
 
 
 def _spell(value: Any, place: str, definitions: Definitions) -> str:
-    """Return an expression for a value, or "" if there is none."""
+    """Return Python source for a constant or a named function, or "" for any other value."""
     if not isinstance(value, torch.Tensor) and is_plain(value):
         return repr(value) if len(repr(value)) <= MAX_CONSTANT else ""
     name = getattr(value, "__name__", None)
@@ -176,7 +176,7 @@ def restore(kind, values, parameters, buffers, parts):
 
 
 def write_module(module: Any) -> str:
-    """Return the source of a file whose function `make` constructs a module like this one.
+    """Return Python source code with a function `make` that reconstructs `module`.
 
     Args:
         module: A module that keeps its constructor arguments as attributes, or whose attributes are
@@ -214,10 +214,10 @@ class _SourceWriter:
         self._whole = whole
 
     def write(self, module: Any) -> str:
-        """Return the text of the file.
+        """Return Python source code that reconstructs `module`.
 
         Raises:
-            Unwritable: The module that it constructs has other layers or tensors.
+            Unwritable: The generated code builds a module with different layers or tensors.
         """
         self._definitions.add("torch", torch)
         if not self._whole:
@@ -313,7 +313,7 @@ def _size(tensor: Any) -> tuple[int, ...] | None:
 
 
 def _lazy_expression(layer: Any) -> str:
-    """Return the source that constructs a lazy layer; its `repr` has the wrong arguments."""
+    """Return the constructor call of a lazy layer, whose `repr` shows the wrong arguments."""
     values = vars(layer) | {"bias": getattr(layer, "bias", None) is not None}
     names = [name for name in parameters_of(type(layer)) if name in values]
     return f"{type(layer).__name__}({', '.join(f'{name}={values[name]!r}' for name in names)})"
@@ -329,7 +329,7 @@ def _construct(text: str) -> Any:
 
 
 def _compare(module: Any, new: Any) -> None:
-    """Compare the classes of the layers and the shapes of the parameters."""
+    """Raise Unwritable if the two modules differ in their layer classes or parameter shapes."""
     lazy = {name for name, tensor in tensors_of(new).items() if is_lazy(tensor)}
     if differences := find_differences(_structure(module, lazy), _structure(new, lazy)):
         raise Unwritable(f"a module with the same arguments differs in {list_causes(differences)}")

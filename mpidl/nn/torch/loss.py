@@ -95,7 +95,7 @@ class TorchLoss(Loss, PythonState):
         return [self._layer] if self._layer else []
 
     def try_on(self, call: Callable[[Loss], object]) -> None:
-        """Test a separate instance of the loss, and detect its reduction (such as mean or sum)."""
+        """Run `call` on a separate instance of the loss, to detect its reduction (mean or sum)."""
         function = self.function if self._renew is None else self._renew()
         trial = TorchLoss(self.ops, function, self.title)
         if function is not self.function:
@@ -160,7 +160,9 @@ class TorchLoss(Loss, PythonState):
         return LossResult(gradient, samples, rows, positions, correct, weight=weight)
 
     def _differentiate(self, value: Any, x: Any, factor: float) -> Any:
-        """Return the gradient of `factor * value` for `x`, and store the loss's own gradients."""
+        """Return the gradient of `factor * value` with respect to `x`; store those of loss
+        parameters.
+        """
         if not factor or not value.requires_grad:
             return torch.zeros_like(x)
         parameters = self._layer.wanted() if self._layer else []
@@ -171,7 +173,7 @@ class TorchLoss(Loss, PythonState):
         return torch.zeros_like(x) if slope is None else slope * factor
 
     def _reduce(self, x: Any, targets: Any) -> _Reduced:
-        """Call the loss function, and rescale its sum and count so that the count is in samples."""
+        """Call the loss function, and express its result as a sum and a count of samples."""
         reductions = TorchReductions() if self._intercepts and self.has_weights else None
         with reductions or nullcontext():
             result = self.function(x, targets)
@@ -222,7 +224,7 @@ class TorchLoss(Loss, PythonState):
 
     @contextmanager
     def _user_code(self, x: Any, targets: Any, *variant: int) -> Iterator[None]:
-        """Run the loss with the random numbers of the micro-batch, and report its errors."""
+        """Return a context for the user's loss code that seeds the RNGs and explains exceptions."""
         key = (0, 0, 0) if self.runtime is None else self.runtime.key
         try:
             with self._device.seeded(*key, STREAM, *variant), torch.enable_grad():
@@ -250,7 +252,8 @@ class TorchLoss(Loss, PythonState):
         ]
         if others:
             raise self._rejected(
-                f"only parameters of a loss module are trained, but it uses {list_names(others)}",
+                f"the loss uses {list_names(others)}, but only parameters of a loss module are "
+                "trained",
                 "make the loss a torch.nn.Module with these as its parameters, or call "
                 "requires_grad_(False) on them",
             )
@@ -324,7 +327,7 @@ class LossParameters(ShapePreserving):
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Track how the loss uses and changes its parameters within a `with` block."""
+        """Return a context that tracks how the loss uses and modifies its parameters."""
         self._binding.begin_pass(train=self._train, absent=False)
         try:
             yield

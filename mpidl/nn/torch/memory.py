@@ -17,7 +17,9 @@ _CHOSEN = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
 def keep_memory(limit: int = KEPT) -> bool:
-    """Keep freed blocks of up to `limit` bytes, unless the environment configures malloc.
+    """Make glibc's malloc reuse freed blocks of up to `limit` bytes instead of releasing them.
+
+    Does nothing if environment variables already configure malloc.
 
     Returns:
         Whether the thresholds were set.

@@ -49,7 +49,7 @@ COMPANY = 2  # dummy samples for a rank without data; batch norm needs more than
 
 @dataclass(eq=False)
 class ModulePass:
-    """A forward pass of a module, whose backward pass may follow.
+    """The state of one forward pass of a PyTorch module, kept for its backward pass.
 
     Attributes:
         where: Names the module and the position in messages.
@@ -63,7 +63,7 @@ class ModulePass:
     result: Any = None
 
     def describe_batch(self) -> str:
-        """Return the part of a message that names the samples, if they are known."""
+        """Return a phrase that names the batch's samples for an error message, or ""."""
         return ""
 
 
@@ -134,7 +134,8 @@ class TorchModule(Layer, PythonState):
     def has_optimizers(self) -> bool:
         """Whether the run uses the module's `configure_optimizers`.
 
-        A built-in task replaces the module's `training_step`, and with it its optimizers.
+        If the module has a `training_step` but the run uses a built-in task instead, both
+        `training_step` and `configure_optimizers` are ignored.
         """
         module = self.module
         return defines(module, "configure_optimizers") and not defines(module, "training_step")
@@ -154,7 +155,7 @@ class TorchModule(Layer, PythonState):
         return self._try(shape).flops
 
     def parameter_dtype(self, shape: Shape) -> np.dtype[Any]:
-        """Return the dtype of flat buffers that hold all parameters of the module exactly."""
+        """Return float64 if the module has any double-precision parameter, else float32."""
         self._try(shape)
         is_wide = any(parameter.dtype in WIDE for parameter in self.module.parameters())
         return np.dtype(np.float64 if is_wide else np.float32)
@@ -196,7 +197,7 @@ class TorchModule(Layer, PythonState):
 
     @cached_property
     def _sharding_obstacle(self) -> str | None:
-        """Return why ZeRO stage 3 cannot shard the module: "" if it can, None if not requested."""
+        """Return why ZeRO stage 3 cannot shard the module, "" if it can, or None if not needed."""
         pager = self._blueprint.factory.pager
         if pager is None or not pager.is_large(self.module):
             return None
@@ -217,7 +218,7 @@ class TorchModule(Layer, PythonState):
         return stored(pager.read(tensor) if pager else tensor)
 
     def _construct(self, seed: int) -> Any:
-        """Construct a new module whose tensors match the parameters that this layer declared."""
+        """Construct a new module, and check that its tensors have the declared shapes."""
         module = self._blueprint.factory.create(seed)
         sizes = {name: stored_shape(tensor) for name, tensor in _flat_tensors(module).items()}
         for name in {**self._sizes, **sizes}:
@@ -262,7 +263,7 @@ class TorchModule(Layer, PythonState):
         self._is_bound = True
 
     def _attach(self, module: Any, seed: int) -> None:
-        """Compute with a newly constructed module from now on."""
+        """Make `module` the instance that this layer runs, and bind it to the flat buffers."""
         self._blueprint.module, self._blueprint.seed = module, seed
         names = {path: f"{self.name}.{path}" for path in _flat_tensors(module)}
         state = {path: name for path, name in names.items() if name in self.parameters.state_slots}
@@ -333,7 +334,7 @@ class TorchModule(Layer, PythonState):
             self._attach(self._construct(seed), seed)
 
     def export_state(self, source: Any = None) -> Export:
-        """Return the state of the module, or of `source`, another instance of it."""
+        """Serialize the Python attributes of the module, or of `source`, another instance of it."""
         with self._device.working():
             if source is None:
                 changes = self._attributes.changes(self._stored_ids())
@@ -403,7 +404,7 @@ class TorchModule(Layer, PythonState):
     def _run_forward(
         self, this: ModulePass, call: Callable[[], Any], part: str, *, train: bool
     ) -> None:
-        """Set `this.result` to what `call` returns. Default and custom steps both run here.
+        """Run `call()` as a forward pass, and store its return value in `this.result`.
 
         Args:
             part: Names the code in an error message.
@@ -432,7 +433,7 @@ class TorchModule(Layer, PythonState):
     def backward(
         self, this: ModulePass, roots: Sequence[Any], slopes: Sequence[Any], ready: Ready | None
     ) -> None:
-        """Write the gradients of a pass to the flat buffer.
+        """Run the backward pass of `this`, and write the gradients to the flat buffer.
 
         Args:
             roots: Tensors of the pass that require gradients.
@@ -514,7 +515,7 @@ def _follow_threads() -> None:
 
 
 def _flat_tensors(module: Any) -> dict[str, Any]:
-    """Return the tensors that the flat buffers store: trainable or dense `state_dict` entries."""
+    """Return a module's trainable parameters and dense `state_dict` tensors, by name."""
     persistent = module.state_dict(keep_vars=True)
     return {
         name: tensor

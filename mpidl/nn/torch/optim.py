@@ -1,4 +1,4 @@
-"""The optimizers and schedulers of `configure_optimizers`, run on the flat buffers."""
+"""Runs the optimizers and schedulers that a module's `configure_optimizers` returns."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class SchedulerConfig:
 
     @property
     def is_suspicious(self) -> bool:
-        """Whether a scheduler that is meant to step after each batch is set to step per epoch."""
+        """Whether a `OneCycleLR`, which should step after each batch, is set to step per epoch."""
         return isinstance(self.scheduler, OneCycleLR) and self.interval == "epoch"
 
 
@@ -121,9 +121,15 @@ def _read_scheduler(entry: Any, monitor: Any, optimizers: list[Any]) -> Schedule
         )
     interval, frequency = config.get("interval", "epoch"), config.get("frequency", 1)
     if interval not in ("step", "epoch"):
-        raise optimizer_error(f"the interval of {name} is {interval!r}", 'use "step" or "epoch"')
+        raise optimizer_error(
+            f"the interval of the scheduler {name} is invalid: {interval!r}",
+            'use "step" or "epoch"',
+        )
     if type(frequency) is not int or frequency < 1:
-        raise optimizer_error(f"the frequency of {name} is {frequency!r}", "use a positive integer")
+        raise optimizer_error(
+            f"the frequency of the scheduler {name} is invalid: {frequency!r}",
+            "use a positive integer",
+        )
     monitor = config.get("monitor") or monitor
     if not config.get("reduce_on_plateau", isinstance(scheduler, ReduceLROnPlateau)):
         monitor = ""
@@ -150,7 +156,7 @@ def _is_builtin(optimizer: Any) -> bool:
 
 
 class BoundOptimizers:
-    """The optimizers and schedulers of a module whose parameters view the flat buffers.
+    """The optimizers and schedulers from a module's `configure_optimizers`.
 
     Every rank has the same optimizer state, because it applies the same gradients.
 
@@ -189,7 +195,7 @@ class BoundOptimizers:
 
     @contextmanager
     def running(self, activity: str, step: int, phase: int = 0) -> Iterator[None]:
-        """Run user code with the same random numbers on all ranks, and report its traceback."""
+        """Return a context for user code that seeds all ranks equally and explains exceptions."""
         seeding = self._device.seeded(self._layer.runtime.seed, step, SEED_KEY, phase)
         try:
             with self._device.working(), seeding:
@@ -219,7 +225,7 @@ class BoundOptimizers:
 
     @property
     def may_repeat(self) -> bool:
-        """Whether a step may evaluate its batch more than once."""
+        """Whether a step may run several passes over its batch, as L-BFGS does."""
         first, *others = self.optimizers
         return bool(others) or not _is_builtin(first) or isinstance(first, torch.optim.LBFGS)
 
@@ -278,7 +284,7 @@ class BoundOptimizers:
                 tensor.grad = None
 
     def _release(self, tensors: Mapping[str, Any]) -> None:
-        """Clear the gradients, and copy parameters that are not views to the flat buffers."""
+        """Clear the gradients, and copy parameters with separate memory to the flat buffer."""
         parameters = self._layer.parameters
         for name, tensor in tensors.items():
             tensor.grad = None
@@ -314,7 +320,7 @@ class BoundOptimizers:
         """Restore the state from the bytes of `save`, and return the `extra` value saved with it.
 
         Raises:
-            CheckpointError: It belongs to other optimizers, schedulers or parameters.
+            CheckpointError: The saved state belongs to other optimizers, schedulers or parameters.
         """
         with self.running("restoring the optimizers", 0):
             saved, extra = codec.decode(raw, "configure_optimizers", self._known, self._device.kind)

@@ -46,21 +46,21 @@ def as_real(tensor: Any) -> Any:
 
 
 def stored_shape(tensor: Any) -> tuple[int, ...]:
-    """Return the shape of `stored(tensor)` without reading the tensor."""
+    """Return the shape that `stored(tensor)` would have, without reading the tensor's data."""
     if tensor.is_floating_point() or tensor.is_complex():
         return (*tensor.shape, 2) if tensor.is_complex() else tuple(tensor.shape)
     return (-(-8 * tensor.element_size() // BITS), *tensor.shape)
 
 
 def stored(tensor: Any) -> NDArray[Any]:
-    """Return `as_real` of a tensor as a host array."""
+    """Convert a tensor to a NumPy float array, in the layout that `as_real` defines."""
     real = as_real(tensor).cpu()
     # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
     return np.from_dlpack(real.float() if real.element_size() < 4 else real)
 
 
 class Buffer:
-    """A buffer or frozen parameter, which the module's code may replace in any way.
+    """Links one buffer or frozen parameter of a module to the model's flat state buffer.
 
     Args:
         path: Its name in the module.
@@ -86,12 +86,12 @@ class Buffer:
 
     @property
     def tensor(self) -> Any:
-        """The tensor that the module has now, if any."""
+        """The module's current tensor for this buffer, or None."""
         return self.owner[self.key] if self.key in self.owner else None  # noqa: SIM401
 
     @property
     def fits(self) -> bool:
-        """Whether the flat state can hold the current tensor."""
+        """Whether the current tensor still has its original shape and dtype."""
         tensor = self.tensor
         return tensor is not None and (tensor.shape, tensor.dtype) == self.form
 
@@ -112,14 +112,14 @@ class Buffer:
         return (torch.view_as_complex(value) if self.form[1].is_complex else value).to(self.form[1])
 
     def renew(self) -> Any:
-        """Return a new, empty tensor of the same class as the original."""
+        """Return a new, empty tensor; it is a `Parameter` if the original tensor was one."""
         empty = self.flat.new_empty(0, dtype=self.form[1])
         is_parameter = isinstance(self.bound, torch.nn.Parameter)
         return torch.nn.Parameter(empty, requires_grad=False) if is_parameter else empty
 
 
 class _Integers:
-    """Integer buffers of one dtype, as views of one tensor.
+    """Stores a module's integer buffers of one dtype in one tensor, to convert them together.
 
     Args:
         starts: The first element of each buffer in `state`.
@@ -147,18 +147,18 @@ class _Integers:
 
 
 class BufferState:
-    """Keeps the buffers of a module and the flat state of its model equal.
+    """Synchronizes a module's buffers with the model's flat state buffer.
 
-    A buffer that becomes None or gets another shape or dtype leaves the flat state for that time,
-    and is saved with the module's attributes.
+    While a buffer is None or has a different shape or dtype, it is not stored in the flat state,
+    but is saved with the module's attributes.
 
     Args:
-        names: The name in the flat state of each buffer, by its name in the module.
+        names: Maps each buffer's name in the module to its name in the flat state.
         device: Device that holds the flat state.
         resized: Buffers that must own their memory, because the module resizes them.
 
     Attributes:
-        buffers: By their names in the flat state.
+        buffers: The `Buffer` objects, by their names in the flat state.
     """
 
     def __init__(
@@ -195,7 +195,7 @@ class BufferState:
             buffer.bind(buffer.bound)
 
     def stored_ids(self) -> set[int]:
-        """Return the ids of the tensors that the flat state holds exactly."""
+        """Return the ids of the tensors that the flat state buffer stores without rounding."""
         return {id(b.tensor) for b in self.buffers.values() if b.fits and not b.is_rounded}
 
     def rounded_names(self) -> set[str]:
@@ -212,7 +212,7 @@ class BufferState:
                 tensor.data = buffer.read()
 
     def take(self) -> None:
-        """Give the module the values that were loaded into the flat state."""
+        """Copy the values in the flat state buffer to the module's buffers."""
         for group in self._integers:
             group.take()
         for buffer in self._copies:
@@ -222,9 +222,10 @@ class BufferState:
                     buffer.tensor.data = buffer.read()
 
     def give(self) -> None:
-        """Write the module's values to the flat state.
+        """Copy the module's buffers to the flat state buffer.
 
-        No backward pass may be pending: it could need the values that a replaced buffer had.
+        Do not call this while a backward pass is pending: it may need a replaced buffer's old
+        values.
         """
         replaced = [buffer for buffer in self._views if buffer.is_replaced]
         if replaced:

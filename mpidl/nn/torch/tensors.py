@@ -56,13 +56,13 @@ SPATIAL = 4  # tensors with at least this many axes have their channels second
 
 
 def channels_second(tensor: Any) -> Any:
-    """View (n, ..., c) as (n, c, ...) if the tensor has at least `SPATIAL` axes."""
+    """View (n, ..., c) as (n, c, ...) if the tensor has at least four axes."""
     last = tensor.dim() - 1
     return tensor.permute(0, last, *range(1, last)) if last + 1 >= SPATIAL else tensor
 
 
 def to_channels_last(tensor: Any) -> Any:
-    """Undo `channels_second`."""
+    """View (n, c, ...) as (n, ..., c) if the tensor has at least four axes."""
     return tensor.permute(0, *range(2, tensor.dim()), 1) if tensor.dim() >= SPATIAL else tensor
 
 
@@ -92,7 +92,7 @@ DTYPES = {
 
 @dataclass(frozen=True)
 class Arguments:
-    """The calling convention of a module.
+    """Describes how the fields of a batch are passed to a module's `forward`.
 
     Attributes:
         fields: Shapes of the fields of a sample, channels last. Empty if a sample is one tensor.
@@ -105,7 +105,7 @@ class Arguments:
     dtypes: Mapping[str, str] = field(default_factory=dict)
 
     def choices(self) -> Iterator[Arguments]:
-        """Yield the dtype combinations to try, starting with the fewest non-default dtypes."""
+        """Yield the input dtype combinations to try on the module, the most likely first."""
         options = {}
         for name, shape in self.fields.items():
             kind = self.dtypes.get(name, FLOAT)
@@ -124,7 +124,7 @@ class Arguments:
         *,
         copy: bool = False,
     ) -> Any:
-        """Convert a batch to the input of `call`, sharing memory unless the dtype changes.
+        """Convert a batch of arrays to the tensors that `call` takes, without copying if possible.
 
         Args:
             x: A batch with its channels last.
@@ -135,7 +135,7 @@ class Arguments:
         return self.convert({n: device.tensor(a) for n, a in x.arrays.items()}, dtype, copy=copy)
 
     def convert(self, tensors: Mapping[str, Any], dtype: Any, *, copy: bool = False) -> Any:
-        """Return fields with their channels second, in the dtypes that the module takes."""
+        """Convert input tensors to channels-first layout and to the module's input dtypes."""
         dtypes = {name: getattr(torch, kind) for name, kind in self.dtypes.items() if kind != FLOAT}
         return {
             name: channels_second(tensor).to(dtypes.get(name, dtype), copy=copy)

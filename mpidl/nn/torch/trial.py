@@ -47,7 +47,7 @@ class TrialInput:
         return self.dtype == "int64"
 
     def call(self, module: Any, number: int = 0, samples: int = SAMPLES) -> Any:
-        """Run the module on the test batch `number`, with a fixed random seed."""
+        """Run the module on a random batch, generated with the seed `number`."""
         draw, arguments = np.random.default_rng(number).random, self.arguments
         shapes = arguments.fields or {"": self.shape}
         # By truncation integers are 0, the only index that is always valid; booleans are True.
@@ -194,7 +194,7 @@ class _Trial:
             return self._input.call(self._module, number)
 
     def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
-        """Wrap `_pass` to return `fallback` on failure, so that diagnostics reject no module."""
+        """Return a version of `_pass` that returns `fallback` instead of raising."""
 
         def run(number: int, train: bool) -> Any:
             with suppress(Exception):
@@ -206,7 +206,7 @@ class _Trial:
         return run
 
     def _evaluate(self, shape: Any) -> ConfigError | None:
-        """Evaluate without autograd, or with it if the module differentiates in `forward`."""
+        """Test evaluation mode, and return the error if it fails. Retry with autograd if needed."""
         try:
             try:
                 y = self._pass(0, False)
@@ -229,7 +229,7 @@ class _Trial:
         return None
 
     def _measure(self, trial: ModuleTrial, first: Any) -> ModuleTrial:
-        """Count operations and activations, unless the module rejects hooks (`torch.func`)."""
+        """Add the FLOP and activation counts to `trial`, if the module can be instrumented."""
         sizes: dict[int, int] = {}
 
         def pack(tensor: Any) -> Any:
@@ -261,7 +261,8 @@ class _Trial:
     def _check_output(self, y: Any) -> None:
         if not isinstance(y, torch.Tensor) or y.dim() < 1 or len(y) != SAMPLES:
             raise self._rejected(
-                f"for {SAMPLES} samples the module returns {_describe(y)}",
+                f"the output must have one row per sample, but for {SAMPLES} samples the module "
+                f"returns {_describe(y)}",
                 "return one tensor whose first axis is the batch"
                 + (", such as the 'logits' of the current result" if hasattr(y, "logits") else ""),
             )

@@ -1,1 +1,1 @@
-"""Checks that a saved, converted or exported model computes what its original computes."""
+"""Checks that a saved, converted or exported model gives the same outputs as the original."""

@@ -42,13 +42,13 @@ Snapshot = dict[str, Any]  # a description such as "the attribute body.scale" ->
 
 
 def is_from(value: Any, package: str) -> bool:
-    """Return whether a package defines a class, a function or the class of an object."""
+    """Return whether `value` (a class, function or instance) is defined in `package`."""
     value = value.func if isinstance(value, partial) else value
     return str(getattr(value, "__module__", "")).partition(".")[0] == package
 
 
 def user_hooks(module: Any, kind: str) -> dict[int, Any]:
-    """Return one kind of hooks of a module by their ids, without those that mpidl has added."""
+    """Return {id: hook} from the module's hook dict `kind`, excluding mpidl's own hooks."""
     hooks = getattr(module, kind, {})
     return {key: hook for key, hook in hooks.items() if not is_from(hook, "mpidl")}
 
@@ -99,7 +99,7 @@ def find_differences(first: Snapshot, second: Snapshot) -> list[str]:
 
 
 def list_causes(causes: list[str], limit: int = 3) -> str:
-    """Join the first descriptions for a message."""
+    """Join the first `limit` strings with commas, adding "and N more" if there are others."""
     rest = len(causes) - limit
     return ", ".join(causes[:limit]) + (f" and {rest} more" if rest > 0 else "")
 
@@ -252,12 +252,12 @@ class _DetachOnCopy(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 @contextmanager
 def sandbox(module: Any) -> Iterator[Any]:
-    """Yield the module on the CPU, and undo everything that the block does to it.
+    """Yield the module, moved to the CPU, and undo all changes to it when the `with` block ends.
 
-    Each submodule keeps its identity but works on a deep copy of its attributes. A `deepcopy` of
-    the module would not do: closures and hooks would still refer to the original. The hooks of
-    mpidl are left out, and batch norm does not communicate. Global generators are seeded inside
-    the block, and restored after it.
+    Each submodule stays the same object, but works on a deep copy of its attributes. A `deepcopy`
+    of the module would not work, because closures and hooks would still refer to the original.
+    Inside the block, mpidl's hooks are removed, batch norm is not synchronized, and the global
+    random generators are seeded.
     """
     if isinstance(module, torch.jit.ScriptModule):
         with PROCESSORS.seeded(0, exact=True):

@@ -31,12 +31,12 @@ class Probe(NamedTuple):
 
 
 def count_samples(available: int, sample_elements: int) -> int:
-    """Return how many real samples a comparison uses."""
+    """Return how many of the available samples to use when comparing two models."""
     return min(available, MAX_SAMPLES, max(MIN_SAMPLES, MAX_ELEMENTS // max(sample_elements, 1)))
 
 
 def real_probes(samples: Batch | None) -> list[Probe]:
-    """Return batches of three sizes from real samples, or none if there are no samples."""
+    """Return test batches of up to three sizes from the user's samples; [] without samples."""
     available = min(map(len, samples.values())) if samples else 0
     if not samples or not available:
         return []
@@ -88,7 +88,7 @@ def find_mismatch(
         tolerance: Allowed difference, relative to the largest output.
 
     Returns:
-        A predicate for a sentence about the result, such as "differs by ...". Empty if both agree.
+        A phrase for an error message, such as "differs by ...". Empty if the functions agree.
 
     Raises:
         Exception: The error of the original, if it fails on every probe.

@@ -1,4 +1,4 @@
-"""Detects Python control flow in a forward pass, which tracing would freeze to one outcome."""
+"""Detects data-dependent Python control flow in a forward pass, which tracing cannot capture."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class SourceLine(NamedTuple):
 
 @dataclass
 class Findings:
-    """What a forward pass does that a graph of tensor operations cannot represent.
+    """The behaviors of a forward pass that a traced graph cannot represent.
 
     Attributes:
         value_branches: Lines that branch on values of the inputs.
@@ -76,7 +76,7 @@ class Findings:
     generators: list[str] = field(default_factory=list)
 
     def describe_decision(self) -> str:
-        """Describe the first Python-level decision that can vary between passes, or return ""."""
+        """Describe the first data-dependent branch or Python random draw found, or return ""."""
         if self.generators:
             return f"forward draws random numbers from {self.generators[0]}"
         if self.value_branches:
@@ -87,7 +87,7 @@ class Findings:
 
 
 def watch_pass(module: Any, run: Callable[[Any], Any], x: Any) -> Findings:
-    """Call `run(x)`, a forward pass of `module` on `BATCH` samples, and report what it does."""
+    """Run `run(x)`, a forward pass of `module`, and return what tracing would fail to capture."""
     watch, before, states = ForwardWatch(x), _python_state(module), _global_generators()
     discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: None)
     with torch.enable_grad(), discard, watch.tracking_len(), watch:
@@ -160,7 +160,7 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
     @contextmanager
     def tracking_len(self) -> Iterator[None]:
-        """Track `len(x)` like `x.shape[0]`: the builtin would convert its result to an `int`."""
+        """Return a context that patches `len`, so that `len(x)` is tracked like `x.shape[0]`."""
         plain_len = builtins.len
 
         def tracked_len(value: Any, /) -> int:
@@ -178,7 +178,7 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 
 class _BatchSize(int):
-    """The batch size, or a number that is computed from it."""
+    """An int that holds the batch size or a value derived from it, and records comparisons."""
 
     branches: list[SourceLine]
     is_size: bool  # else it may be zero or negative
@@ -239,7 +239,7 @@ def find_user_line() -> SourceLine:
 
 
 def _role(line: SourceLine) -> str:
-    """Return "check" if a line can only raise or log, "branch" for other conditions, else ""."""
+    """Classify a source line: "check" if it only raises or logs, "branch" if it branches, or ""."""
     return _find_roles("".join(linecache.getlines(line.file))).get(line.number, "")
 
 

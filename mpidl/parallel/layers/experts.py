@@ -16,7 +16,7 @@ from mpidl.parallel.layers.sharded import cut_parameter
 
 
 class DividedExperts(MixtureOfExperts):
-    """Holds a subset of the experts and routes tokens by all-to-all (Lepikhin et al., 2021).
+    """A mixture-of-experts layer whose experts are sharded over ranks (Lepikhin et al., 2021).
 
     Raises:
         ConfigError: The number of ranks does not divide the number of experts.
@@ -75,7 +75,7 @@ class DividedExperts(MixtureOfExperts):
 
 
 def divide_experts(layers: Sequence[Layer], group: Group) -> list[Layer]:
-    """Return the layers with their experts sharded. Nested layers are replaced in place.
+    """Shard the mixture-of-experts layers over `group`. Nested layers are replaced in place.
 
     Raises:
         ConfigError: The model has no experts, or the group size does not divide their number.

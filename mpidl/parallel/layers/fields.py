@@ -46,7 +46,9 @@ class Halo(Wrapper, base=True):
         self.behind = max(extent - self.before - self.stride + 1, 0)
 
     def fits(self, shape: Shape) -> bool:
-        """Return whether the rows split evenly into multiples of the stride that fit the halos."""
+        """Return whether the input rows can be split among the ranks, given the stride and the
+        halo.
+        """
         rows, left = divmod(shape[0], self.group.size)
         output: Shape = self.layer.output_shape(shape)
         whole = not left and rows % self.stride == 0 and output[0] * self.stride == shape[0]
@@ -98,7 +100,7 @@ class Halo(Wrapper, base=True):
         return y, backward
 
     def _swap(self, send: Array, receive: Array, direction: int) -> None:
-        """Send rows to the neighbor in a direction, and receive from the other neighbor."""
+        """Send rows to rank + `direction`, and receive rows from rank - `direction`."""
         if not send.shape[1]:
             return
         rank, size = self.group.rank, self.group.size
@@ -111,7 +113,7 @@ class Halo(Wrapper, base=True):
 
 
 class MeanOverParts(Wrapper, base=True):
-    """A mean over positions that are divided among ranks."""
+    """Global average pooling of samples whose positions are split among the ranks."""
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y, step = self.pass_inside(x, train=train)
@@ -131,7 +133,7 @@ class MeanOverParts(Wrapper, base=True):
 
 
 class WholeSamples(Wrapper, base=True):
-    """All-gathers the samples for a layer that needs them whole; later layers run replicated."""
+    """Wraps a layer that needs complete samples, and all-gathers its input from the ranks."""
 
     def __init__(self, layer: Layer, parts: SampleParts) -> None:
         super().__init__(layer, parts.group)
@@ -157,7 +159,7 @@ class WholeSamples(Wrapper, base=True):
 
 
 class DividedReshape(Reshape):
-    """A reshape of partitioned samples."""
+    """A reshape of samples whose first axis is split among the ranks."""
 
     def __init__(self, layer: Reshape, group: Group) -> None:
         super().__init__(*layer.shape)
@@ -170,7 +172,7 @@ class DividedReshape(Reshape):
 
 
 class DividedBatchNorm(BatchNorm):
-    """A batch norm over positions that are divided among ranks."""
+    """Batch norm of samples whose positions (rows or tokens) are split among the ranks."""
 
     capturable = False  # communicates during the pass
 
@@ -195,7 +197,7 @@ class DividedBatchNorm(BatchNorm):
 
 
 class DividedGroupNorm(GroupNorm):
-    """A group norm over positions that are divided among ranks."""
+    """Group norm of samples whose positions (rows or tokens) are split among the ranks."""
 
     capturable = False  # communicates during the pass
 

@@ -44,7 +44,7 @@ class RingAttention(Attention):
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
     ) -> None:
-        """Compute the gradients; those of keys and values circulate with their block."""
+        """Compute the gradients. Key and value gradients travel around the ring with the keys."""
         xp, size = ops.xp, self.group.size
         parts = _Parts(x, self.group.rank, causal=causal)
         keys = _contiguous(ops, x.k, x.v)
@@ -69,7 +69,7 @@ class RingAttention(Attention):
         dx.k[...], dx.v[...] = sums[0], sums[1]
 
     def _begin(self, ops: Ops, keys: Array, step: int) -> tuple[Array, ArrayExchange | None]:
-        """Start sending the keys to the next rank, except in the last step."""
+        """Start sending the keys and values to the next rank, unless this is the last ring step."""
         if step == self.group.size - 1:
             return keys, None
         coming = ops.xp.empty(keys.shape, keys.dtype)
@@ -96,7 +96,7 @@ class _Parts:
         self.half = x.q.shape[1] // 2
 
     def of(self, other: int) -> tuple[slice, slice, bool]:
-        """Return the query slice, the key slice, and whether a causal mask applies.
+        """Return (query slice, key slice, is causal) for attending to the keys of rank `other`.
 
         With P ranks, rank r holds blocks r and 2P - 1 - r. So a lower rank's first block precedes
         both local blocks, and its second block follows both.
@@ -122,7 +122,7 @@ def _cut(xp: Any, q: Array, queries: slice, keys: Array, seen: slice) -> Heads:
 
 
 def _combine(xp: Any, out: Array, lse: Array, block_out: Array, block_lse: Array) -> None:
-    """Merge the attention over another block of keys into `out` and `lse`, in place.
+    """Merge a partial attention result into `out` and its log-sum-exp `lse`, in place.
 
     Outputs have the shape (n, t, heads, dim), and their log-sum-exp values (n, heads, t).
     """

@@ -32,7 +32,7 @@ from mpidl.nn.specs import ParameterPart
 
 
 class Wrapper(Layer, base=True):
-    """Base class of layers that add communication to `inner`, keeping its name and parameters."""
+    """Base class of layers that wrap the layer `inner` and add communication to it."""
 
     def __init__(self, inner: Layer, group: Group) -> None:
         self.kind = inner.kind
@@ -131,7 +131,7 @@ class _Divided(Wrapper, base=True):
     def __init__(self, layer: Layer, group: Group, size: int) -> None:
         if size < group.size:
             raise ConfigError(
-                f"{size} outputs cannot be divided among {group.size} ranks",
+                f"the layer's {size} outputs cannot be divided among {group.size} ranks",
                 where=f"layer {layer.name}",
                 remedy="choose a wider layer or a smaller parallel.tensor, or remove the layer "
                 "from the tensor-parallel rules of the model (split)",
@@ -152,7 +152,7 @@ class _Divided(Wrapper, base=True):
 
 
 class ColumnParallel(_Divided, base=True):
-    """Computes a slice of a layer's output features, for a following `RowParallel`."""
+    """A linear layer that computes this rank's slice of the output features."""
 
     def __init__(self, layer: Layer, group: Group) -> None:
         super().__init__(layer, group, outputs_of(layer))
@@ -340,7 +340,7 @@ class DividedVocabulary(Wrapper, base=True):
 
 
 class DividedHeads(SelfAttention):
-    """Self-attention with its heads sharded; one all-reduce per forward and per backward pass.
+    """Self-attention whose heads are sharded over the ranks. It all-reduces once in each pass.
 
     Raises:
         ConfigError: The number of ranks does not divide the number of heads.

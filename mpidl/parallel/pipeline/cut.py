@@ -58,10 +58,10 @@ def cut_layers(
 
 
 def _group(counts: Sequence[int], costs: Sequence[float]) -> tuple[list[int], list[float]]:
-    """Join layers without parameters to their neighbors.
+    """Group each layer that has parameters with the parameter-free layers around it.
 
     Returns:
-        The first layer of each group, and what it costs.
+        The index of each group's first layer, and the total cost of each group.
     """
     starts, sums, has_parameters = [0], [0.0], False
     for index, (count, cost) in enumerate(zip(counts, costs, strict=True)):
@@ -88,8 +88,8 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
     edges = [0, *places, len(layers)]
     if len(names) != stages - 1 or any(low >= high for low, high in pairwise(edges)):
         raise ConfigError(
-            f"{', '.join(names)} do not begin the {stages - 1} stage(s) after the first: each of "
-            "these pipeline stages needs the name of its first layer",
+            f"parallel.cut_at must name, in order, the first layer of each of the {stages - 1} "
+            f"stage(s) after the first, but it names {', '.join(names)}",
             setting="parallel.cut_at",
             remedy=f"name {stages - 1} of these layers, in their order: {', '.join(known[1:])}",
             agreed=True,
@@ -99,8 +99,8 @@ def cut_at(layers: Sequence[Layer], shape: Shape, names: Sequence[str], stages: 
         specs = [spec for index in part for spec in declared[index]]
         if not any(spec.trainable and not spec.tied for spec in specs):
             raise ConfigError(
-                f"the stage of {', '.join(known[index] for index in part)} has no parameters of "
-                "its own to train",
+                f"the pipeline stage with the layers {', '.join(known[index] for index in part)} "
+                "has no parameters of its own to train",
                 setting="parallel.cut_at",
                 remedy="move these layers to the previous or the next stage",
                 agreed=True,
@@ -132,7 +132,7 @@ def measure_layers(layers: Sequence[Layer], shape: Shape, ops: Ops) -> list[floa
 
 
 def balance(costs: Sequence[float], parts: int) -> list[range]:
-    """Cut a sequence so that the most expensive part costs as little as possible.
+    """Split a list of costs into `parts` contiguous ranges, minimizing the largest sum.
 
     Args:
         costs: Cost of each item, 0 or more; at least `parts` of them.

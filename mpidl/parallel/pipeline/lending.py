@@ -1,8 +1,9 @@
-"""Parameters that are tied across pipeline stages: one stage owns each, and others hold copies.
+"""Tied parameters (shared weights) that are used by several pipeline stages.
 
-Copies receive their values while the pipeline fills and return their gradients while it drains. The
-optimizer, strategies and checkpoints thus see a single parameter. Megatron-LM updates every copy
-instead, which keeps them equal only if all stages compute bitwise identical updates.
+One stage owns each tied parameter, and the other stages hold copies. The owner sends the values at
+the start of a step, and the copies send their gradients back at the end. The optimizer, strategies
+and checkpoints therefore see a single parameter. Megatron-LM updates every copy instead, which
+keeps them equal only if all stages compute bitwise identical updates.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class TiedCopies:
             self._messages = Neighbors(group, parameters.ops)
 
     def renew(self) -> None:
-        """Send the current values from the owners to all copies."""
+        """Send each tied parameter's value from its owner to the stages that hold a copy."""
         self.outdated = False
         owned = [number for number, owner in enumerate(self._owners) if owner == self.rank]
         if owned:
@@ -69,7 +70,7 @@ class TiedCopies:
                 self._take(self.parameters.lent[name].value, self._owners[number], VALUES, number)
 
     def give_back(self, chunk: int, finish: Callable[[Array], None]) -> None:
-        """Send the final gradients of one local stage's parameter copies to their owners.
+        """Send the gradients of one stage's copies of tied parameters to the owning stages.
 
         Args:
             chunk: Index of the stage among this rank's stages.
@@ -82,7 +83,9 @@ class TiedCopies:
             gradient[...] = 0
 
     def collect(self, start: int, stop: int) -> None:
-        """Add the gradients of the copies to those of the parameters in [start, stop)."""
+        """Receive and add the copies' gradients for tied parameters in the flat range [start,
+        stop).
+        """
         for number, name in enumerate(self.names):
             slot = self.parameters.slots.get(name)
             if slot is None or not start <= slot.start < stop:

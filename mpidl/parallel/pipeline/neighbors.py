@@ -17,7 +17,7 @@ Bytes = NDArray[np.uint8]
 
 
 class Wire:
-    """The lossless wire format."""
+    """Encodes arrays as raw bytes for sending, without loss."""
 
     def encode(self, array: NDArray[Any]) -> Bytes:
         """Return a copy of the array as flat bytes."""
@@ -33,7 +33,7 @@ class Wire:
 
 
 class Rounded(Wire):
-    """A low-precision wire format with one scale per row, so that small gradients do not underflow.
+    """Encodes arrays in low precision. Each row is scaled, so small gradients do not underflow.
 
     Args:
         largest: The value to which each row's largest magnitude is scaled.
@@ -114,7 +114,7 @@ class Neighbors:
             self._awaited[source, place] = self.group.comm.Irecv(data, source, place), data
 
     def take(self, into: Array, source: int, tag: int, number: int) -> Array:
-        """Receive an array into `into`, posting the receive if `expect` has not."""
+        """Receive an array into `into`, and wait for it. Calling `expect` first is optional."""
         self.expect(into.shape, into.dtype, source, tag, number)
         request, data = self._awaited.pop((source, 2 * number + tag))
         with self.group.during("recv", into, f"from rank {source}", f"message {number}"):

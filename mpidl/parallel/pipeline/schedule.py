@@ -102,7 +102,7 @@ def interleaved(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
 
 
 def _alternate(forwards: list[Action], backwards: list[Action], ahead: int) -> Iterator[Action]:
-    """Yield `ahead` warmup forward passes, then alternate, then drain the backward passes."""
+    """Yield `ahead` warmup forward passes, then alternate passes, then the remaining backwards."""
     ahead = min(ahead, len(forwards))
     yield from forwards[:ahead]
     for forward, backward in zip(forwards[ahead:], backwards, strict=False):
@@ -127,7 +127,10 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, chunks: int = 1) -> I
 
 @cache
 def _fill_bubbles(ranks: int, micro_batches: int) -> tuple[tuple[Action, ...], ...]:
-    """Schedule greedily with unit-time passes, by priority: backward, forward, weights."""
+    """Build the zero-bubble schedule of all ranks greedily, assuming all passes take equal time.
+
+    A rank prefers a backward pass, then a forward pass, then a weight gradient computation.
+    """
     plans: list[list[Action]] = [[] for _ in range(ranks)]
     done: dict[tuple[int, str], int] = {}  # how many micro-batches, by rank and pass
     while any(len(plan) < 3 * micro_batches for plan in plans):
@@ -153,7 +156,7 @@ def _fill_bubbles(ranks: int, micro_batches: int) -> tuple[tuple[Action, ...], .
 def plan_passes(
     schedule: Schedule, rank: int, ranks: int, micro_batches: int, chunks: int = 1
 ) -> list[Action]:
-    """Return a rank's actions for one step, with an all-reduce after each stage's last pass."""
+    """Return a rank's actions in one step; each stage ends with a gradient all-reduce."""
     passes = list(schedule(rank, ranks, micro_batches, chunks))
     last = _last_pass(passes)
     plan = []
@@ -196,7 +199,7 @@ def check_plan(
 
 
 def _last_pass(plan: list[Action]) -> str:
-    """Return the kind of pass that finishes a micro-batch in this plan."""
+    """Return the last kind of action of each micro-batch: "weights" or "backward"."""
     return "weights" if any(action.what == "weights" for action in plan) else "backward"
 
 

@@ -117,7 +117,7 @@ def _check_complete(
         if at < len(plan)
     }
     if stuck:
-        raise ConfigError(f"deadlock: these ranks wait forever: {stuck}")
+        raise ConfigError(f"deadlock in the pipeline schedule: these ranks wait forever: {stuck}")
     passes = ("forward", "backward", *(["weights"] if apart else []))
     whole = {
         (what, index, chunk)
@@ -127,7 +127,9 @@ def _check_complete(
     } | {Action("exchange", micro_batches - 1, chunk) for chunk in range(chunks)}
     for rank, plan in enumerate(plans):
         if len(plan) != len(whole) or set(plan) != whole:
-            raise ConfigError(f"rank {rank} does not run each pass exactly once")
+            raise ConfigError(
+                f"in this pipeline schedule, rank {rank} does not run each pass exactly once"
+            )
 
 
 # The public name

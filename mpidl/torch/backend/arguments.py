@@ -24,7 +24,7 @@ REDUCTIONS = {
 
 
 def reduction(what: str, options: Any, tensors: Sequence[Any]) -> str:
-    """Return the name of a call's reduction, after checking that the tensors support it."""
+    """Return the name of the `ReduceOp` in `options`; raise if the tensors do not support it."""
     kind = options.reduceOp.op
     op = REDUCTIONS.get(kind)
     if op is None:
@@ -75,7 +75,8 @@ def check_count(what: str, items: Sequence[Any], expected: int) -> None:
 
 
 def check_list(what: str, tensors: Sequence[Any], local: Any, rank: int, size: int) -> None:
-    """Check a list with one tensor per rank, in which entry `rank` corresponds to `local`.
+    """Check that `tensors` has one tensor per rank, and that `tensors[rank]` is shaped like
+    `local`.
 
     Axes of length 1 are ignored, since scripts for NCCL gather scalars into tensors of shape (1,).
     """
@@ -91,18 +92,19 @@ def check_list(what: str, tensors: Sequence[Any], local: Any, rank: int, size: i
 
 
 def check_blocks(what: str, whole: Any, block: Any, size: int) -> None:
-    """Check that `whole` consists of `size` blocks like `block`."""
+    """Check that `whole` has the dtype and device of `block`, and `size` times as many elements."""
     check_similar(what, (block, whole))
     if whole.numel() != size * block.numel():
         raise ProcessGroupError(
             f"{what} expected a tensor of {size} x {block.numel()} elements, got shape "
             f"{tuple(whole.shape)}",
-            remedy="size the concatenated tensor as the group size times one rank's tensor",
+            remedy="the concatenated tensor must have as many elements as the tensors of all ranks "
+            "together",
         )
 
 
 def check_rank(what: str, rank: int, size: int) -> None:
-    """Check that a root or peer is a rank of the group."""
+    """Check that `rank` is valid in a process group of `size` ranks."""
     if not 0 <= rank < size:
         raise ProcessGroupError(
             f"{what}: invalid rank {rank} in a group of {size}", remedy=f"choose 0 to {size - 1}"
@@ -115,9 +117,9 @@ def split_rows(tensor: Any, lengths: Sequence[int], size: int) -> Sequence[Any]:
     lengths = [int(length) for length in lengths] or [rows // size] * size
     if len(lengths) != size or sum(lengths) != rows or min(lengths) < 0:
         raise ProcessGroupError(
-            f"all_to_all_single cannot split shape {tuple(tensor.shape)} into {lengths} rows for "
-            f"{size} ranks",
-            remedy="pass one split size per rank, which sum to the length of the first axis",
+            f"all_to_all_single: the split sizes {lengths} are invalid for a tensor of shape "
+            f"{tuple(tensor.shape)} and {size} ranks",
+            remedy="pass one split size per rank; their sum must be the length of the first axis",
         )
     views: Sequence[Any] = torch.split(tensor.detach(), lengths)
     return views

@@ -1,4 +1,4 @@
-"""The process group that PyTorch calls. Its method names and signatures are PyTorch's."""
+"""An implementation of PyTorch's `ProcessGroup` interface that communicates through mpidl."""
 
 from __future__ import annotations
 
@@ -36,10 +36,13 @@ _FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}  # keywor
 
 
 def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[..., Any]]:
-    """Return a decorator that turns a method, which validates a call, into a collective.
+    """Return a decorator that builds a collective method of `MessageGroup`.
+
+    The decorated method only validates its arguments and returns a `Call`. The wrapper enqueues the
+    `Call` and returns a `Work` handle.
 
     Args:
-        options_type: PyTorch's class of the method's last argument, which callers may omit.
+        options_type: PyTorch's options class for this collective, such as `AllreduceOptions`.
     """
 
     def decorate(validate: Callable[..., Call]) -> Callable[..., Any]:
@@ -67,7 +70,7 @@ def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[.
 
 
 def _unsupported(call: str, remedy: str) -> Callable[..., NoReturn]:
-    """Return a method that raises an error, which names the unsupported call."""
+    """Return a method that always raises an error saying that `call` is not supported."""
 
     def reject(*_: Any, **__: Any) -> NoReturn:
         raise ProcessGroupError(f"the mpidl backend does not support {call}", remedy=remedy)
@@ -76,7 +79,7 @@ def _unsupported(call: str, remedy: str) -> Callable[..., NoReturn]:
 
 
 def _build_options(options_type: Any, values: Sequence[Any], fields: dict[str, Any]) -> Any:
-    """Return the options for one of PyTorch's short forms, such as `broadcast(tensor, root)`."""
+    """Build PyTorch's options object from plain arguments, as in `broadcast(tensor, root)`."""
     options = options_type()
     names = [name for name, attribute in _FIELDS.items() if hasattr(options, attribute)]
     for name, value in (dict(zip(names, values, strict=False)) | fields).items():
@@ -86,12 +89,12 @@ def _build_options(options_type: Any, values: Sequence[Any], fields: dict[str, A
 
 
 def _listed(tensors: Any) -> list[Any]:
-    """Return the list of tensors for an argument that may also be a single tensor."""
+    """Convert a single tensor or a sequence of tensors to a list of tensors."""
     return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
 
 
 def _only(what: str, items: Any) -> Any:
-    """Return the tensor, or list of tensors, that PyTorch wraps in a list of one entry."""
+    """Return the only element of the list `items`. A bare tensor is returned unchanged."""
     if isinstance(items, torch.Tensor):
         return items
     arguments.check_count(what, items, 1)
@@ -99,7 +102,7 @@ def _only(what: str, items: Any) -> Any:
 
 
 def _per_rank(what: str, lists: Any) -> Tensors:
-    """Return a list with one tensor per rank, which PyTorch may wrap in a list of one entry."""
+    """Return a list with one tensor per rank, given either that list or `[that list]`."""
     tensors: Tensors = lists if lists and isinstance(lists[0], torch.Tensor) else _only(what, lists)
     return tensors
 
@@ -139,7 +142,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         self._group: Group | None = None
 
     def connect(self, comm: Any, port: Port, *, threads: bool) -> None:
-        """Make the group ready to communicate. Collective. Worker processes do not call it.
+        """Set up the group's communicators. Collective. Not called in DataLoader workers.
 
         Args:
             comm: Communicator of the ranks, which is cloned.
@@ -206,7 +209,8 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         """Return the underlying group, or raise if this process cannot communicate."""
         if self._group is None:
             raise ProcessGroupError(
-                "cannot communicate in a destroyed process group, or in a worker process",
+                "cannot communicate: the process group has been destroyed, or this is a worker "
+                "process (such as a DataLoader worker)",
                 where=f"process group {self._name}",
                 remedy='call collectives under if __name__ == "__main__", and before '
                 "destroy_process_group",
@@ -214,7 +218,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         return self._group
 
     def submit(self, group: Group, call: Call, is_async: bool) -> GroupWork:
-        """Enqueue a validated call. A synchronous call has completed on return, or has raised."""
+        """Enqueue a validated collective. Unless `is_async` is set, also wait for it."""
         operation, inputs, outputs = call
         work = GroupWork(self._queue, list(outputs))
         tensors = inputs or outputs
@@ -228,9 +232,10 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
     def _submit_on_device(
         self, group: Group, call: Call, work: GroupWork, is_async: bool
     ) -> GroupWork:
-        """Enqueue a call on accelerator tensors, after the work of the current stream.
+        """Enqueue a collective on accelerator tensors, ordered after the current stream's work.
 
-        The caller enqueues NCCL calls itself. Other transports block a thread until they complete.
+        NCCL calls are enqueued by the calling thread. With any other transport, the thread that
+        runs the collective blocks until it completes.
         """
         operation, inputs, outputs = call
         tensor = (inputs or outputs)[0]
@@ -261,7 +266,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
     def _run_on_stream(
         self, work: GroupWork, order: StreamOrder, enqueue: Callable[[], Any]
     ) -> None:
-        """Call `enqueue` on the stream of `order`, after the group's pending operations."""
+        """Wait for the group's pending operations, then call `enqueue` on `order.stream`."""
 
         def run() -> None:
             with order.entered(synchronize=False):
@@ -271,7 +276,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         work.wait()
 
     def reject(self, group: Group, error: ProcessGroupError, options: Any) -> None:
-        """Make the matching call of the other ranks fail, because this rank's call is invalid."""
+        """Report this rank's invalid arguments to the other ranks, so that their calls fail too."""
         if group.route is not None and group.route.by_nccl is not None and group.guard != "on":
             return  # NCCL calls are not compared
         compare = partial(operations.compare_calls, group, "invalid call", error.what)
@@ -381,7 +386,11 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         return run, at_root if self._rank == root else [], [output]
 
     def _rooted(self, what: str, local: Any, lists: Any, root: int) -> tuple[Tensors, Tensors]:
-        """Return by rank what this rank exchanges with the root, and what the root exchanges."""
+        """Validate the arguments of a gather or scatter, and return two lists indexed by rank.
+
+        The first list holds `local` at index `root`. The second list holds the root's tensors on
+        the root rank. All other entries are None.
+        """
         arguments.check_rank(what, root, self._size)
         check_dense(local, what)
         at_root: Tensors = [None] * self._size
@@ -441,7 +450,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
 
     @untraced
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        """Wait for all ranks, and raise on the ranks that arrived if others are missing.
+        """Wait for all ranks. If some do not arrive in time, raise an error that lists them.
 
         Args:
             timeout: How long rank 0 waits for the other ranks; by default the group's timeout.

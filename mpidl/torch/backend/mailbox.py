@@ -32,11 +32,12 @@ NAP, BACKGROUND_NAP = 5e-5, 1e-3  # seconds between polls of a waiting and the b
 
 @dataclass(eq=False)
 class _Header:
-    """The description of a message that has arrived.
+    """The header of an incoming point-to-point message.
 
     Attributes:
-        early_payload: Temporary array for the payload, if a later message has needed its MPI tag.
-        requests: The MPI requests that fill that array.
+        early_payload: Temporary array for the payload. It is used if the payload must be received
+            before its `recv` call, because a later message has the same MPI tag.
+        requests: The MPI requests that fill `early_payload`.
     """
 
     source: int
@@ -54,7 +55,7 @@ class _Transfer:
     """A send or receive that has not completed.
 
     Attributes:
-        peer: The other rank in the world, or None for a receive from any rank.
+        peer: The global rank of the peer, or None for a receive from any rank.
         dtype: Name of the tensor's dtype.
         requests: The MPI requests, once they are posted.
         arrays: Memory other than the buffer that the requests use.
@@ -104,14 +105,14 @@ class Mailbox:
         mpi.before_finalize(self.close)
 
     def open_port(self, name: str, members: Sequence[int]) -> Port:
-        """Return the port of a new group, given its name and its ranks in the world."""
+        """Return the `Port` through which a new process group sends and receives."""
         label = f"{name} {list(members)}"
         self._groups[label] += 1  # PyTorch reuses names after it has destroyed the groups
         digest = blake2b(f"{label} {self._groups[label]}".encode(), digest_size=8).digest()
         return Port(self, int.from_bytes(digest), members)
 
     def send(self, port: Port, tensor: Any, peer: int, tag: int) -> GroupWork:
-        """Start sending a tensor to a rank of the world."""
+        """Start sending a tensor to the global rank `peer`."""
         buffer, dtype = TensorBuffer(tensor, host=True), str(tensor.dtype).encode()
         transfer = _Transfer(GroupWork(port, [tensor]), buffer, peer, tag, dtype, False)
         with self._lock:
@@ -126,7 +127,7 @@ class Mailbox:
         return self._started(transfer)
 
     def receive(self, port: Port, tensor: Any, peer: int | None, tag: int) -> GroupWork:
-        """Start receiving a tensor from a rank of the world, or from any rank if `peer` is None."""
+        """Start receiving a tensor from the global rank `peer`, or from any rank if it is None."""
         buffer, dtype = TensorBuffer(tensor, load=False, host=True), str(tensor.dtype).encode()
         transfer = _Transfer(GroupWork(port, [tensor]), buffer, peer, tag, dtype, True)
         with self._lock:
@@ -151,7 +152,11 @@ class Mailbox:
         return transfer.work
 
     def _receive_earlier(self, header: _Header) -> None:
-        """Receive the unmatched payloads that MPI delivers first, because they have this tag."""
+        """Receive earlier payloads with the same source and MPI tag as `header` into temporary
+        arrays.
+
+        MPI delivers such messages in order, so the payload of `header` cannot be received first.
+        """
         address = header.source, header.payload_tag
         for earlier in takewhile(lambda other: other is not header, self._headers):
             if (earlier.source, earlier.payload_tag) == address and earlier.early_payload is None:
@@ -191,7 +196,7 @@ class Mailbox:
                 self._accept(transfer, header)
 
     def _poll(self) -> None:
-        """Advance all transfers. An MPI error fails all of them."""
+        """Make progress on all pending sends and receives. If MPI raises, they all fail."""
         with self._lock:
             try:
                 self._read_headers()
@@ -218,7 +223,7 @@ class Mailbox:
                 self._poll()
 
     def wait(self, work: GroupWork, limit: float | None) -> None:
-        """Poll until `work` has finished. A receive that is unmatched after `limit` s fails."""
+        """Poll MPI until `work` has finished; raise if that takes more than `limit` seconds."""
         start, polls = time.monotonic(), 0
         while not work.finished:
             self._poll()
@@ -258,11 +263,11 @@ class Mailbox:
 
 @dataclass
 class Port:
-    """One group's access to the mailbox. Its methods take ranks of the group.
+    """The send and receive interface of one process group. Its methods take group-local ranks.
 
     Attributes:
         group_id: Number that separates the group's messages from those of other groups.
-        members: The group's ranks in the world.
+        members: The global ranks of the group's members.
         timeout: Seconds after which a wait fails by default, or None.
     """
 

@@ -1,7 +1,8 @@
 """Blocking collectives on tensors of any dtype, shape and device. P is the number of ranks.
 
-Each collective first compares its call among the ranks, so a mismatch raises on all of them.
-Callers validate the local arguments, and run accelerator tensors within a `StreamOrder`.
+Each collective first checks that all ranks passed matching arguments, and raises on all ranks if
+they did not. The caller must validate the local arguments, and must call these functions inside
+`StreamOrder.entered` for accelerator tensors.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ EXCHANGE_TAG = 1  # below the tags of collectives
 
 
 def compare_calls(group: Group, what: str, detail: str = "", array: Any = None) -> None:
-    """Raise on all ranks unless they pass the same strings and arrays of the same size.
+    """Check that `what`, `detail` and the size of `array` are equal on all ranks. Collective.
 
     NCCL calls are compared only with MPIDL_GUARD=on, because comparing blocks the host.
     """
@@ -43,7 +44,7 @@ def compare_calls(group: Group, what: str, detail: str = "", array: Any = None) 
 
 
 def _elementwise(op: str, tensor: Any) -> str:
-    """Return the reduction of the array elements that implements `op` for a tensor."""
+    """Return the reduction to use for `op`; for booleans, sum is max and product is min."""
     return LOGICAL.get(op, op) if tensor.dtype is torch.bool else op
 
 
@@ -131,7 +132,7 @@ def all_gather(group: Group, output: Any, tensor: Any) -> None:
 
 
 def _is_in_shared_memory(group: Group, array: Any) -> bool:
-    """Return whether all ranks all-gather and reduce-scatter with the shared-memory kernel."""
+    """Return whether all-gather and reduce-scatter of `array` can use the shared-memory kernel."""
     is_able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
     return is_able and type(array) is np.ndarray
 
@@ -233,7 +234,7 @@ def exchange(group: Group, what: str, sent: Sequence[Any], received: Sequence[An
 
 
 def _buffers(tensors: Sequence[Any], *, load: bool, host: bool) -> dict[int, TensorBuffer]:
-    """Return {rank: buffer} for the tensors that have elements."""
+    """Return a `TensorBuffer` for each non-empty tensor, keyed by its list index (the rank)."""
     return {
         rank: TensorBuffer(tensor, load=load, host=host)
         for rank, tensor in enumerate(tensors)
@@ -246,7 +247,10 @@ def _lengths(tensors: Sequence[Any]) -> list[int]:
 
 
 def _digest(source: int, target: int, length: int) -> int:
-    """Return a 64-bit hash of a message. Python's `hash` is nearly linear, so errors can cancel."""
+    """Return a 64-bit hash of a message's source, target and length.
+
+    Python's `hash` is not used: it is nearly linear, so two mismatches could cancel in a sum.
+    """
     return int.from_bytes(blake2b(b"%d %d %d" % (source, target, length), digest_size=8).digest())
 
 

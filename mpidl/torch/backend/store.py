@@ -1,4 +1,4 @@
-"""The key-value store of `torch.distributed`, which only other backends and libraries use."""
+"""The key-value store of `torch.distributed`, which other backends and libraries need."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ class LazyStore(c10d.Store):  # type: ignore[misc]
     def _connect(self) -> Any:
         if self._problem:
             raise ConfigError(
-                f"there is no store, which other backends need to connect: {self._problem}",
+                "other backends need a key-value store (TCPStore), but none is available: "
+                f"{self._problem}",
                 where="torch.distributed",
                 remedy="create all groups without backend=...",
             )

@@ -1,4 +1,4 @@
-"""Flat array views of tensors of any dtype, layout and device, and their order on streams."""
+"""Flat NumPy or CuPy views of PyTorch tensors, and stream synchronization for GPU tensors."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _MEMORY = ctypes.c_char * (1 << 46)
 
 
 class ProcessGroupError(CollectiveError, RuntimeError):
-    """A call of `torch.distributed` failed. PyTorch's own backends raise RuntimeError."""
+    """A `torch.distributed` call failed. This is a RuntimeError, as with PyTorch's backends."""
 
 
 def check_dense(tensor: Any, what: str) -> None:
-    """Raise ProcessGroupError unless a tensor is dense and has memory."""
+    """Raise ProcessGroupError unless the tensor is dense and its memory is accessible."""
     if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized:
         raise ProcessGroupError(
             f"{what} supports only dense tensors, got layout {tensor.layout} and {tensor.dtype}",
@@ -54,7 +54,7 @@ def check_dense(tensor: Any, what: str) -> None:
 
 
 def _unwrapped(tensor: Any) -> Any:
-    """Return the plain tensor of a functional collective's result, after waiting for it."""
+    """Wait for an `AsyncCollectiveTensor` and unwrap it; return other tensors unchanged."""
     return tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor
 
 
@@ -119,9 +119,10 @@ def flat_bytes(tensor: Any) -> Any:
 
 
 class StreamOrder:
-    """Orders an operation on accelerator tensors after the caller's current stream.
+    """Makes an operation on accelerator tensors run after the work on the caller's current stream.
 
-    The caller constructs it, and any thread may then run the operation within `entered`.
+    Create this object in the calling thread. Any thread can then run the operation inside `with
+    order.entered():`.
 
     Args:
         tensor: An accelerator tensor of the operation.

@@ -1,8 +1,8 @@
-"""Runs the collectives of a process group, and the callbacks of their futures, in one order.
+"""A queue that runs a process group's collectives and future callbacks in a deterministic order.
 
-A callback is a queue entry like a collective, at the position where the program attached it. The
-collectives that it issues run immediately. Their order is therefore the same on all ranks, however
-the threads are scheduled.
+A callback enters the queue when the program attaches it to a future. Any collectives that the
+callback issues run immediately. All ranks therefore run their collectives in the same order,
+regardless of thread scheduling.
 """
 
 from __future__ import annotations
@@ -148,10 +148,10 @@ class StreamWork(GroupWork):
 
 
 class _Failure:
-    """The value of a failed future.
+    """A placeholder result that makes a `Future` raise `error`.
 
-    PyTorch's C++ code ignores `Future.set_exception`. It finds the tensors of a value by pickling
-    it, so pickling raises the error.
+    PyTorch's C++ code ignores `Future.set_exception`. It does pickle a future's result to find the
+    tensors in it, so this object raises the error when it is pickled.
     """
 
     def __init__(self, error: BaseException) -> None:
@@ -268,7 +268,7 @@ class WorkQueue:
             self._waiters -= 1
 
     def _run_next(self, is_over: Callable[[], bool]) -> bool:
-        """Run the oldest pending operation. Return False instead once `is_over` returns True."""
+        """Run the oldest pending operation unless `is_over()`; return whether to continue."""
         with self._lock:
             if self._runner is not None:
                 self._sleep(lambda: self._runner is None or is_over())

@@ -54,7 +54,7 @@ class RankBatches:
 
 
 class SharedLoader(DataLoader):  # type: ignore[misc]
-    """A copy of a DataLoader with a `RankBatches` sampler; `batch_size` is the global one.
+    """A copy of a DataLoader that yields only this rank's part of each batch.
 
     Attributes:
         epoch_callbacks: Collective functions that `use_all_ranks` runs before each epoch.
@@ -66,7 +66,7 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
     _batches_to_inspect = 8
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this rank's batches, and update this rank's loss weight for each. Collective."""
+        """Yield this rank's part of each batch, and set the loss weight to match. Collective."""
         if self.epoch_callbacks:
             separate_generators()  # the loop may have seeded or restored them again
         for callback in self.epoch_callbacks:
@@ -87,7 +87,7 @@ class SharedLoader(DataLoader):  # type: ignore[misc]
             batch_weights.end_epoch(epoch)
 
     def _warn_if_masked(self, batch: Any, epoch: Epoch) -> None:
-        """Warn once, on rank 0, if one of the first batches has ignored targets."""
+        """Warn once, on rank 0, if an early batch has targets equal to `ignore_index` (-100)."""
         if not (self._batches_to_inspect and epoch.is_weighted):
             return
         if dist.rank() == 0 and dist.size() > 1:

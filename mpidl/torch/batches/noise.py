@@ -1,4 +1,4 @@
-"""Give ranks that were seeded identically different random numbers."""
+"""Reseeds random number generators, so that ranks with the same seed draw different numbers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mpidl import distributed as dist
 
 
 def separate_generators() -> None:
-    """Reseed each global generator whose state equals the one on a lower rank. Collective.
+    """Reseed the global RNGs that are in the same state as on some lower rank. Collective.
 
     Rank 0 is never reseeded, so it shuffles and initializes as one process does. The new seed
     depends only on the old state and the rank, which keeps seeded and resumed loops repeatable.
@@ -29,7 +29,7 @@ def separate_generators() -> None:
 
 @dataclass(frozen=True)
 class WorkerInit:
-    """Runs the user's `worker_init_fn`, then makes the worker's generators specific to the rank."""
+    """A `worker_init_fn` that calls the user's function, then reseeds the RNGs for this rank."""
 
     original: Callable[[int], None] | None
     rank: int

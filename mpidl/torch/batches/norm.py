@@ -15,14 +15,17 @@ from mpidl.torch.ranks import ProcessSet, group_of
 
 
 class _LoopReduction(NormReduction):
-    """Combines batch norm statistics over a process set, weighted for the current batch."""
+    """All-reduces batch norm statistics over a process set, allowing for unevenly split batches."""
 
     def __init__(self, process_set: ProcessSet | None) -> None:
         self._process_set = process_set
 
     @property
     def reduce(self) -> Callable[[Any], Any] | None:  # type: ignore[override]
-        """Return the all-reduce, or None on a single rank, so that saved models run without MPI."""
+        """Return the all-reduce function, or None if there is only one rank.
+
+        With None, a saved model can run without MPI.
+        """
         if not dist.is_initialized() or dist.size() == 1:
             return None
         return partial(dist.all_reduce, group=group_of(self._process_set))
@@ -34,7 +37,7 @@ class _LoopReduction(NormReduction):
 
     @property
     def absent(self) -> bool:  # type: ignore[override]
-        """Return whether this rank has no samples and runs a duplicate of another rank's sample."""
+        """Return whether this rank has no samples in this batch, and only runs a padding sample."""
         return not batch_weights.weight
 
     @property
@@ -80,7 +83,7 @@ class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc
 
 
 def synchronize_module(module: Any) -> None:
-    """Make a module's batch norms use all ranks; a `SyncBatchNorm` keeps its process set."""
+    """Synchronize a module's batch norm layers over all ranks, or over their own process sets."""
     synchronize_batch_norm(module, _world_reduction)
     for layer in module.modules():
         if isinstance(layer, SyncBatchNorm):

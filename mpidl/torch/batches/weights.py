@@ -1,7 +1,7 @@
-"""The weight of this rank's loss while a batch is split unevenly among the ranks.
+"""Loss weights for batches that cannot be split evenly among the ranks.
 
-The mean over a batch of N samples is the sum of the ranks' local means, each weighted by n / N. A
-backward pass is attributed to the batch that a shared loader yielded last.
+If a rank has n of a batch's N samples, its local mean must be weighted by n / N to get the mean of
+the batch. Each backward pass is assumed to belong to the batch that a `SharedLoader` yielded last.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class BatchWeights:
 
     @property
     def weight(self) -> float:
-        """Return this rank's share of the current batch, relative to an even split (1.0)."""
+        """Return this rank's sample count divided by the mean count per rank; 1.0 if even."""
         if not self._epochs:
             return 1.0
         epoch = self._epochs[-1]
@@ -79,32 +79,35 @@ class BatchWeights:
         return local * epoch.ranks / epoch.samples
 
     def start_batch(self, epoch: Epoch, samples: int) -> None:
-        """Make a global batch of this size the current one."""
+        """Record that `epoch` has yielded a new global batch with `samples` samples."""
         epoch.samples = samples
         epoch.drawn += 1
         if not self._epochs or self._epochs[-1] is not epoch:
             self._epochs = [*(other for other in self._epochs if other is not epoch), epoch]
 
     def end_epoch(self, epoch: Epoch) -> None:
-        """Forget an iteration that is exhausted or abandoned."""
+        """Stop tracking an epoch whose iterator has finished or was closed."""
         self._epochs = [other for other in self._epochs if other is not epoch]
         self._ended_uneven = epoch.has_uneven_batch
 
     def forget_ended_epochs(self) -> None:
-        """Stop using the last batch of finished epochs to weight backward passes."""
+        """Forget whether the last finished epoch had an unevenly split batch."""
         self._ended_uneven = False
 
     def record_collective(self, name: str) -> None:
-        """Record a backward pass through a collective, which does not apply the loss weights."""
+        """Record that gradients flowed through a collective, which ignores the loss weights."""
         if self._epochs and self._epochs[-1].is_uneven:
             self._collective = name
 
     def consume(self, *, is_mean: bool, is_applied: bool) -> str:
-        """Mark the batches as used by a gradient all-reduce; return why it is inexact, or ''.
+        """Record that a gradient all-reduce has used the batches that were yielded so far.
 
         Args:
             is_mean: Whether gradients are averaged over the ranks rather than summed.
-            is_applied: Whether the exchange multiplies gradients by `weight`.
+            is_applied: Whether the all-reduce multiplies gradients by `weight`.
+
+        Returns:
+            The reason why the result differs from single-process training, or "" if it does not.
         """
         problem = self._mean_problem(is_applied) if is_mean else self._sum_problem()
         self._collective = ""

@@ -1,4 +1,4 @@
-"""Gradient synchronization that, as in PyTorch's DDP, is complete when `backward` returns.
+"""Averages gradients over the ranks before `backward` returns, as PyTorch's DDP does.
 
 Layers that are created during training are broadcast before their first forward pass.
 """
@@ -22,7 +22,7 @@ _forward_hooks: dict[GradientExchange, Any] = {}
 
 
 def watch_layers(exchange: GradientExchange) -> None:
-    """Watch the layers of a synchronized module for newly added parameters and submodules."""
+    """Install hooks that detect parameters and submodules added to the module of `exchange`."""
     _install_registration_hooks()
     for key, layer in exchange.tracked.layers.items():
         _exchanges[key] = exchange
@@ -62,7 +62,7 @@ def _on_registration(parent: Any, name: str, value: Any) -> None:
 
 
 def _after_materializing(layer: Any, inputs: Any) -> None:
-    """Broadcast a lazy layer, whose own forward pre-hook has just created its parameters."""
+    """Broadcast the parameters of a lazy layer right after they have been created."""
     hooks = layer._forward_pre_hooks
     for key in [key for key, hook in hooks.items() if hook is _after_materializing]:
         del hooks[key]
@@ -71,13 +71,13 @@ def _after_materializing(layer: Any, inputs: Any) -> None:
 
 
 class BackwardExchange(GradientExchange):
-    """Averages the gradients of a module at the end of each backward pass that reaches it.
+    """Averages a module's gradients over the ranks at the end of each backward pass.
 
-    Gradients of earlier passes are already equal on all ranks, so averaging the accumulated
-    gradient again adds exactly the mean of the new part.
+    This is also correct with gradient accumulation: the gradients of earlier passes are already
+    equal on all ranks, so averaging does not change them.
 
     Attributes:
-        is_on: Whether backward passes exchange gradients; if not, these accumulate locally.
+        is_on: Whether backward passes all-reduce gradients. If False, gradients accumulate locally.
     """
 
     _numbers = itertools.count()
@@ -133,7 +133,7 @@ class _BackwardPasses:
         self._hooks: list[Any] = []
 
     def call_at_end(self, *_: Any) -> None:
-        """Register `_on_end` to run at the end of the current backward pass, if not yet done."""
+        """Schedule `_on_end` for the end of the current backward pass, at most once per pass."""
         task = torch._C._current_graph_task_id()
         if task not in self._tasks:
             self._tasks.add(task)

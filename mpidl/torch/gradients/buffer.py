@@ -1,4 +1,4 @@
-"""A flat buffer for the gradients of PyTorch parameters, and the strategy that synchronizes it."""
+"""A flat all-reduce buffer for the gradients of PyTorch parameters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _CAN_LEND = hasattr(torch.UntypedStorage, "_swap_data_ptr_") and hasattr(
 
 
 def parameter_spec(name: str, tensor: Any) -> ParameterSpec:
-    """Return a tensor's shape in the buffer: in memory order, with complex numbers as pairs."""
+    """Return the name and shape under which a tensor is stored in the flat buffer.
+
+    The axes are sorted by decreasing stride. A complex tensor gets an extra last axis of length 2.
+    """
     shape = tuple(tensor.shape[axis] for axis in _memory_order(tensor))
     return ParameterSpec(name, (*shape, 2) if tensor.is_complex() else shape)
 
@@ -68,7 +71,7 @@ class GradientSlot:
             self._idle_count = torch._C._storage_Use_Count(self._storage._cdata)
 
     def reclaim(self) -> None:
-        """Ensure that no tensor of the program aliases the slot."""
+        """If the program still holds a view of this slot, move that tensor to separate memory."""
         if self._loan is None:
             return
         if torch._C._storage_Use_Count(self._storage._cdata) > self._idle_count:
@@ -88,7 +91,7 @@ class GradientSlot:
             self.view.copy_(gradient).mul_(factor)
 
     def deliver(self) -> None:
-        """Make the content of the slot the parameter's gradient."""
+        """Set the parameter's `grad` to the all-reduced gradient in this slot."""
         tensor, gradient = self.tensor, self.tensor.grad
         if gradient is not None and gradient.requires_grad:
             # backward(create_graph=True): the value is global, the derivative stays local.
@@ -139,7 +142,7 @@ class Flags:
 
 
 class GradientBuffer:
-    """Holds the gradients of some parameters for a strategy. Creating it is collective.
+    """A flat gradient buffer and the strategy that synchronizes it. Construction is collective.
 
     Args:
         named: The parameters by name, in the order of the layers.
@@ -204,8 +207,8 @@ class GradientBuffer:
                 continue
             if tensor.dtype != view.dtype or tensor.device != view.device:
                 raise ConfigError(
-                    f"the strategy averages parameters of {view.dtype} on {view.device}, not of "
-                    f"{tensor.dtype} on {tensor.device}",
+                    f"this strategy needs all parameters to be {view.dtype} on {view.device}, but "
+                    f"one is {tensor.dtype} on {tensor.device}",
                     where="mpidl.torch",
                     remedy='use strategy="allreduce", or parameters of one dtype and device',
                 )
@@ -213,15 +216,15 @@ class GradientBuffer:
             tensor.data = view
 
     def reclaim(self) -> None:
-        """Ensure that no earlier gradient aliases the buffer before it is overwritten."""
+        """Give separate memory to any old gradient tensors that still view the buffer."""
         for slot in self.slots:
             slot.reclaim()
 
     def send_early(self, tensor: Any, factor: float) -> None:
-        """Store a gradient that is expected to be final, and start sending all complete buckets.
+        """Copy a gradient into the buffer during the backward pass, and start sending full buckets.
 
-        In the first step this is only a dry run, which detects loops that modify gradients after
-        the backward pass.
+        In the first step nothing is sent. The copy is then only used to detect training loops that
+        modify gradients after the backward pass.
         """
         index = self.positions.get(id(tensor))
         if index is None or index in self._early or tensor.grad is None:
@@ -238,7 +241,7 @@ class GradientBuffer:
             )
 
     def store(self, factor: float, contributing: Container[int] | None) -> Flags:
-        """Store all gradients that have not been sent, and return this rank's flags.
+        """Copy the unsent gradients into the buffer, and return this rank's status flags.
 
         Args:
             factor: Multiplies the gradients.
@@ -262,13 +265,13 @@ class GradientBuffer:
         return flags
 
     def empty_flags(self, *, outdated: bool) -> Flags:
-        """Return the flags of a rank that stores no gradients."""
+        """Return status flags that report no gradient for any parameter."""
         return Flags([0.0] * len(self.slots), [0.0] * len(self.slots), float(outdated))
 
     def step(
         self, scalars: StepScalars, flags: Flags, update: Callable[[], None] = lambda: None
     ) -> StepScalars:
-        """Append the flags to the gradient message, and run the strategy's step. Collective."""
+        """Synchronize the gradients with the strategy, and send `flags` with them. Collective."""
         row = [flags.outdated, flags.modified, *flags.dense, *flags.sparse]
         parameters = self.parameters
         spare = parameters.spare[StepScalars.NUMBER :]
@@ -278,7 +281,7 @@ class GradientBuffer:
         return self.strategy.step(scalars, update)
 
     def summed_flags(self) -> Flags:
-        """Return the flags of all ranks after the gradients were summed. Collective."""
+        """Return the status flags summed over all ranks. Call it after `step`. Collective."""
         spare, count = self.parameters.spare[StepScalars.NUMBER :], len(self.slots)
         if self.strategy.averages_locally:  # such a strategy sums the gradients only
             all_reduce(spare, comm=self.strategy.group, name="gradient flags")
@@ -287,5 +290,5 @@ class GradientBuffer:
 
 
 def signature_of(tensors: list[Any]) -> list[tuple[Any, ...]]:
-    """Return the properties of parameters that the layout of a buffer depends on."""
+    """Return the id, shape, dtype and device of each tensor, which determine the buffer layout."""
     return [(id(tensor), tensor.shape, tensor.dtype, tensor.device) for tensor in tensors]

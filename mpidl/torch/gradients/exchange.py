@@ -1,7 +1,8 @@
-"""Averages the gradients of a changing set of parameters over the ranks, called an exchange.
+"""The base class for averaging the gradients of PyTorch parameters over the ranks.
 
-`BackwardExchange` averages at the end of each backward pass, like PyTorch's DDP. `StepExchange`
-averages in the optimizer's step, like Horovod. This module holds their common base class.
+One such all-reduce is called an exchange. The subclass `BackwardExchange` runs it at the end of
+each backward pass, like PyTorch's DDP. `StepExchange` runs it in the optimizer's step, like
+Horovod.
 """
 
 from __future__ import annotations
@@ -91,17 +92,17 @@ class GradientExchange(ABC):
 
     @property
     def strategy(self) -> SynchronousStrategy | None:
-        """Return the strategy, or None while no parameter is trainable."""
+        """Return the synchronization strategy, or None if no parameter is trainable."""
         return None if self._buffer is None else self._buffer.strategy
 
     @property
     def parameters(self) -> FlatParameters | None:
-        """Return the flat buffers, or None while no parameter is trainable."""
+        """Return the flat parameter and gradient buffers, or None if no parameter is trainable."""
         return None if self._buffer is None else self._buffer.parameters
 
     @property
     def group(self) -> Group:
-        """Return the communication group, for collectives that do not go through the strategy."""
+        """Return the group to use for collectives other than the gradient all-reduce."""
         return resolve_group(group_of(self.process_set)).group()
 
     @abstractmethod
@@ -177,7 +178,7 @@ class GradientExchange(ABC):
     # --- an exchange ---
     @property
     def weight(self) -> float:
-        """Return the weight of this rank's loss, relative to an even split of the batch (1.0)."""
+        """Return the factor for this rank's loss: 1.0 unless the batch is split unevenly."""
         return batch_weights.weight if self._is_weighted else 1.0
 
     @property
@@ -185,7 +186,7 @@ class GradientExchange(ABC):
         return self.weight / self.context.size if self.average else 1.0
 
     def _begin(self) -> None:
-        """Prepare for the first gradient that arrives after the previous all-reduce."""
+        """Prepare the buffer when the first gradient of a new step arrives."""
         self.began = True
         buffer = self._buffer
         if buffer is not None and buffer.overlaps:
@@ -344,7 +345,7 @@ class GradientExchange(ABC):
                 logger.warning(text)
 
     def state(self) -> RunState:
-        """Return this rank's state of the strategy, such as the residuals of a compressor."""
+        """Return this rank's synchronization state, such as a gradient compressor's residuals."""
         if self._buffer is None:
             return RunState()
         self._buffer.link_values()
@@ -358,5 +359,5 @@ class GradientExchange(ABC):
 
 
 def exchanges_of(tensors: Iterable[Any]) -> list[GradientExchange]:
-    """Return the distinct `GradientExchange` objects of these parameters, in order."""
+    """Return the `GradientExchange` objects that manage these parameters, without duplicates."""
     return [owner for owner in dict.fromkeys(map(owner_of, tensors)) if owner is not None]

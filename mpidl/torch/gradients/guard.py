@@ -33,7 +33,7 @@ _NORMALIZED_LOCALLY = (
 
 
 def loss_problem() -> str:
-    """Return why the loss of the running backward pass depends on the number of ranks, or ''."""
+    """Return a warning if the loss being backpropagated depends on the rank count, else ""."""
     roots = [tensor.grad_fn for tensor in _backward_roots() if tensor.grad_fn is not None]
     if any(root.name() == "SumBackward0" or _has_summed_term(root) for root in roots):
         return _SUMMED
@@ -46,7 +46,7 @@ def loss_problem() -> str:
 
 
 def batch_problem(batch: Any) -> str:
-    """Return a warning if a batch has targets that cross entropy ignores by default, or ''."""
+    """Return a warning if a batch contains -100, the default `ignore_index`; else return ""."""
     if isinstance(batch, Mapping):
         batch = list(batch.values())
     if isinstance(batch, list | tuple):
@@ -105,7 +105,7 @@ _REMEDY = (
 
 
 def is_check_due(exchanges: int) -> bool:
-    """Return whether to check that the ranks agree after this number of gradient all-reduces."""
+    """Return whether the replicas should be compared after `exchanges` gradient all-reduces."""
     return exchanges in _EARLY_CHECKS or exchanges % _INTERVAL == 0
 
 

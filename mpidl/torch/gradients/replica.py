@@ -30,7 +30,11 @@ _unknown_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class ReplicaExchange(BackwardExchange):
-    """Averages gradients, synchronizes batch norm and closures, and warns if the ranks diverge."""
+    """Keeps the copies of a module identical on all ranks, for `use_all_ranks`.
+
+    It averages the gradients, the batch norm statistics, and the loss that an optimizer's closure
+    returns. It also warns if buffers differ between the ranks.
+    """
 
     def __init__(self, module: Any, settings: SyncConfig) -> None:
         super().__init__(module, settings, None)
@@ -94,7 +98,9 @@ class ReplicaExchange(BackwardExchange):
             self._stepped.add(id(optimizer))
 
     def adopt(self, optimizer: Any) -> None:
-        """Attach a new optimizer during its `step`, and average its untracked gradients."""
+        """Start tracking an optimizer first seen in its `step`; average its new parameters'
+        gradients.
+        """
         self.attach(optimizer)
         self.tracked.scan()
         gradients = {name: tensor.grad for name, tensor in self.tracked.new.items()}
@@ -108,7 +114,9 @@ class ReplicaExchange(BackwardExchange):
             self.finish(everything=True)
 
     def check_consistency(self) -> None:
-        """Check the parameters, and warn of buffers and hooks that make ranks differ."""
+        """Check that parameters match on all ranks; warn about differing buffers and gradient
+        hooks.
+        """
         super().check_consistency()
         if self.context.size == 1:
             return
@@ -165,7 +173,7 @@ def _eager(hook: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run before the `step` of every optimizer, even one not passed to `use_all_ranks`."""
+    """Prepare the gradients for an optimizer step. This is a global hook on all optimizers."""
     owners = dict.fromkeys(map(owner_of, optimized_tensors(optimizer)))
     exchanges = [owner for owner in owners if isinstance(owner, ReplicaExchange)]
     if not exchanges:
@@ -197,7 +205,7 @@ def _synchronized(closure: Any, optimizer: Any, exchanges: list[ReplicaExchange]
 
 
 def _evaluate(closure: Callable[[], Any], optimizer: Any, exchanges: list[ReplicaExchange]) -> Any:
-    """Call a closure and return the loss of the global batch."""
+    """Call an optimizer's closure, and return its loss averaged over all ranks."""
     loss = closure()
     for exchange in exchanges:
         exchange.prepare_update(optimizer)

@@ -1,4 +1,4 @@
-"""Gradient synchronization that, as in Horovod, completes in `step` or `synchronize`."""
+"""Averages gradients over the ranks in the optimizer's `step` or `synchronize`, as Horovod does."""
 
 from __future__ import annotations
 
@@ -88,6 +88,6 @@ class StepExchange(GradientExchange):
         return not (needs_dense or self.sparse_as_dense)
 
     def _replicated(self) -> dict[str, Any]:
-        """Return the trained parameters; a Horovod script may keep frozen ones per rank."""
+        """Return the trainable parameters. As in Horovod, frozen ones may differ by rank."""
         named = self.tracked.named
         return {name: tensor for name, tensor in named.items() if self._is_buffered(tensor)}

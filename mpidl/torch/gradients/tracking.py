@@ -49,10 +49,11 @@ def optimized_tensors(optimizer: Any) -> Iterator[Any]:
 
 
 class TrackedParameters:
-    """Tracks the current parameters of a module, and every parameter its optimizers have had.
+    """Tracks the parameters of a module and of its optimizers, and hooks into their gradients.
 
-    Each parameter reports its gradients to one listener. Frozen parameters do so too, so that
-    unfreezing them needs no call.
+    A parameter that was ever part of an optimizer stays tracked. Each parameter has a hook that
+    passes its gradient to one listener. Frozen parameters get the hook too, so they can be unfrozen
+    at any time.
 
     Args:
         listener: Receives the gradients.
@@ -64,7 +65,7 @@ class TrackedParameters:
         layers: The module and its submodules, by `id`.
         optimizers: Weak references to the optimizers.
         new: The parameters and buffers, by name, that have not been broadcast yet.
-        replacements: How often each name has been bound to another parameter.
+        replacements: How often the parameter of each name has been replaced by a new object.
         on_layers_changed: Called after layers were added, removed or materialized.
     """
 
@@ -82,7 +83,7 @@ class TrackedParameters:
         self._complete_layers: set[int] = set()
 
     def add_optimizer(self, optimizer: Any) -> None:
-        """Track the parameters of an optimizer from the next scan on."""
+        """Register an optimizer, so that the next `scan` tracks its parameters."""
         if all(reference() is not optimizer for reference in self.optimizers):
             self.optimizers.append(weakref.ref(optimizer))
             self._identities = None
@@ -93,7 +94,7 @@ class TrackedParameters:
         return {name: buffer for name, buffer in named if not is_lazy(buffer)}
 
     def take_over(self) -> None:
-        """Rescan all parameters, and take over any that report to another listener."""
+        """Rescan all parameters, replacing the gradient hooks of any other listener."""
         self.named, self._complete_layers = {}, set()
         self._update(steal=True)
         self._identities = None
@@ -181,7 +182,10 @@ def _release(key: int) -> None:
 
 
 def _collect_identities(module: torch.nn.Module, identities: list[int]) -> None:
-    """Append the `id`s of all layers and parameters, faster than `Module.parameters` finds them."""
+    """Append the `id` of each submodule and parameter of `module` to `identities`.
+
+    This runs in every step, so it avoids the slower `Module.parameters`.
+    """
     identities.append(id(module))
     identities += map(id, module._parameters.values())
     for child in module._modules.values():

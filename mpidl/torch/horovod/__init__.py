@@ -1,1 +1,1 @@
-"""The machinery behind Horovod's API: errors, named calls, their execution and the timeline."""
+"""Internals of the Horovod API: exceptions, validation, running collectives, and the timeline."""

@@ -1,4 +1,4 @@
-"""Validates the arguments of Horovod's collectives and submits them for matching by name."""
+"""Validates the arguments of Horovod's collectives, and submits the calls to the negotiator."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _REDUCIBLE = ELEMENTS.keys() - {torch.bool, torch.complex32}
 
 
 class Later(Handle):
-    """The handle of a call whose result is derived from the results of its tensors.
+    """A handle for an asynchronous collective that post-processes the result in `wait`.
 
     Args:
         call: The submitted call.
@@ -64,7 +64,7 @@ class Later(Handle):
 
 @contextmanager
 def _validating(kind: str, name: str | None, group: ProcessGroup) -> Iterator[None]:
-    """Make the other ranks' matching calls fail too if the block rejects an argument."""
+    """Return a context that makes the other ranks fail too on an InvalidArgumentError."""
     try:
         yield
     except InvalidArgumentError as error:
@@ -95,7 +95,10 @@ def _detached(kind: str, tensors: Sequence[Any]) -> list[Any]:
 def _submit(
     kind: str, operands: Operands, name: str | None, group: ProcessGroup, **arguments: Any
 ) -> Call:
-    """Submit a call. Only the first axis of an all-gather or all-to-all may differ by rank."""
+    """Submit a collective, with the shapes, dtypes and device that all ranks must agree on.
+
+    For all-gather and all-to-all, the length of the first axis may differ between ranks.
+    """
     negotiator, tensors = negotiator_of(group), operands.tensors
     rows = ["any"] if kind in (ALLGATHER, ALLTOALL) else []
     arguments["shapes"] = [[*rows, *tensor.shape[len(rows) :]] for tensor in tensors]
@@ -106,7 +109,7 @@ def _submit(
         return negotiator.submit(CallRequest(kind, arguments, kind == ALLREDUCE), operands, name)
     except KeyError:
         raise InvalidArgumentError(
-            f"the name {name!r} belongs to a {kind} that has not completed",
+            f"the name {name!r} is already in use by a {kind} that has not completed",
             remedy="give each tensor its own name, or omit the name",
         ) from None
 
@@ -114,7 +117,9 @@ def _submit(
 def _check_reduction(kind: str, tensors: list[Any], op: Any, ranks: int) -> None:
     allowed = [Average, Sum, Min, Max, Product, *[Adasum] * (kind == ALLREDUCE)]
     if op not in allowed:
-        raise InvalidArgumentError(f"{kind} has no op {op!r}", remedy=f"choose one of {allowed}")
+        raise InvalidArgumentError(
+            f"{kind} does not support op={op!r}", remedy=f"choose one of {allowed}"
+        )
     if op == Adasum and ranks & (ranks - 1):
         raise UnsupportedCallError(
             f"Adasum requires a number of ranks that is a power of two, got {ranks} ranks",
@@ -170,7 +175,11 @@ def submit_reduction(
 def submit_allgather(
     tensors: Sequence[Any], name: str | None = None, process_set: ProcessSet | None = None
 ) -> Call:
-    """Submit an all-gather. Its result lists each gathered tensor with this rank's first row."""
+    """Submit an all-gather.
+
+    Its result has one pair per input: the gathered tensor, and the row at which this rank's part
+    starts.
+    """
     group = resolve_group(group_of(process_set))
     with _validating(ALLGATHER, name, group):
         tensors = _detached(ALLGATHER, tensors)
@@ -206,7 +215,7 @@ def _root_within(group: ProcessGroup, root_rank: Any) -> int:
 
 
 def agree_on_root(kind: str, root_rank: int, group: ProcessGroup) -> int:
-    """Wait until all ranks start this call with this root; return the root's rank in the group."""
+    """Check that all ranks passed the same `root_rank`, and return its rank within `group`."""
     with _validating(kind, None, group):
         root = _root_within(group, root_rank)
     synchronize_ranks(group, CallRequest(kind, {"root_rank": group.ranks[root]}))
@@ -217,7 +226,7 @@ def agree_on_root(kind: str, root_rank: int, group: ProcessGroup) -> int:
 def submit_alltoall(
     tensor: Any, splits: Any = None, name: str | None = None, process_set: ProcessSet | None = None
 ) -> Call:
-    """Submit an all-to-all, whose result is a list of one pair: the rows and their counts."""
+    """Submit an all-to-all. Its result is `[(received rows, row count from each rank)]`."""
     group = resolve_group(group_of(process_set))
     with _validating(ALLTOALL, name, group):
         operands = Operands(_detached(ALLTOALL, [tensor]))

@@ -1,4 +1,4 @@
-"""Exceptions that are instances of both mpidl's classes and the classes that Horovod raises."""
+"""mpidl exceptions that also subclass the built-in exception types that Horovod raises."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class InvalidSetupError(ConfigError, RuntimeError, ValueError):
 
 
 def with_horovod_errors(function: Function) -> Function:
-    """Decorate a function so that its collective and setup errors have Horovod's classes too.
+    """Decorate a function so that it raises the exception types that Horovod scripts catch.
 
     `torch.compile` does not trace into the function.
     """

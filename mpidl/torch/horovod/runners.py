@@ -1,7 +1,8 @@
-"""Runs Horovod's collectives on tensors, once the ranks have agreed on them.
+"""Runs Horovod's collectives on tensors, after all ranks have submitted them.
 
-Each runner gets consecutive ready calls of one kind. Which messages it sends must depend only on
-the requests, because those are equal on all ranks, including the ranks that have joined.
+A runner is a function that executes a batch of calls of one kind, such as all-reduce. It must
+decide what to send from the calls' `CallRequest`s alone: only the requests are equal on all ranks,
+including ranks that wait in `join`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ latest_devices: dict[str, Any] = {}
 
 
 class Operands:
-    """The tensors of one call, with the caller's stream and mode, which any thread can enter.
+    """The input tensors of one collective, with the caller's CUDA stream and inference mode.
 
     Attributes:
         tensors: Detached tensors on one kind of device.
@@ -52,7 +53,9 @@ class Operands:
 
     @contextmanager
     def using(self, tensor: Any) -> Iterator[None]:
-        """Work on one of the tensors in a `with` block; the work is complete after the block."""
+        """Enter the caller's stream and inference mode for `tensor`; synchronize the stream on
+        exit.
+        """
         stream = nullcontext() if tensor.is_cpu else self._orders[tensor.device].entered()
         with torch.inference_mode(self._is_inference or tensor.is_inference()), stream:
             yield
@@ -104,7 +107,7 @@ def _postscale_(tensor: Any, arguments: dict[str, Any], ranks: int) -> Any:
 
 
 def _neutral_operands(arguments: dict[str, Any]) -> Operands:
-    """Return the contribution of a joined rank: zeros, or the identity of Min, Max or Product."""
+    """Return the inputs for a rank waiting in `join`: the identity of the reduction, such as 0."""
     kind = "cpu" if arguments["device"] == "mixed" else arguments["device"]
     tensors = []
     for shape, name in zip(arguments["shapes"], arguments["dtypes"], strict=True):
@@ -147,7 +150,7 @@ def _fusion_key(item: tuple[Call, Any]) -> Any:
 
 
 def _adasum_(tensor: Any, group: Group) -> None:
-    """Combine a tensor with Adasum over a number of ranks that is a power of two."""
+    """Reduce a tensor in place with Adasum. The number of ranks must be a power of two."""
     local = tensor.reshape(-1).to(torch.float64, copy=True)
     remote = torch.empty_like(local)
     for level in range(group.size.bit_length() - 1):

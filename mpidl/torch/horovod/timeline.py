@@ -1,4 +1,4 @@
-"""Horovod's timeline: a trace of the named calls, for chrome://tracing or Perfetto."""
+"""Horovod's timeline: a trace of the collectives, for chrome://tracing or Perfetto."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mpidl.torch.ranks import rank
 
 
 class _Timeline:
-    """Collects one row of events for each name, in the Trace Event Format."""
+    """Records collectives in Chrome's Trace Event Format, with one row per tensor name."""
 
     def __init__(self, path: Path, mark_cycles: bool) -> None:
         self._path, self._marks_cycles, self._start = path, mark_cycles, time.time()
@@ -57,7 +57,7 @@ def start_timeline(file_path: str | os.PathLike[str], mark_cycles: bool = False)
 
     Args:
         file_path: The JSON file to write, in Chrome's Trace Event Format.
-        mark_cycles: Also mark each moment at which calls became ready.
+        mark_cycles: Also add a marker each time a batch of collectives starts to run.
     """
     stop_timeline()
     if rank() == 0:

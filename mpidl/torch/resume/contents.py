@@ -1,4 +1,4 @@
-"""Collect everything that a loop needs to resume, and put it back."""
+"""Captures and restores the modules, optimizers and values of a PyTorch training loop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mpidl.torch.resume.files import Entries
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:
-    """Note the gradients that a step has used; they need not be saved."""
+    """Record which gradients an optimizer step has consumed, so that checkpoints can omit them."""
     used[:] = [
         (weakref.ref(gradient), gradient._version)
         for tensor in optimized_tensors(optimizer)
@@ -33,7 +33,7 @@ def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: An
 
 
 class OptimizerExtras:
-    """Tracks added parameter groups, and accumulated gradients that no step has used yet."""
+    """Saves what an optimizer's `state_dict` lacks: group membership and accumulated gradients."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
@@ -42,7 +42,7 @@ class OptimizerExtras:
         optimizer.register_step_post_hook(partial(_note_used_gradients, self._used))
 
     def capture(self, names: dict[int, str]) -> dict[str, Any]:
-        """Return the extra state.
+        """Return the parameter names of each group, the dtypes, and the gradients not yet applied.
 
         Args:
             names: The names of the parameters of all saved modules, by `id`.
@@ -89,11 +89,11 @@ Warn = Callable[[str], None]
 
 
 class OtherNamesError(CheckpointError):
-    """A checkpoint was written by a `State` with other names."""
+    """The names in a checkpoint differ from the keyword arguments given to `State`."""
 
 
 def listed(names: Iterable[str]) -> str:
-    """Return the first few of some names as text."""
+    """Join up to six distinct names with commas, adding "and N more" if there are others."""
     unique = list(dict.fromkeys(names))
     return ", ".join(unique[:6]) + (f" and {len(unique) - 6} more" if len(unique) > 6 else "")
 
@@ -183,7 +183,8 @@ class LoopContents:
         names, expected = [name for name in stored if " " not in name], [*self.parts, *self.values]
         if set(names) != set(expected):
             raise OtherNamesError(
-                f"holds {', '.join(names)}, not {', '.join(expected)}",
+                f"the checkpoint holds {', '.join(names)}, but this State expects "
+                f"{', '.join(expected)}",
                 file=file,
                 remedy="give State the same names as when the checkpoint was saved, or use another "
                 "folder",

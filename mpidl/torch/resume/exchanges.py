@@ -16,7 +16,7 @@ def _identity(exchange: Any) -> list[Any]:
 
 
 def capture(exchanges: Sequence[Any]) -> list[dict[str, Any]]:
-    """Return the states of some gradient exchanges."""
+    """Return the checkpoint state of each `GradientExchange`, such as compressor residuals."""
     states = [exchange.state() for exchange in exchanges]
     return [
         {"identity": _identity(exchange), "shared": state.shared, "local": state.own}
@@ -33,7 +33,11 @@ def restart(exchanges: Sequence[Any]) -> None:
 
 
 def load(exchanges: Sequence[Any], saved: list[dict[str, Any]], *, same_ranks: bool) -> list[str]:
-    """Load the result of `capture` after `restart`; return the names of unusable saved states."""
+    """Load the states that `capture` returned. Call `restart` first.
+
+    Returns:
+        The names of the saved states that could not be restored.
+    """
     unused: list[str] = []
     for index, entry in enumerate(saved):
         state = RunState(entry["shared"], entry["local"])

@@ -34,7 +34,7 @@ Arrays = dict[str, NDArray[Any]]
 
 
 class Index(msgspec.Struct, frozen=True):
-    """Locates the entries of one rank.
+    """Maps the names of one rank's checkpoint entries to the arrays stored in the file.
 
     Attributes:
         entries: For each array of an entry: whether it is stored with rank 0's arrays, and its
@@ -49,7 +49,7 @@ class Index(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Stored:
-    """The content of a file that concerns this rank.
+    """The entries that this rank has read from a checkpoint.
 
     Attributes:
         first: The entries of rank 0.
@@ -63,7 +63,7 @@ class Stored:
 
 
 def write(path: Path, step: int, entries: Entries, keep: int, context: Context) -> None:
-    """Write the entries of all ranks and remove old files. Collective."""
+    """Write a checkpoint with the entries of all ranks, and delete old checkpoints. Collective."""
     meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
     state = _deduplicate(entries, context)
     finish = partial(ckpt.retain, path, keep=keep) if keep else lambda: None
@@ -115,13 +115,16 @@ def is_version_1(first: Arrays) -> bool:
 
 
 def read_version_1(first: Arrays) -> Any:
-    """Return rank 0's state dicts and values by name; "random" is PyTorch's CPU generator."""
+    """Decode rank 0's state dicts and values from a checkpoint of format version 1.
+
+    The array `first["random"]` holds the state of PyTorch's CPU generator and is not decoded here.
+    """
     tensors = [first[f"{ckpt.TORCH}.{index}"] for index in range(len(first) - 2)]
     return join_tensors(plain.decode(first[ckpt.TORCH].tobytes()), tensors)
 
 
 def with_counters(stored: Any, current: Any) -> Any:
-    """Turn dicts of a version 1 file back into Counters, where the current state has them."""
+    """Convert dicts in `stored` to `Counter`s wherever `current` has a `Counter`, recursively."""
     if isinstance(stored, dict) and isinstance(current, Counter):
         return Counter(stored)
     if isinstance(stored, dict) and isinstance(current, dict):
@@ -141,7 +144,7 @@ def read(first: Arrays, local: Arrays, path: Path) -> Stored:
     def entries_of(arrays: Arrays) -> tuple[Entries, list[str]]:
         index = msgspec.msgpack.decode(arrays[ckpt.TORCH].tobytes(), type=Index)
         if index.version != VERSION:
-            raise ValueError(f"its format is {index.version}, expected {VERSION}")
+            raise ValueError(f"the format version is {index.version}, expected {VERSION}")
         entries = {
             name: [(first if shared else arrays)[f"{ckpt.TORCH}.{n}"] for shared, n in places]
             for name, places in index.entries.items()

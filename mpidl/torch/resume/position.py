@@ -1,4 +1,4 @@
-"""Resume an epoch of any data loader at the batch after a commit."""
+"""Resumes a data loader in the middle of an epoch, at the batch after the last checkpoint."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 @dataclass
 class EpochPosition:
-    """A place within an epoch.
+    """The progress of a data loader through an epoch.
 
     Attributes:
         batches: Number of batches that the loop has received.

@@ -25,7 +25,7 @@ _loaders: list[weakref.ref[Any]] = []
 
 
 def register(loader: Any) -> None:
-    """Save the generators of a loader with every `State`, as long as the loader exists."""
+    """Register a data loader, so that every `State` checkpoints its random generators."""
     _loaders[:] = [reference for reference in _loaders if reference() is not None]
     _loaders.append(weakref.ref(loader))
 
@@ -43,7 +43,7 @@ def registered_loaders() -> dict[str, Any]:
 
 
 def find(roots: dict[str, Any]) -> Generators:
-    """Return the global generators and those that can be reached from some objects, by path."""
+    """Return {path: generator} for the global RNGs and all RNGs reachable from `roots`."""
     by_path: Generators = {
         "torch": torch.default_generator,
         "numpy.random": np.random.mtrand._rand,
@@ -87,7 +87,7 @@ def _children(value: Any) -> list[tuple[Any, Any]]:
 
 
 def capture(by_path: Generators) -> dict[str, Any]:
-    """Return copies of the states of some generators."""
+    """Return a copy of each random generator's state, keyed by its path."""
     return {path: generators.state_of(generator) for path, generator in by_path.items()}
 
 
@@ -97,7 +97,7 @@ def digest(state: Any) -> bytes:
 
 
 def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
-    """Restore generator states, and return the paths that are only saved or only present."""
+    """Restore random generator states; return the paths that only one of the arguments has."""
     if CUDA in states and CUDA not in by_path and torch.cuda.is_available():
         torch.cuda.init()
         by_path = by_path | {CUDA: find({})[CUDA]}
@@ -107,11 +107,12 @@ def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
 
 
 def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> dict[str, Any]:
-    """Return generator states for a rank that did not exist when rank 0 saved the states `first`.
+    """Derive random generator states for a rank that was added after the checkpoint was written.
 
     Args:
-        shared: Paths of the generators that the program keeps equal on all ranks. The others get
-            a seed that depends on the saved state and on the rank.
+        first: The saved generator states of rank 0, by path.
+        shared: Paths of the generators that the program keeps equal on all ranks. The other
+            generators get a seed that depends on the saved state and on the rank.
     """
     states = dict(first)
     for path in first.keys() - shared:
@@ -128,7 +129,7 @@ class Unsaved:
         self._before: dict[int, tuple[Any, bytes]] = {}
 
     def advanced(self, saved: Generators) -> list[str]:
-        """Return the names of the variables whose generators have changed since the last call."""
+        """Return the caller's variables that hold an unsaved RNG used since the previous call."""
         covered = {id(generator) for generator in saved.values()}
         now, names = {}, []
         for name, value in _caller_variables().items():

@@ -47,7 +47,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def finding(self) -> TrialResult:
-        """The `TrialResult` in this record, which was printed after the test finished."""
+        """The `TrialResult` that this line reports. Valid for a line printed after a test."""
         return TrialResult(
             name=self.end,
             gap=self.gap,
@@ -59,7 +59,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 def prove(device: int, *, again: bool = False) -> GpuVerdict:
-    """Return the self-test results of a GPU, running the tests that have no final cached result.
+    """Return a GPU's self-test results, from the cache or by running the remaining tests.
 
     Args:
         again: Rerun all tests even if results are cached.
@@ -85,7 +85,7 @@ def prove(device: int, *, again: bool = False) -> GpuVerdict:
 
 
 def _complete(device: int, earlier: GpuVerdict) -> GpuVerdict:
-    """Run the tests that have no final result in `earlier`, and cache all results."""
+    """Rerun the tests whose results in `earlier` are missing or unconfirmed, and cache them."""
     place = locate_gpu(device)
     findings = [finding for finding in earlier.findings if finding.is_final(place)]
     failures = {finding.name: finding.failed_on for finding in earlier.findings}
@@ -110,7 +110,7 @@ def _try_all(device: int, done: list[TrialResult]) -> Iterator[TrialResult]:
 
 
 class _Trials:
-    """One `trials` subprocess. Iterating yields its test results."""
+    """A subprocess that runs the GPU self-test. Iterating over it yields the test results."""
 
     def __init__(self, device: int, done: list[TrialResult]) -> None:
         self.complete = False

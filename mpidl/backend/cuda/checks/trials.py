@@ -45,7 +45,7 @@ def say(**record: Any) -> None:
 
 
 class KernelVariant(NamedTuple):
-    """The conditions of one comparison, which select one compiled variant of each kernel.
+    """A dtype and compile options with which the self-test runs a kernel.
 
     Attributes:
         tf32: Whether float32 operands are rounded to TF32.
@@ -60,7 +60,7 @@ class KernelVariant(NamedTuple):
 
 
 def list_variants(ops: Any, way: GpuWay | None = None) -> list[KernelVariant]:
-    """Return the variants in which a fast path is compared, or any kernel if `way` is None."""
+    """Return the kernel variants to test for the fast path `way`, or for any kernel if None."""
     single = np.dtype(np.float32)
     dtypes = single, *(() if way is not None and way.single else ops.half_types)
     variants = [KernelVariant(dtype) for dtype in dtypes]
@@ -74,7 +74,7 @@ def list_variants(ops: Any, way: GpuWay | None = None) -> list[KernelVariant]:
 
 
 def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> Any:
-    """Return a backend for a variant. `compile_kernel` replaces `KernelLauncher.function`."""
+    """Return a backend that runs `variant`. `compile_kernel`, if given, replaces compilation."""
     from mpidl.backend.cuda.launch import KernelLauncher
 
     launcher = KernelLauncher(long_indices=variant.long_indices)
@@ -86,7 +86,7 @@ def _configure(ops: Any, variant: KernelVariant, compile_kernel: Any = None) -> 
 
 
 def _list_compilations(ops: Any) -> list[tuple[Any, ...]]:
-    """Return the arguments of `KernelLauncher.function` for each module that the tests need."""
+    """List the CUDA modules that the tests need, as arguments for `KernelLauncher.function`."""
     needed: dict[tuple[Any, ...], str] = {}
 
     def record(name: str, *options: Any) -> Callable[..., None]:
@@ -151,7 +151,7 @@ def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
 
 
 def _compare(ops: Any, operation: Operation, variant: KernelVariant) -> float:
-    """Return the error of an operation against NumPy, relative to the rounding tolerance."""
+    """Return an operation's GPU error against NumPy, as a multiple of the rounding tolerance."""
     from mpidl.backend.numpy_ops import NumpyOps
 
     precision = np.dtype(np.float16) if variant.tf32 else variant.dtype  # both have 10 bits

@@ -29,7 +29,7 @@ PATIENCE = 600  # seconds that ranks wait while another rank tests their GPU
 
 
 class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The result of one test.
+    """The result of one GPU self-test.
 
     Attributes:
         name: The kernel, operation or fast path that was tested.
@@ -51,7 +51,7 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
     @property
     def is_reproducible(self) -> bool:
-        """Whether this is a wrong result, a compile error or a fast path that is too slow.
+        """Whether the test failed by a wrong result, a compile error or being too slow.
 
         Other failures, such as a full memory or a timeout, depend on the state of the node.
         """
@@ -60,8 +60,9 @@ class TrialResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     def is_final(self, gpu: str) -> bool:
         """Return whether a run on `gpu` may reuse this result instead of repeating the test.
 
-        A failure must have occurred twice: on this GPU, or on two different ones. One faulty or
-        busy GPU must not decide for its model.
+        A success is always reused. A failure is reused only if it occurred twice on this GPU, or
+        once each on two GPUs. This keeps one faulty or busy GPU from disabling code for all GPUs of
+        the same model.
         """
         is_confirmed = self.failed_on.count(gpu) > 1 or len(set(self.failed_on)) > 1
         return not self.reason or is_confirmed or self.name == COMPILING
@@ -101,7 +102,7 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def problem(self) -> str:
-        """The first failure in code that has no fallback, or "" if the GPU is usable."""
+        """The first failed test that has no fallback implementation, or "" if the GPU is usable."""
         spared = {f"kernel {kernel}" for way in WAYS.values() for kernel in way.kernels}
         spared |= {f"way {name}" for name in WAYS} | {COMPILING}
         for finding in self.findings:
@@ -176,7 +177,7 @@ def save_verdict(verdict: GpuVerdict) -> None:
 
 @contextmanager
 def alone(gpu: str) -> Iterator[None]:
-    """Hold the file lock of a GPU's self-test, or continue without it after a timeout."""
+    """Hold a file lock so that only one process tests a GPU; stop waiting after a timeout."""
     path = verdict_path(gpu).with_suffix(".lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

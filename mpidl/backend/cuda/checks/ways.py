@@ -17,7 +17,7 @@ from mpidl.backend.table import KERNELS
 
 @dataclass(frozen=True)
 class GpuWay:
-    """A GPU fast path that has a fallback.
+    """An optional fast GPU implementation of an operation, with a slower fallback.
 
     Attributes:
         meaning: Description shown by `mpidl doctor --gpu`.

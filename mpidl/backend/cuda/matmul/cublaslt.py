@@ -40,7 +40,7 @@ PROTOTYPES: dict[str, tuple[Any, ...]] = {
 
 
 class DataType(IntEnum):
-    """CUDA_R_...: elements of a matrix."""
+    """The CUDA_R_* constants: the element type of a matrix."""
 
     R_32F = 0
     R_64F = 1
@@ -49,7 +49,7 @@ class DataType(IntEnum):
 
 
 class Compute(IntEnum):
-    """CUBLAS_COMPUTE_...: the accumulation type, and whether operands may be rounded."""
+    """The CUBLAS_COMPUTE_* constants: the accumulation type, and whether TF32 is allowed."""
 
     COMPUTE_32F = 68
     COMPUTE_64F = 70
@@ -57,7 +57,7 @@ class Compute(IntEnum):
 
 
 class CublasStatus(IntEnum):
-    """CUBLAS_STATUS_...: the statuses that mean a matmul is not supported."""
+    """The CUBLAS_STATUS_* codes that mean that a matmul is not supported."""
 
     INVALID_VALUE = 7
     ARCH_MISMATCH = 8
@@ -65,7 +65,7 @@ class CublasStatus(IntEnum):
 
 
 class Epilogue(IntEnum):
-    """CUBLASLT_EPILOGUE_...: the operation that is fused into the end of a matmul.
+    """The CUBLASLT_EPILOGUE_* constants: an operation fused into the end of a matmul.
 
     cuBLASLt is column-major: its rows are the columns of a C-contiguous array.
     """
@@ -97,7 +97,7 @@ class Epilogue(IntEnum):
 
 
 class Descriptor(IntEnum):
-    """CUBLASLT_MATMUL_DESC_...: attributes of a matmul descriptor."""
+    """The CUBLASLT_MATMUL_DESC_* constants: attributes of a matmul descriptor."""
 
     TRANSA = 3
     TRANSB = 4
@@ -108,14 +108,14 @@ class Descriptor(IntEnum):
 
 
 class LayoutAttribute(IntEnum):
-    """CUBLASLT_MATRIX_LAYOUT_...: attributes of a batched matrix layout."""
+    """The CUBLASLT_MATRIX_LAYOUT_* constants: attributes of a batched matrix layout."""
 
     BATCH_COUNT = 5
     STRIDED_BATCH_OFFSET = 6
 
 
 class Preference(IntEnum):
-    """CUBLASLT_MATMUL_PREF_...: constraints on the choice of algorithm."""
+    """The CUBLASLT_MATMUL_PREF_* constants: constraints on the choice of algorithm."""
 
     MAX_WORKSPACE_BYTES = 1
     REDUCTION_SCHEME_MASK = 3
@@ -126,7 +126,7 @@ class Preference(IntEnum):
 
 
 class ReductionScheme(IntEnum):
-    """CUBLASLT_REDUCTION_SCHEME_...: how split-K partial sums are reduced."""
+    """The CUBLASLT_REDUCTION_SCHEME_* constants: how split-K partial sums are reduced."""
 
     COMPUTE_TYPE = 2
     MASK = 7
@@ -177,13 +177,13 @@ class CublasLt:
         self.handle = self.create("cublasLtCreate")
 
     def create(self, name: str, *args: int) -> int:
-        """Call a ...Create function and return the address of the new object."""
+        """Call the cuBLASLt constructor function `name`, and return the new object's address."""
         pointer = _P()
         self.call(name, ctypes.byref(pointer), *args)
         return pointer.value or 0
 
     def set(self, name: str, target: int, attribute: IntEnum, value: Any) -> None:
-        """Call a ...SetAttribute function with a ctypes scalar."""
+        """Call the cuBLASLt function `name` to set an attribute of `target` to a ctypes scalar."""
         self.call(name, target, attribute, ctypes.byref(value), ctypes.sizeof(value))
 
     def call(self, name: str, *args: Any) -> None:

@@ -1,9 +1,9 @@
-"""Dispatch GPU matmuls to cached cuBLASLt plans, copying operands whose layout is unsupported or
-slow.
+"""Runs GPU matmuls with cached cuBLASLt plans.
 
-cuBLAS is the fallback, but CuPy does not allow it during stream capture. Both libraries are
-column-major, so row-major out = a @ b is computed as out.T = b.T @ a.T: b is the left operand, and
-a bias has one element per row of the library's result.
+Operands with an unsupported or slow layout are copied first. cuBLAS is the fallback, but CuPy does
+not allow it during stream capture. Both libraries are column-major, so row-major out = a @ b is
+computed as out.T = b.T @ a.T: b is the left operand, and a bias has one element per row of the
+library's result.
 """
 
 from __future__ import annotations
@@ -274,21 +274,22 @@ def _check(a: Any, b: Any, out: Any) -> None:
     shapes = a.shape, b.shape, out.shape
     if a.shape[1:] != b.shape[:1] or out.shape != (*a.shape[:1], *b.shape[1:]):
         raise BackendError(
-            f"cannot multiply {a.shape} with {b.shape} into {out.shape}",
+            f"cannot multiply matrices of shapes {a.shape} and {b.shape} into a result of shape "
+            f"{out.shape}",
             remedy="check the shapes of the operation's inputs",
         )
     assert all(len(shape) == 2 for shape in shapes)
     fits = a.dtype == b.dtype and out.dtype in (a.dtype, accumulator(a.dtype))
     if a.dtype not in TYPES or not fits:
         raise BackendError(
-            f"cannot multiply {a.dtype} with {b.dtype} into {out.dtype}",
+            f"cannot multiply matrices of dtypes {a.dtype} and {b.dtype} into a {out.dtype} result",
             remedy=f"use one of {', '.join(map(str, TYPES))}, or a float32 result for 16-bit "
             "inputs",
         )
 
 
 def side_of(array: Any) -> Any:
-    """Describe a 2-D array as a column-major cuBLASLt operand, or return None if that needs a copy.
+    """Return the column-major layout (`Side`) of a 2-D array, or None if it must be copied first.
 
     An array with contiguous rows is described as its transpose. An array with contiguous columns is
     described as itself, with `transposed` set.

@@ -55,7 +55,7 @@ class Side(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """Everything that determines the algorithm for column-major out = left @ right.
+    """The description of a column-major matmul, from which cuBLASLt chooses an algorithm.
 
     Attributes:
         alignment: Alignment of all addresses, in bytes.
@@ -126,7 +126,7 @@ class ProductPlan:
             self._set(Descriptor.EPILOGUE_AUX_LD, ctypes.c_int64(distance))
 
     def _choose(self, problem: Problem) -> bool:
-        """Query the best algorithm, excluding those that reduce split-K sums in 16 bits."""
+        """Ask cuBLASLt for its best algorithm, avoiding 16-bit partial sums; return success."""
         lt, half = self._lt, problem.out.kind in (DataType.R_16F, DataType.R_16BF)
         wanted: dict[Preference, ctypes.c_uint64 | ctypes.c_uint32] = {
             Preference.MAX_WORKSPACE_BYTES: ctypes.c_uint64(WORKSPACE),

@@ -23,9 +23,7 @@ class StackedProducts:
         self._starts: dict[Any, Start | None] = {}
 
     def __call__(self, a: Any, b: Any, out: Any, *, accumulate: bool, subtract: bool) -> bool:
-        """Run `DenseOps.matmul_each` on at most MOST matrices. Return False for unsupported
-        layouts.
-        """
+        """Run a batched matmul of at most `MOST` matrices; return False if it is unsupported."""
         low = (a.data.ptr | b.data.ptr | out.data.ptr) & (FAST_ALIGNMENT - 1)
         key = LAYOUT(a), LAYOUT(b), LAYOUT(out), accumulate, subtract, low
         if key not in self._starts:
@@ -66,7 +64,7 @@ class _MatrixLayout:
 
 
 def _side_of_stack(stack: Any, count: int) -> Side | None:
-    """Describe a (count, rows, cols) batch, or one broadcast matrix, for cuBLASLt."""
+    """Return the cuBLASLt layout of a batch of matrices, or of one matrix that is broadcast."""
     side: Side | None = side_of(_MatrixLayout(stack))
     step = stack.strides[0] if stack.ndim == 3 else 0
     if side is None or step % stack.itemsize:

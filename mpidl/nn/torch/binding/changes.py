@@ -1,9 +1,9 @@
-"""Detects which parameters a module changes in its own code, without copying all in each step.
+"""Detects which parameters a module's own code modifies, without copying them in each step.
 
-In-place operations advance the version counter of a parameter, and assignments change its address.
-Operations on `.data` leave no such trace, so accesses to `Parameter.data` are intercepted. The
-first pass also compares all values, and some later passes compare checksums, which finds changes by
-any other route, such as `.data` of a view.
+An in-place operation increments a parameter's version counter, and an assignment changes its
+address. Operations on `.data` do neither, so accesses to `Parameter.data` are intercepted. Other
+changes, such as through `.data` of a view, are found by comparing all values in the first pass, and
+checksums in some later passes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from mpidl.nn.usage import ATOL, RTOL
 
 
 class Structure:
-    """The submodules and parameters of a module, compared by identity after each pass.
+    """Detects submodules and parameters that a module adds or replaces during a pass.
 
     Args:
         module: The module.
@@ -44,10 +44,10 @@ class Structure:
         self._entries = list(chain.from_iterable(self._tables))
 
     def check(self) -> None:
-        """Reject a trainable parameter that has been added or has replaced another.
+        """Check that the module has not added or replaced a trainable parameter.
 
         Raises:
-            ConfigError: There is such a parameter.
+            ConfigError: The module has a new trainable parameter.
         """
         entries = list(chain.from_iterable(self._tables))
         if len(entries) == len(self._entries) and all(map(is_, entries, self._entries)):
@@ -113,18 +113,19 @@ class FrozenWatch:
 
 
 class ChangeTracker:
-    """Keeps the original values of the parameters that a module may have changed.
+    """Detects parameters that a module modifies during a pass, and saves their old values.
 
     Args:
         tensors: The trainable parameters.
         watched: Indices of the parameters that are known to be changed in place.
 
     Attributes:
-        originals: Values at the start of the step by index; None if a change was noticed too late.
+        originals: The values at the start of the step, by parameter index. None for a parameter
+            whose change was detected only afterward.
         temporary: Parameter values saved before a pass, to undo the changes that the pass makes.
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
         overlooked: Indices of the parameters whose changes in earlier steps may have been missed.
-        uneven: Indices of the parameters that the micro-batches of this step treat differently.
+        uneven: Indices of the parameters that the micro-batches of this step change inconsistently.
     """
 
     def __init__(self, tensors: Sequence[Any], watched: Iterable[int]) -> None:
@@ -183,14 +184,14 @@ class ChangeTracker:
         _active = None
 
     def accessed(self, parameter: Any) -> None:
-        """Copy a parameter whose `.data` is about to be used."""
+        """Save a parameter's value before the module accesses its `.data`."""
         index = self._indices.get(id(parameter))
         if index is not None:
             self._touched.add(index)
             self._save(index)
 
     def scan(self, moved: Sequence[int]) -> None:
-        """Detect parameter changes that were not intercepted, and watch these parameters.
+        """Detect parameter changes made without `.data`, and save those parameters in later passes.
 
         Args:
             moved: Indices of the parameters that were assigned other memory.
@@ -223,17 +224,17 @@ class ChangeTracker:
         self._touched |= changed
 
     def accept_versions(self) -> None:
-        """Ignore the in-place operations since the last `scan`."""
+        """Record the current version counters, so that earlier in-place changes are ignored."""
         self._versions = [tensor._version for tensor in self._tensors]
 
     def observe(self, index: int, gradient: Any) -> None:
-        """Record which elements of a possibly changed parameter have influenced the loss."""
+        """Record which elements of a possibly modified parameter have a nonzero gradient."""
         if index in self.originals:
             self._used.add(index)
             self.relied_on[index] = (as_real(gradient) != 0) | self.relied_on.get(index, False)
 
     def _inherit(self) -> None:
-        """Save the parameter values that the earlier micro-batches of this step have left."""
+        """Save the modified parameters' values at the start of a later micro-batch of the step."""
         self._is_between = False
         self._touched, self._used = set(), set()
         for index, original in self.originals.items():
@@ -242,12 +243,12 @@ class ChangeTracker:
             self._inherited[index] = values, changed, self.relied_on.get(index, False)
 
     def end_micro_batch(self) -> None:
-        """Compare the parameter changes of this micro-batch with those of earlier micro-batches.
+        """Check whether this micro-batch changed parameters in the same way as the earlier ones.
 
-        Single-process training runs the whole batch in one pass and so makes each change once. A
-        projection (such as clamping the weights) has the same effect if every micro-batch repeats
-        it. A cumulative update does not. A change that only one micro-batch makes may have been
-        computed from that micro-batch alone.
+        Single-process training runs the whole batch in one pass, so it makes each change once.
+        Repeating the change in every micro-batch is harmless if it is idempotent, such as clamping
+        the weights, but not if it is cumulative. A change that only one micro-batch makes may
+        depend on that micro-batch alone. Parameters with these problems are added to `uneven`.
         """
         inherited, self._inherited, self._is_between = self._inherited, {}, True
         for index, (values, changed, relied_on) in inherited.items():
@@ -260,7 +261,7 @@ class ChangeTracker:
                 self.uneven.add(index)
 
     def reset(self) -> None:
-        """Forget the records of a step."""
+        """Clear the recorded parameter changes at the end of a step."""
         if self.originals or self._inherited:
             for record in (self.originals, self.relied_on, self.uneven, self._inherited):
                 record.clear()

@@ -17,7 +17,7 @@ Ready = Callable[[int, int], None]
 
 
 def as_real(tensor: Any) -> Any:
-    """Return a tensor or gradient as the flat buffers hold it: dense, real and detached."""
+    """Return a detached, dense tensor; complex numbers become pairs of real numbers."""
     tensor = tensor.detach().to_dense()
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
@@ -25,7 +25,7 @@ def as_real(tensor: Any) -> Any:
 def shape_error(name: str, before: Any, now: Any) -> ConfigError:
     """Return the error for a parameter whose shape has changed."""
     return ConfigError(
-        f"the parameter had the shape {tuple(before)} when the run began, and has {tuple(now)} now",
+        f"the parameter's shape has changed from {tuple(before)} to {tuple(now)} during the run",
         where=name,
         remedy="keep its shape; to continue with a larger model, start a run with model.weights",
     )
@@ -79,7 +79,7 @@ class Gradients:
             tensor.register_post_accumulate_grad_hook(partial(self._take, index))
 
     def reset(self) -> None:
-        """Forget the records of a step."""
+        """Clear the records of unused, extra and discarded gradients at the end of a step."""
         self.unused, self.extra, self.discarded = self._all, {}, set()
 
     def before_forward(self) -> None:
@@ -103,7 +103,7 @@ class Gradients:
         self._in_backward = True
 
     def finish(self, *, counts: bool) -> None:
-        """Complete the flat buffer with zeros for the parameters without a gradient.
+        """End a backward pass: write zero gradients for the parameters that received none.
 
         Args:
             counts: False for a pass over placeholder samples, which uses no parameter.
@@ -116,7 +116,7 @@ class Gradients:
         self._report(-1)
 
     def add_extra(self, name: str, gradient: Any) -> None:
-        """Add a gradient to `extra`."""
+        """Accumulate a gradient in `extra`, outside the flat gradient buffer."""
         gradient = as_real(gradient)
         self.extra[name] = self.extra[name] + gradient if name in self.extra else gradient
 
@@ -127,7 +127,7 @@ class Gradients:
             tensor.grad = None
 
     def _view(self, index: int) -> Any:
-        """Return a gradient in the flat buffer as a tensor."""
+        """Return a tensor that views parameter `index`'s part of the flat gradient buffer."""
         array = self._parameters.gradient(self._names[index])
         cached = self._views.get(index)
         if cached is None or cached[0] is not array:
@@ -164,7 +164,7 @@ class Gradients:
             self._report_early()
 
     def _report_early(self) -> None:
-        """Report gradients as ready from the end of the buffer, up to the first missing one."""
+        """Report the completed gradients at the end of the flat buffer as ready to send."""
         index = self._next
         while index >= 0 and index not in self._waiting:
             self._tensors[index].grad = None  # autograd must not write to memory that is being sent
@@ -172,7 +172,7 @@ class Gradients:
         self._report(index)
 
     def _report(self, remaining: int) -> None:
-        """Report as ready the gradients after index `remaining` that were not reported yet."""
+        """Call the `ready` callback for the unreported parameters after index `remaining`."""
         last, self._next = self._next, remaining
         if self._ready is not None and remaining < last:
             self._ready(self._slots[remaining + 1].start, self._slots[last].stop)

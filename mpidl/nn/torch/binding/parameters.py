@@ -20,7 +20,7 @@ _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 
 
 def is_trainable(tensor: Any) -> bool:
-    """Return whether a tensor of a newly constructed module belongs in the trainable buffer."""
+    """Return whether a tensor is a `Parameter` that requires a gradient."""
     return isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad
 
 
@@ -90,18 +90,18 @@ class ParameterBinding:
 
     # --- passes ---
     def gathering(self) -> AbstractContextManager[None]:
-        """Return a context manager within which a pass may read the parameters.
+        """Return a context manager inside which the parameters can be read.
 
-        If `gathers_in_passes` is set, all ranks must enter these contexts in the same order, and an
-        error inside one is raised on all ranks.
+        With ZeRO stage 3 (`gathers_in_passes`), all ranks must enter these contexts in the same
+        order, and an error inside a context is raised on all ranks.
         """
         return nullcontext()
 
     def before_collective(self) -> None:
-        """Prepare for a collective within `gathering`, such as a batch norm all-reduce."""
+        """Prepare for a collective, such as a batch norm all-reduce, during a pass."""
 
     def keep(self, outputs: Any) -> Any:
-        """Return the outputs of a pass in memory that remains valid after `gathering`."""
+        """Return a pass's outputs, copied if they would become invalid after `gathering` ends."""
         return outputs
 
     def before_forward(self) -> None:
@@ -121,7 +121,7 @@ class ParameterBinding:
                 self._addresses[index] = view.data_ptr()
 
     def begin_pass(self, *, train: bool, absent: bool) -> None:
-        """Start tracking a forward pass. Only training on real samples may change parameters.
+        """Start tracking parameter changes. They are undone unless the pass trains on real samples.
 
         Args:
             train: Whether a backward pass follows.
@@ -189,9 +189,9 @@ class ParameterBinding:
             return
         if not self._tracking.unfreezing:
             raise ConfigError(
-                "the module has unfrozen this parameter, which it created with requires_grad = "
-                "False; training it requires a run with the strategy allreduce or zero, and "
-                "without sync.masked, [privacy], [parallel] and L-BFGS",
+                "the module has unfrozen this parameter, which was created with requires_grad = "
+                "False. Unfreezing requires the strategy allreduce or zero, and does not work "
+                "with sync.masked, [privacy], [parallel] or L-BFGS",
                 where=name,
                 remedy="leave it trainable in __init__, and freeze it in forward() until it is "
                 "needed",
@@ -212,9 +212,10 @@ class ParameterBinding:
         return moved
 
     def _end_pass(self) -> None:
-        """Copy newly assigned values to the flat buffer, and undo changes that must not persist.
+        """Copy reassigned parameters to the flat buffer, and undo the changes of non-training
+        passes.
 
-        This must not run before the backward pass, which may still read the old values.
+        Do not call this before the backward pass, which may still read the old values.
         """
         changes, moved = self._changes, self._find_moved()
         if changes is not None:

@@ -21,10 +21,10 @@ _REMEDY = "log the value of the batch, or use mpidl.step.over_dataset"
 
 
 def read_metric_states(metric: Any, name: str) -> list[Any]:
-    """Return the states of a TorchMetrics metric in a form that micro-batches can concatenate.
+    """Return a TorchMetrics metric's states as tensors to concatenate over micro-batches.
 
     Raises:
-        ConfigError: The merged states would not be those of one pass over all samples.
+        ConfigError: The metric's states cannot be merged exactly across micro-batches.
     """
     from torchmetrics import Metric
     from torchmetrics.utilities.data import dim_zero_cat, dim_zero_mean
@@ -42,7 +42,7 @@ def read_metric_states(metric: Any, name: str) -> list[Any]:
 
 
 def compute_metric(metric: Any, *states: Any) -> Any:
-    """Return the value of a metric for the concatenated states, and leave the metric reset."""
+    """Compute a TorchMetrics metric from concatenated states, and then reset the metric."""
     from torchmetrics.utilities.data import dim_zero_cat
 
     for (key, reduce), state in zip(metric._reductions.items(), states, strict=True):
@@ -63,7 +63,7 @@ _REDUCTIONS = {"sum": torch.sum, "min": torch.min, "max": torch.max}
 
 
 class LoggedValues:
-    """Collects what one call of a step method logs.
+    """Collects the `self.log` calls of one call of `training_step` or `validation_step`.
 
     Args:
         is_training_step: Selects Lightning's defaults of `on_step` and `on_epoch`.
@@ -197,7 +197,7 @@ def _record_modes(module: Any) -> None:
 
 
 def call_lightning(module: Any, method: str, batch: Any, lookup: Lookup) -> Any:
-    """Call a step of a module that `attach_trainer` has prepared.
+    """Call a step method of a LightningModule. `attach_trainer` must have been called first.
 
     Args:
         method: Name of the step method. On the test set, "validation_step" also selects
@@ -205,7 +205,7 @@ def call_lightning(module: Any, method: str, batch: Any, lookup: Lookup) -> Any:
         lookup: Returns the method of the module with a given name, possibly compiled.
 
     Returns:
-        What a custom step of this name returns.
+        The result in the form that mpidl expects from the same method of a plain module.
     """
     call = partial(_call, module, lookup, batch)
     if method == _PREDICTION:
@@ -226,7 +226,7 @@ def call_lightning(module: Any, method: str, batch: Any, lookup: Lookup) -> Any:
 
 
 def _train(module: Any, call: Callable[[str], Any]) -> Any:
-    """Run a training step. Lightning keeps the mode of each submodule across evaluations."""
+    """Run `training_step`, restoring each submodule's train or eval mode as Lightning does."""
     in_eval_mode = set(vars(module)[_MODES])
     for name, part in module.named_modules():
         if part.training == (name in in_eval_mode):

@@ -10,7 +10,7 @@ _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 
 @cache
 def lightning_bases(cls: type) -> tuple[type, ...]:
-    """Return LightningModule and its mixins if a class derives from it, else nothing."""
+    """Return LightningModule and its Lightning base classes if `cls` derives from it, else ()."""
     for base in cls.__mro__:
         if base.__name__ == "LightningModule" and _is_of_lightning(base):
             return tuple(filter(_is_of_lightning, base.__mro__))
@@ -22,7 +22,7 @@ def _is_of_lightning(cls: type) -> bool:
 
 
 def defines(module: Any, method: str) -> bool:
-    """Return whether a module or its class has a method that is not a stub of Lightning."""
+    """Return whether a module or class has `method`, ignoring LightningModule's default stubs."""
     bound = getattr(module, method, None)
     function = getattr(bound, "__func__", bound)
     cls: type = module if isinstance(module, type) else type(module)

@@ -76,7 +76,7 @@ class TrainerView:
         raise unsupported(f"self.trainer.{name}", f"{caller.co_filename}, {caller.co_name}")
 
     def __bool__(self) -> bool:
-        """Return False outside a run, so that methods such as `to_onnx` see no Trainer."""
+        """Return whether a run is active. If not, methods such as `to_onnx` see no Trainer."""
         at = step.current()
         return bool(at.total_steps or at.step)
 
@@ -159,7 +159,7 @@ def _check_signature(name: str, method: Any, title: str) -> None:
 
 
 def check_one_optimizer(count: int, title: str) -> None:
-    """Reject several optimizers, as Lightning's automatic optimization does."""
+    """Raise if there are several optimizers, as Lightning's automatic optimization does."""
     if count > 1:
         raise unsupported("several optimizers in a LightningModule", title, _ONE_OPTIMIZER)
 

@@ -1,4 +1,4 @@
-"""Binds a module to the shards of ZeRO stage 3, one bucket at a time."""
+"""Connects a PyTorch module to ZeRO stage 3, which gathers its parameters bucket by bucket."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _change_error(where: str) -> ConfigError:
 
 
 class _BucketPager(pager.Pager):
-    """A `Pager` with one page (evictable storage) per bucket; parameters are views of these pages.
+    """A `Pager` that loads and frees a module's parameters one bucket at a time.
 
     Args:
         tensors: The trainable parameters by their names in the model.
@@ -100,7 +100,7 @@ class _BucketPager(pager.Pager):
 
 
 class _BucketGradients(Gradients):
-    """Accumulates gradients into their buckets. They may arrive in any order, and repeatedly."""
+    """Accumulates gradients in ZeRO buckets; they may arrive in any order, and repeatedly."""
 
     pages: _BucketPager
 

@@ -47,7 +47,7 @@ class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
 
 
 class ConstructionPager(pager.Pager):
-    """Evicts and re-gathers the parameters of modules that are not bound to the flat buffers.
+    """Shards a module's parameters during its construction and test passes (ZeRO stage 3).
 
     Attributes:
         changes_parameters: Whether a test pass before the run has written to a trainable parameter.
@@ -62,7 +62,7 @@ class ConstructionPager(pager.Pager):
         keep_memory(KEPT_IF_SHARDED)
 
     def construct(self, make: Callable[[], Any]) -> Any:
-        """Call `make`; if it returns a module, its parameters can be evicted. Collective."""
+        """Call `make`, and shard the parameters of the module that it returns. Collective."""
         first = len(self._sizes)
         if first:
             gc.collect()  # disposable instances have reference cycles
@@ -77,7 +77,7 @@ class ConstructionPager(pager.Pager):
 
     @contextmanager
     def reading(self, activity: str) -> Iterator[None]:
-        """Return a context manager, entered by all ranks, in which parameters can be read."""
+        """Return a context in which sharded parameters are gathered on access. Collective."""
         with self.active(activity), _DirectAccess(self):
             yield
 
@@ -100,7 +100,7 @@ class ConstructionPager(pager.Pager):
             self.changes_parameters |= before != pager.storages_in(trainable)
 
     def is_large(self, module: Any) -> bool:
-        """Return whether the trainable parameters of a module exceed one bucket."""
+        """Return whether a module's trainable parameters take more memory than one ZeRO bucket."""
         dense = (tensor for tensor in module.parameters() if tensor.layout == torch.strided)
         return sum(int(t.nbytes) for t in dense if t.requires_grad) > self.requests.bucket_bytes
 
@@ -116,7 +116,7 @@ class ConstructionPager(pager.Pager):
         return ""
 
     def read(self, tensor: Any) -> Any:
-        """Return a copy of a detached parameter. Collective."""
+        """Gather a sharded parameter and return a copy of it. Collective."""
         with self.active("initializing the module"):
             return tensor.clone()
 
@@ -157,7 +157,7 @@ class ConstructionPager(pager.Pager):
         return result
 
     def _keep_parameters(self, module: Any, first: int) -> None:
-        """Pin the storages from page `first` on, so that only parameter storages can be evicted."""
+        """Keep all storages from page number `first` on in memory, except those of parameters."""
         kept = set()
         if isinstance(module, torch.nn.Module):
             saved = set(map(id, module.state_dict(keep_vars=True).values()))
@@ -210,7 +210,7 @@ class ConstructionPager(pager.Pager):
 
 
 def construction_pager() -> ConstructionPager | None:
-    """Return the pager of the model that is being built, or None if it is not sharded."""
+    """Return the `ConstructionPager` of the model being built, or None without ZeRO stage 3."""
     requests = SHARDING.get()
     if requests is not None and requests.pager is None:
         requests.pager = ConstructionPager(requests)

@@ -35,13 +35,13 @@ METADATA = frozenset(
 
 
 def function_name(function: Any) -> str:
-    """Return the name of the function or tensor attribute that `__torch_function__` gets."""
+    """Return the name of a `func` passed to `__torch_function__`; for a property, its name."""
     name = getattr(function, "__name__", "")
     return getattr(function.__self__, "__name__", "") if name in ("__get__", "__set__") else name
 
 
 def reads_values(name: str) -> bool:
-    """Return whether a function with this name may need the memory of its arguments."""
+    """Return whether the tensor function `name` may read tensor data, not just metadata."""
     return name not in METADATA and not (name.startswith("is_") and name != "is_nonzero")
 
 
@@ -95,7 +95,7 @@ def written_storages(operation: Any, args: Any, kwargs: dict[str, Any]) -> list[
 
 
 def host_bytes(storage: Any) -> NDArray[np.uint8]:
-    """Return a view of a CPU storage; `Tensor.numpy` would prevent resizing it."""
+    """Return a CPU storage as a NumPy byte array, without making it unresizable."""
     memory = (ctypes.c_uint8 * storage.nbytes()).from_address(storage.data_ptr())
     return np.frombuffer(memory, np.uint8)
 
@@ -134,25 +134,25 @@ class Pager(ABC):
 
     @abstractmethod
     def _fill(self, number: int, storage: Any) -> None:
-        """Restore the values of a page whose memory has just been reallocated."""
+        """Restore the contents of an evicted storage, after its memory has been reallocated."""
 
     @abstractmethod
     def _free(self, number: int, storage: Any) -> None:
-        """Release the memory of a page."""
+        """Evict a storage, releasing its memory."""
 
     @abstractmethod
     def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        """Run an operation with its arguments in memory."""
+        """Load any evicted tensors among an operation's arguments, and run the operation."""
 
     def add(self, storage: Any) -> None:
-        """Register a storage as a new page, so that it can be evicted."""
+        """Register a tensor storage as a page, so that it can be evicted from memory."""
         number = self._numbers[storage] = len(self._sizes)
         self._storages[number] = storage
         self._sizes.append(storage.nbytes())
         self._resident[number] = storage.nbytes()
 
     def use(self, storages: Iterable[Any]) -> None:
-        """Load those of the storages that are pages into memory, evicting other pages if needed."""
+        """Load these storages if they are evicted, evicting others to stay within the budget."""
         needed = {self._numbers[storage]: None for storage in storages if storage in self._numbers}
         if not needed:
             return
@@ -166,7 +166,7 @@ class Pager(ABC):
             self._fill(number, storage)
 
     def trim(self, limit: int | None = None, kept: Collection[int] = ()) -> None:
-        """Evict the least recently used pages until at most `limit` bytes are in memory."""
+        """Evict the least recently used storages until at most `limit` bytes are in memory."""
         excess = sum(self._resident.values()) - (self._budget if limit is None else limit)
         for number in list(self._resident) if excess > 0 else ():
             if excess <= 0 or number in kept:
@@ -176,11 +176,11 @@ class Pager(ABC):
                 self._free(number, storage)
 
     def has_page(self, tensor: Any) -> bool:
-        """Return whether a tensor's memory is a page."""
+        """Return whether a tensor's storage is registered with this pager and can be evicted."""
         return any(storage in self._numbers for storage in storages_in([tensor]))
 
     def guard(self, is_on: bool) -> None:
-        """Make reading the parameters and their views an error, or allow it."""
+        """If `is_on`, make reading a parameter or its views raise an error; else allow it again."""
         for parameter in list(self.parameters.values()):
             parameter.__class__ = _ShardedParameter if is_on else Parameter
         for view in list(self.views.values()):
@@ -189,7 +189,7 @@ class Pager(ABC):
 
     @contextmanager
     def active(self, activity: str) -> Iterator[None]:
-        """Return a context manager, entered by all ranks, in which pages are loaded on demand."""
+        """Return a context in which evicted tensors are loaded on demand. Collective."""
         if self._is_active:
             yield
             return

@@ -72,7 +72,7 @@ class ShardingProtocol:
 
     @contextmanager
     def serving(self, activity: str) -> Iterator[None]:
-        """Return a reentrant context manager in which `ask` may be called. Collective.
+        """Return a context in which this rank may `ask` for collectives. Collective; reentrant.
 
         Raises:
             MpidlError: On all ranks, if the code in the context failed on any rank.
@@ -110,7 +110,7 @@ class ShardingProtocol:
         self._round(kind, index, size)
 
     def meet(self) -> None:
-        """Perform the requests of other ranks until all ranks have called this method.
+        """Wait until all ranks have called this method, serving their requests meanwhile.
 
         Raises:
             ConfigError: Some rank has reached the end of `serving` without calling this method.
@@ -136,7 +136,7 @@ class ShardingProtocol:
         if self._has_diverged:
             raise ConfigError(
                 "with ZeRO stage 3, the module must be constructed by the same operations on all "
-                "ranks, but they differ",
+                "ranks, but the ranks ran different operations",
                 setting="sync.stage",
                 remedy=f"let __init__ not depend on the rank or on unseeded choices, or {STAGE_2}",
             )

@@ -1,1 +1,1 @@
-"""Python and PyTorch state as typed bytes, without pickle."""
+"""Serializes Python and PyTorch state to bytes without pickle, preserving types."""

@@ -54,12 +54,12 @@ def _rejected(path: str, what: str, remedy: str = _SUPPORTED) -> CheckpointError
 
 
 def torch_name(constant: Any) -> str:
-    """Return the name of a dtype or layout in the module `torch`."""
+    """Return the name of a PyTorch dtype or layout without the prefix "torch."."""
     return str(constant).removeprefix("torch.")
 
 
 def dtype_name(dtype: np.dtype[Any]) -> str:
-    """Return the name of a NumPy dtype; extension types such as bfloat16 have no type code."""
+    """Return a NumPy dtype's type code, such as "<f4", or the name of a type like bfloat16."""
     return dtype.name if dtype.isbuiltin == 2 else dtype.str
 
 
@@ -187,7 +187,9 @@ class NodeEncoder:
                 raise _rejected(path, f"a combination of {name} flags", "store its value")
             return nodes.Instance(module, name, self.encode(value.name, path))
         if getattr(value, "__dict__", None) is value:
-            raise _rejected(path, f"a {name}, which is its own __dict__", "store dict(value)")
+            raise _rejected(
+                path, f"a {name}, because it uses itself as its __dict__", "store dict(value)"
+            )
         content = None if base is object else list(value)
         plain = dict(dict.items(value)) if base is dict else content
         if base is not dict and isinstance(value, dict):
@@ -280,7 +282,9 @@ _ATOMS: dict[str, Callable[[bytes], Any]] = {
 
 
 class NodeDecoder:
-    """Decodes one value. Each byte array is used once, so the input size bounds memory use.
+    """Decodes a tree of nodes and its byte arrays into a value; the inverse of `NodeEncoder`.
+
+    Each byte array may be used only once, so memory use is bounded by the size of the input.
 
     Args:
         device: Device for tensors that were not on the CPU; None leaves them on the CPU.
@@ -349,7 +353,7 @@ class NodeDecoder:
         if base is enum.Enum:
             return cls.__members__[content]
         if base is not object and not isinstance(content, list | dict):
-            raise ValueError(f"a {node.name} has no items")
+            raise ValueError(f"the saved content of a {node.name} is not a list or dict")
         value = tuple.__new__(cls, content) if base is tuple else base.__new__(cls)
         if base is list:
             list.extend(value, content)
@@ -428,7 +432,7 @@ def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[
 def decode_parts(
     parts: Sequence[Bytes], path: str, known: KnownCode | None = None, device: Any = None
 ) -> Any:
-    """Return the value that `encode_parts` was given; it shares no memory with `parts`.
+    """Decode the result of `encode_parts`. The value shares no memory with `parts`.
 
     Args:
         path: Name of the value in error messages.
@@ -454,7 +458,7 @@ def encode(value: Any, path: str, known: KnownCode | None = None) -> Bytes:
 
 
 def decode(raw: Bytes, path: str, known: KnownCode | None = None, device: Any = None) -> Any:
-    """Return the value that `encode` was given; see `decode_parts`."""
+    """Decode the byte array that `encode` returned; see `decode_parts` for the arguments."""
     try:
         packed = msgspec.msgpack.decode(raw.tobytes(), type=nodes.Packed)
     except UNDECODABLE as error:

@@ -20,7 +20,7 @@ _CLASSES: dict[str, Any] = {
 
 
 def kind_of(value: Any) -> str:
-    """Return the library of a generator whose state can be saved, or "" for any other value."""
+    """Return "torch", "numpy", "numpy-legacy" or "python" for a random generator, else ""."""
     return next((kind for kind, cls in _CLASSES.items() if type(value) is cls), "")
 
 
@@ -44,7 +44,7 @@ def state_of(generator: Any) -> dict[str, Any]:
 
 
 def load_state(generator: Any, saved: dict[str, Any]) -> None:
-    """Set an existing generator to the result of `state_of`."""
+    """Restore a random generator from a state that `state_of` returned."""
     kind, state = kind_of(generator), saved["state"]
     if kind != saved["kind"]:
         raise ValueError(f"expected the state of a {kind} generator, got {saved['kind']}")

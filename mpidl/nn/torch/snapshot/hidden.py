@@ -39,7 +39,7 @@ class _Probe(NodeEncoder):
 
     def _dense(self, value: Any) -> nodes.TensorNode:
         if _memory_of(value) in self._registered:
-            raise CheckpointError("is a view of a parameter or buffer")
+            raise CheckpointError("the tensor is a view of a parameter or buffer")
         return nodes.TensorNode(0, "", [], [])
 
 
@@ -61,7 +61,7 @@ def name_of(key: Key) -> str:
 
 
 class _Scan:
-    """The buffers and attributes that a module has now.
+    """A listing of the current buffers and attributes of a module and its submodules.
 
     Attributes:
         owners: The dicts and lists that hold them, by path.
@@ -125,7 +125,7 @@ def _can_encode(value: Any, registered: set[int]) -> bool:
 
 @dataclass
 class Differences:
-    """The attributes whose initial values differ between the saved module and the current module.
+    """The attributes that the current program initializes differently from the saved module.
 
     Attributes:
         restored: Names of the attributes that were set to their saved values.
@@ -137,7 +137,7 @@ class Differences:
 
 
 class HiddenState:
-    """Tracks the state of a module outside its `state_dict`, relative to how it was built.
+    """Saves and restores the buffers and attributes that a module's `state_dict` omits.
 
     Args:
         module: The module as the program builds it at every start.
@@ -163,7 +163,9 @@ class HiddenState:
         return initial is not value or self._shapes[key] != _shape_of(value)
 
     def capture(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the state outside the `state_dict`, and the names of unsavable new objects."""
+        """Return the state that `state_dict` omits, and the names of attributes that cannot be
+        saved.
+        """
         scan = _Scan(self._module, self._path)
         values, transient = {}, []
         for key, value in scan.values.items():
@@ -184,7 +186,7 @@ class HiddenState:
         return {"values": values, "transient": transient, "trainable": changed}, omitted
 
     def _is_rebuilt(self, key: Key, value: Any, scan: _Scan) -> bool:
-        """Return whether a restarted program recreates this object, which cannot be encoded."""
+        """Return whether constructing the module recreates this unserializable attribute."""
         if name_of(key) in scan.owners:  # its content is saved item by item
             return name_of(key) in self._initial.owners
         return self._initial.opaque.get(key) is value
@@ -242,10 +244,10 @@ def _items_of(value: Any) -> Any:
 
 
 def _outline(value: Any) -> Any:
-    """Return a summary of the plain settings in a value, used to detect changes to them.
+    """Summarize the settings (numbers, strings, paths) in a value, to detect later changes.
 
-    The summary is `(repr(value),)` for a plain setting or a sequence of them, a dict of summaries
-    for a dict or namespace, and None for any other value.
+    The summary is `(repr(value),)` for a setting or a sequence of settings, a dict of summaries for
+    a dict or namespace, and None for any other value.
     """
     if (items := _items_of(value)) is not None:
         return {key: _outline(item) for key, item in items.items() if type(key) in (str, int)}
@@ -254,9 +256,9 @@ def _outline(value: Any) -> Any:
 
 
 def _merge(name: str, present: Any, saved: Any, initial: Any, kept: list[str]) -> Any:
-    """Restore a value in place, except for the settings in it that training has not changed.
+    """Restore `saved` into `present`, but keep the current settings that training did not change.
 
-    The user may have changed those on purpose, such as the number of epochs in a configuration.
+    The user may have edited such a setting on purpose, for example the number of epochs.
 
     Args:
         initial: The `_outline` of the value before training, in the program that saved it.

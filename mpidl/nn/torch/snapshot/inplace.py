@@ -12,7 +12,7 @@ from mpidl.nn.torch.snapshot import generators
 
 
 def restore_into(present: Any, saved: Any) -> Any:
-    """Copy `saved` into `present` and return `present`; return `saved` if the two do not match."""
+    """Copy `saved` into `present` in place and return it; if that is impossible, return `saved`."""
     if isinstance(present, torch.Tensor) and isinstance(saved, torch.Tensor):
         return _into_tensor(present, saved)
     if type(present) is not type(saved):
@@ -49,7 +49,10 @@ def _writable(array: Any) -> bool:
 
 
 def restore_item(present: Any, saved: Any) -> Any:
-    """Return `saved`, with the generators and trainable tensors of `present` restored in place."""
+    """Return the restored form of `saved`, reusing the objects that must keep their identity.
+
+    These are the random generators and trainable tensors in `present`, which are updated in place.
+    """
     if isinstance(present, torch.Tensor) and isinstance(saved, torch.Tensor):
         # An optimizer may refer to a trainable tensor; other tensors may alias unrelated ones.
         return _into_tensor(present, saved) if saved.requires_grad else saved.to(present.device)
@@ -75,9 +78,10 @@ def _into_tensor(present: Any, saved: Any) -> Any:
 
 
 def undo_casts(loaded: Any, saved: Any) -> None:
-    """Undo the conversions of `Optimizer.load_state_dict`.
+    """Restore the types in an optimizer state that `Optimizer.load_state_dict` has converted.
 
-    It casts every tensor to the dtype of its parameter, and rebuilds every iterable from its items.
+    That method casts every tensor to the dtype of its parameter, and rebuilds every iterable from
+    its items.
     """
     if not isinstance(saved, dict):
         return

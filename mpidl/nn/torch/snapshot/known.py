@@ -1,4 +1,4 @@
-"""The functions and classes that a snapshot may refer to."""
+"""The allowlist of functions and classes that serialized state may refer to."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def is_function_or_class(value: Any) -> bool:
 
 
 def base_of(cls: type) -> type | None:
-    """Return the built-in base type that stores the content of instances of a user's class.
+    """Return the supported built-in type (Enum, tuple, dict, list) that `cls` derives from.
 
     Returns:
         `object` for a dataclass; None if instances of the class cannot be saved.
@@ -61,10 +61,10 @@ def loaded_class(module: str, name: str) -> type | None:
 
 
 class KnownCode:
-    """The functions and classes in the initial state of a program.
+    """An allowlist of the functions and classes that occur in a program's initial state.
 
-    A snapshot stores only their names, and names are resolved only here. A file can therefore not
-    make a program call anything that the program did not put into its own state.
+    A saved state stores only their names, and names are looked up only in this list. A file
+    therefore cannot make the program call any other code.
 
     Args:
         initial: A value that the program builds in the same way whenever it starts.

@@ -1,4 +1,4 @@
-"""The stored form of a snapshot: a tree of typed MessagePack nodes, and flat byte arrays.
+"""The serialized form of saved state: a tree of typed MessagePack nodes, and flat byte arrays.
 
 The bytes of tensors and arrays are kept outside the tree, so that large ones are not copied.
 """
@@ -41,7 +41,7 @@ class Atom(_Node, tag="atom"):
 
 
 class Sequence(_Node, tag="sequence"):
-    """One of `SEQUENCES` or a `torch.Size`; `limit` is the `maxlen` of a deque."""
+    """A serialized list, tuple, set or similar container. `limit` is the `maxlen` of a deque."""
 
     kind: str
     items: list[Node]
@@ -49,7 +49,7 @@ class Sequence(_Node, tag="sequence"):
 
 
 class Mapping(_Node, tag="mapping"):
-    """One of `MAPPINGS`.
+    """A serialized dict, namespace or similar mapping.
 
     Attributes:
         factory: The `default_factory` of a defaultdict.
@@ -63,7 +63,7 @@ class Mapping(_Node, tag="mapping"):
 
 
 class ArrayNode(_Node, tag="array"):
-    """A NumPy array or scalar whose elements are in the byte array `index`."""
+    """A serialized NumPy array or scalar. `index` identifies the byte array with its data."""
 
     index: Index
     dtype: str
@@ -73,7 +73,7 @@ class ArrayNode(_Node, tag="array"):
 
 
 class TensorNode(_Node, tag="tensor"):
-    """A dense tensor whose elements are in the byte array `index`.
+    """A serialized dense tensor. `index` identifies the byte array with its data.
 
     Attributes:
         shape: Sizes of the axes in memory order.
@@ -106,7 +106,7 @@ class Generator(_Node, tag="generator"):
 
 
 class CodeNode(_Node, tag="code"):
-    """A function or class by its name in the `KnownCode` of the program."""
+    """A reference to a function or class, stored as its name in the `KnownCode` allowlist."""
 
     name: str
 
@@ -126,7 +126,7 @@ class Instance(_Node, tag="instance"):
 
 
 class Alias(_Node, tag="alias"):
-    """A repeated reference to an object. `index` is its position among the nodes in post-order."""
+    """A reference to an object that was already serialized; `index` is its post-order position."""
 
     index: Index
 
@@ -151,7 +151,7 @@ Node: TypeAlias = (
 
 
 class Packed(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A tree together with its byte arrays."""
+    """A serialized value: its node tree and its byte arrays, in one message."""
 
     tree: bytes
     arrays: list[memoryview]

@@ -50,7 +50,7 @@ class GatheredTensor:
 
 
 def list_tensors(structure: Any, where: str) -> list[Any]:
-    """Return the tensors of an argument of `step.gather`.
+    """Flatten the nested argument of `step.gather` into a list of tensors.
 
     Raises:
         ConfigError: The argument contains a non-tensor, or a tensor without rows.
@@ -93,7 +93,7 @@ def _join(parts: Sequence[EncodedTensor]) -> GatheredTensor:
 
 
 def is_repeated(part: Any, recorded: Any) -> bool:
-    """Return whether a repeated forward pass has computed the same tensor, up to rounding."""
+    """Return whether a recomputed tensor equals the recorded tensor, up to rounding."""
     if (part.shape, part.dtype) != (recorded.shape, recorded.dtype):
         return False
     part = part.detach().cpu()
@@ -106,11 +106,11 @@ def is_repeated(part: Any, recorded: Any) -> bool:
 
 
 class Attach(torch.autograd.Function):  # type: ignore[misc]
-    """Returns a gathered tensor, and collects its gradient in a leaf tensor until the all-reduce.
+    """An autograd function that returns a gathered tensor and collects its gradient in `leaf`.
 
-    The local tensor `part` is an input of this function although its value is not used. This lets
-    `check` detect when the user calls `autograd.grad` through the gather, which would otherwise
-    silently omit these derivatives.
+    The gradient stays in `leaf` until it is all-reduced. The local tensor `part` is an input
+    although its value is not used. This lets `check` detect a call of `autograd.grad` through the
+    gather, which would otherwise silently omit these derivatives.
     """
 
     @staticmethod

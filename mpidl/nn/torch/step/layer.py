@@ -36,7 +36,7 @@ EVALUATION = -1  # in place of the step, in the key of random numbers
 
 @dataclass(eq=False, kw_only=True)
 class StepPass(ModulePass):
-    """One call of a step method."""
+    """The state of one call of `training_step`, `validation_step` or another step method."""
 
     context: step.StepContext
 
@@ -46,7 +46,7 @@ class StepPass(ModulePass):
 
 
 def call_step(module: Any, method: str, batch: Any, lookup: Lookup | None = None) -> Any:
-    """Call a step method of a plain module or LightningModule that `TorchModule` constructed.
+    """Call a step method, such as `training_step`, of a plain module or a LightningModule.
 
     Args:
         lookup: Returns the method of the module with a given name, possibly compiled.
@@ -59,7 +59,7 @@ def call_step(module: Any, method: str, batch: Any, lookup: Lookup | None = None
 
 
 class _UntriedBlueprint(ModuleBlueprint):
-    """Describes a module without running it: only the user's dataset can make its batches."""
+    """A `ModuleBlueprint` without test passes, for modules whose batch format is unknown."""
 
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
         module = self.module
@@ -92,9 +92,9 @@ class _UntriedBlueprint(ModuleBlueprint):
 
 
 def _calls_batch_norm(module: Any) -> bool:
-    """Return whether `batch_norm` appears in the user's methods or in functions they refer to.
+    """Return whether the module's methods, or functions that they use, mention `batch_norm`.
 
-    A false positive only makes the ranks run their passes in lockstep.
+    A false positive is harmless: it only makes all ranks run their passes together.
     """
     classes = {kind for part in module.modules() for kind in type(part).__mro__}
     pending = [member for kind in classes for member in vars(kind).values()]
@@ -121,7 +121,7 @@ def _repeatable_backward() -> Any:
 
 
 class StepModule(TorchModule):
-    """A module whose step methods take whole batches and return losses.
+    """A layer that wraps a PyTorch module with its own `training_step`.
 
     Attributes:
         before_norm: Called in a forward pass before each collective of a batch norm.
@@ -162,7 +162,7 @@ class StepModule(TorchModule):
         return self._methods[name]
 
     def invoke(self, method: str, batch: Any) -> Any:
-        """Call the user's code. Adapters of other conventions override this method."""
+        """Call the module's step method `method` on a batch. Subclasses may override this."""
         return call_step(self.module, method, batch, self.method)
 
     def configure_optimizers(self) -> Any:
@@ -189,7 +189,7 @@ class StepModule(TorchModule):
         *,
         clone: bool = False,
     ) -> StepPass:
-        """Run a forward pass, with autograd; in training mode if the split is "train".
+        """Run a step method on a batch with autograd, in training mode if the split is "train".
 
         Args:
             method: The name of a step method, or any function of the batch.
@@ -224,10 +224,12 @@ class StepModule(TorchModule):
     def _invoke_later_phases(
         self, batch: Any, context: step.StepContext, gatherer: step.Gatherer | None
     ) -> Any:
-        """Evaluate a module that has no `validation_step` and has skipped its first phase.
+        """Get a validation result from `training_step` after it returned None for the first
+        optimizer.
 
-        A phase is the part of a step that belongs to one optimizer. The result of the first later
-        phase that is not skipped is returned, or None if there is none.
+        This applies to a module that has several optimizers and no `validation_step`.
+        `training_step` is called for each further optimizer, and the first result that is not None
+        is returned.
         """
         if hasattr(self.module, VALIDATION) or not self.has_optimizers:
             return None
@@ -270,7 +272,7 @@ class StepModule(TorchModule):
             return function(*move_batch(tensors, self._device.kind))
 
     def discard_passes(self) -> None:
-        """Give up the backward passes that are pending."""
+        """Drop the pending forward passes without running their backward passes."""
         self._pending.clear()
         with self._device.working():
             self._commit()
@@ -291,7 +293,7 @@ class StepModule(TorchModule):
             yield
 
     def before_collective(self) -> None:
-        """Announce a collective that this rank is about to join."""
+        """Prepare for a collective during a pass; ZeRO stage 3 waits here for all ranks."""
         self._binding.before_collective()
 
     def _sum(self, statistics: Any) -> None:
@@ -300,7 +302,7 @@ class StepModule(TorchModule):
         super()._sum(statistics)
 
     def save_state(self) -> Callable[[], None]:
-        """Return a function that restores the current buffers and Python state."""
+        """Save the module's buffers and attributes, and return a function that restores them."""
         with self._device.working():
             self._refresh_buffers()
             changes = self._attributes.changes(self._stored_ids())

@@ -1,8 +1,8 @@
-"""The batches and results of a user's `training_step`.
+"""Moves batches to the device, and parses the results of a user's `training_step`.
 
-The results are terms: the loss and other named values, each with a sum and a denominator. A loss
-that PyTorch has already reduced needs its denominator, so that micro-batches can be weighted
-correctly. `TorchReductions` and `count_targets` recover that denominator.
+A result consists of terms: the loss and other named values, each stored as a sum and a denominator.
+To weight micro-batches correctly, mpidl needs the denominator of a loss that PyTorch has already
+averaged. `TorchReductions` and `count_targets` recover that denominator.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _class_denominator(target: Any, weight: Any, ignore_index: int | None) -> An
 
 
 def count_targets(term: Any) -> float | None:
-    """Return the denominator of a mean that `cross_entropy` or `nll_loss` has returned, else None.
+    """Return the denominator of a mean `cross_entropy` or `nll_loss` result; None for other values.
 
     The denominator is read from the autograd graph, because intercepting every operation of a step
     would be slow.
@@ -240,7 +240,7 @@ class Term(NamedTuple):
 
 @dataclass
 class Terms:
-    """The result of a step for one micro-batch.
+    """The loss and metrics that a step method returned for one micro-batch.
 
     Attributes:
         loss: The terms that add up to the loss; empty if there is no loss.
@@ -253,7 +253,7 @@ class Terms:
     deferred: dict[str, DatasetTerm] = field(default_factory=dict)
 
     def detached(self) -> Terms:
-        """Return the terms without references to the autograd graph."""
+        """Return a copy that holds no references to the autograd graph."""
         return Terms([term._replace(value=None) for term in self.loss], self.named, self.deferred)
 
 
@@ -264,7 +264,7 @@ def describe_samples(samples: Sequence[int]) -> str:
 
 
 def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
-    """Check what a step has returned for a micro-batch.
+    """Validate the return value of a step method, and convert it to `Terms`.
 
     Args:
         samples: Dataset indices of the micro-batch. Empty for a placeholder micro-batch, which has
@@ -278,9 +278,9 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
     terms = Terms()
     for name, value in (result if isinstance(result, Mapping) else {LOSS: result}).items():
         if not isinstance(name, str) or not name or name in RESERVED:
-            reason = f"cannot be the name of a term, which must be none of {sorted(RESERVED)}"
+            reason = f"cannot be the name of a loss or metric; {sorted(RESERVED)} are reserved"
             raise step_error(
-                f"{name!r} {reason}", where, "rename the term (the named loss or metric)"
+                f"{name!r} {reason}", where, "use another non-empty string as the name"
             )
         if value is None:
             continue
@@ -315,7 +315,7 @@ def _detach(value: Any) -> Any:
 
 
 def step_error(what: str, where: str, remedy: str = _FORMS) -> ConfigError:
-    """Return the error for a step that does not follow the interface."""
+    """Return the error for a `training_step` or `validation_step` that breaks mpidl's interface."""
     return ConfigError(what, where=where, setting="model.name", remedy=remedy)
 
 

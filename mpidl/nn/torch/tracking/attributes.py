@@ -1,8 +1,8 @@
-"""Enumerate, save and restore the state of a module that is not in the flat buffers.
+"""Saves and restores a module's Python attributes and other state outside the flat buffers.
 
-A module is restored by constructing it again, so only what differs from the newly constructed
-module is saved. Differences are found by comparison whenever the state is saved, which is
-independent of how and when the module made them.
+A module is restored by constructing it again, so only the differences from a newly constructed
+module are saved. They are found by comparison at the time of saving, so it does not matter how or
+when the module made the changes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _CLOSED_PACKAGES = sys.stdlib_module_names | {"mpi4py", "h5py", "numpy"}
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One value that an object holds.
+    """One attribute or container item that was found inside a module.
 
     Attributes:
         holder: The dict, list or tuple that contains the value; for extra state, the module.
@@ -63,12 +63,12 @@ class Entry:
 
 
 def display_name(path: Path) -> str:
-    """Return a path as the user would write it, such as "encoder.0.running_mean"."""
+    """Format an attribute path as a dotted name, such as "encoder.0.running_mean"."""
     return ".".join(str(key) for key in path if key not in _REGISTRIES)
 
 
 def is_buffer(path: Path) -> bool:
-    """Return whether a path leads to a buffer or a parameter of a module."""
+    """Return whether an attribute path refers to a buffer or parameter of a module."""
     return len(path) > 1 and path[-2] in _REGISTRIES[:2]
 
 
@@ -147,7 +147,7 @@ class Walk:
                 self._items(value if is_container else vars(value), path, depth + 1)
 
     def _is_data(self, value: Any, depth: int) -> bool:
-        """Return whether a value can be saved as one unit without breaking shared references."""
+        """Return whether a value is plain data that can be serialized as a whole."""
         if type(value) in ATOMS or is_function_or_class(value):
             return True
         if id(value) in self._stored or depth > MAX_DEPTH:
@@ -168,7 +168,7 @@ def is_mutable(value: Any) -> bool:
 
 
 def _is_open(value: Any) -> bool:
-    """Return whether the contents of a value are searched; loggers, files and locks are not."""
+    """Return whether to look inside a value for state. Loggers, files and locks are skipped."""
     if isinstance(value, dict | list | tuple | torch.nn.Module):
         return True
     if (
@@ -184,7 +184,7 @@ def _is_open(value: Any) -> bool:
 
 
 class EntryRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The saved form of one entry; equal values have equal records.
+    """The serialized form of one attribute. Equal values have equal records.
 
     Attributes:
         kind: "value" has encoded `data`; "alias" refers to the entry `first`; "deleted" has
@@ -197,7 +197,7 @@ class EntryRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """An entry that differs from the newly constructed module.
+    """An attribute whose value differs from its value in a newly constructed module.
 
     Attributes:
         in_place: The entry is still the object that the constructor made.
@@ -213,7 +213,7 @@ Records = dict[Path, EntryRecord]
 
 
 class Attributes:
-    """Tracks the attributes of a module, or of any other object, against their initial values.
+    """Tracks how the attributes of a module or other object differ from their initial values.
 
     Args:
         root: The newly constructed object.
@@ -269,7 +269,7 @@ class Attributes:
         return EntryRecord("opaque", f"{type(value).__qualname__}{size}".encode())
 
     def changes(self, stored: Collection[int] = (), root: Any = None) -> list[Change]:
-        """Return the entries that differ from their initial values.
+        """Return the attributes that differ from their initial values.
 
         Args:
             stored: Ids of the tensors that the flat buffers hold now.
@@ -300,7 +300,7 @@ class Attributes:
         self.apply([change for path, change in wanted.items() if current.get(path) != change])
 
     def apply(self, changes: Iterable[Change]) -> None:
-        """Apply saved changes in order: values, aliases, then PyTorch's extra state."""
+        """Apply saved attribute changes: first values, then aliases, then PyTorch's extra state."""
         walk = Walk(self._root, {id(e.value) for e in self.entries.values() if e.kind == "stored"})
         for change in sorted(changes, key=_order):
             try:
@@ -339,7 +339,7 @@ class Attributes:
         return walk.holders[path[:-1]][path[-1]] if path else self._root
 
     def untracked(self) -> Iterator[str]:
-        """Yield the names of initial entries whose state cannot be read or set."""
+        """Yield the names of attributes that cannot be saved or restored, such as iterators."""
         for path, entry in self.entries.items():
             if path[-1] == EXTRA_STATE and isinstance(entry.holder, torch.nn.Module):
                 inherited = type(entry.holder).set_extra_state is torch.nn.Module.set_extra_state
@@ -359,7 +359,7 @@ class Attributes:
 
 
 def differing(before: Records, after: Records, always: Collection[Path] = ()) -> list[Path]:
-    """Return the paths whose saved values differ, omitting children of paths that are returned."""
+    """Return the attribute paths whose records differ; omit paths nested in a returned path."""
     paths: dict[Path, None] = {}
     for path in {**after, **before}:
         if path in always or before.get(path) != after.get(path):
@@ -395,7 +395,7 @@ def _overwrite(target: Any, value: Any) -> bool:
 
 
 class SavedState(msgspec.Struct, frozen=True):
-    """The state outside the flat buffers that is needed to restore a trained module.
+    """The construction seed and the attribute changes that restore a trained module.
 
     Attributes:
         seed: Seed of the global generators while the module is constructed.
@@ -406,7 +406,7 @@ class SavedState(msgspec.Struct, frozen=True):
 
 
 def export_state(attributes: Attributes, changes: Sequence[Change], seed: int = 0) -> Export:
-    """Encode the changes that can be restored, and name the others."""
+    """Serialize the attribute changes that can be restored, and list the names of the others."""
     kept = tuple(change for change in changes if attributes.is_restorable(change))
     lost = [change for change in changes if not attributes.is_restorable(change)]
     return Export(

@@ -1,4 +1,4 @@
-"""What is known about a user's module before it is bound to a model."""
+"""Constructs a user's PyTorch module and inspects it with test passes, before training."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from mpidl.usercode.python_state import list_names
 
 
 class ModuleBlueprint:
-    """Constructs a module, and runs test passes on separate instances to leave it unchanged.
+    """Constructs a user's module, and inspects it by running test passes on other instances.
 
     Args:
         make: Returns a new module.
@@ -97,7 +97,12 @@ class ModuleBlueprint:
         return trial
 
     def _ignores_samples(self, trial: ModuleTrial) -> bool:
-        """Return whether the module's state changes identically for any batch values and size."""
+        """Return whether the module's state updates are independent of the data, like a step
+        counter.
+
+        Two instances are trained on batches of different values and sizes, and their states are
+        compared.
+        """
         records = []
         for index in range(2):
             module = self.factory.create(0)
@@ -128,9 +133,9 @@ class ModuleBlueprint:
         raise error
 
     def _compare(self, other: Any) -> None:
-        """Find the attributes that differ between two instances built with the same seed.
+        """Record the attributes that differ between `module` and `other`, built with the same seed.
 
-        Also find the tensors that share memory, which they would no longer do in the flat buffers.
+        Also record the tensors that share memory, because they will not share it during training.
         """
         entries = unstable_paths(self.module, other)
         self.unstable = frozenset(entries)

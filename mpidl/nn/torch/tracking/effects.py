@@ -1,4 +1,4 @@
-"""Find the state of a module that makes its result depend on the number of forward passes."""
+"""Finds the side effects of a module's forward pass: the state that each pass modifies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mpidl.nn.torch.tracking.attributes import (
 
 @dataclass(frozen=True)
 class Effects:
-    """How test passes changed a module's state. If a change is missed, only a warning is lost.
+    """The changes that test passes made to a module's state. They are used for warnings.
 
     Attributes:
         advancing: State that each training pass changes and that the results can depend on.
@@ -42,7 +42,7 @@ class Effects:
 
 
 def are_close(first: Any, second: Any) -> bool:
-    """Return whether two outputs are equal but for rounding."""
+    """Return whether two output tensors are equal up to rounding."""
     if first.shape != second.shape:
         return False
     first, second = first.detach().double().nan_to_num(), second.detach().double().nan_to_num()
@@ -50,7 +50,7 @@ def are_close(first: Any, second: Any) -> bool:
 
 
 class EffectProbe:
-    """Compares the state of a disposable module between trial passes.
+    """Finds the state that forward passes modify, using a throwaway instance of a module.
 
     Args:
         module: A module that has not run a pass yet.
@@ -67,7 +67,8 @@ class EffectProbe:
         return self.attributes.records(Walk(self._module, self._trainable).entries)
 
     def classify(self, run: Callable[[int, bool], Any], statistics: Collection[int]) -> Effects:
-        """Classify the state changes of the passes so far, running more passes if there are any.
+        """Classify the module's state changes by whether they can affect results; may run more
+        passes.
 
         Args:
             run: Runs the module on the batch with a given number, in training mode or not.

@@ -26,7 +26,7 @@ def named_tensors(module: Any) -> dict[str, Any]:
 
 
 def has_lazy_tensors(module: Any) -> bool:
-    """Return whether a forward pass must still create parameters or buffers of a module."""
+    """Return whether a module has lazy parameters or buffers that are not yet initialized."""
     return any(map(is_lazy, named_tensors(module).values()))
 
 
@@ -55,17 +55,17 @@ class ModuleFactory:
         self.pager = construction_pager()
 
     def create(self, seed: int) -> Any:
-        """Return a new module. Collective if there is a `pager`."""
+        """Construct a new module. Collective with ZeRO stage 3, which shards its parameters."""
         if self.pager is None:
             return self.create_whole(seed)
         return self.pager.construct(partial(self.create_whole, seed))
 
     def trying(self, module: Any) -> AbstractContextManager[None]:
-        """Return a context manager for test passes of an instance. Collective with a `pager`."""
+        """Return a context manager for test passes of `module`. Collective with ZeRO stage 3."""
         return nullcontext() if self.pager is None else self.pager.trying(module)
 
     def create_whole(self, seed: int) -> Any:
-        """Return a new module. Half-precision parameters become float32 master weights."""
+        """Construct a new module with the given seed, converting 16-bit parameters to float32."""
         with PROCESSORS.seeded(seed, exact=True):
             module = deepcopy(self._make()) if self.copies else self._make()
             if is_lightning(module):
@@ -97,7 +97,7 @@ def share_parts(first: Any, second: Any) -> bool:
 
 
 def shared_paths(first: Any, second: Any) -> list[Path]:
-    """Return the paths at which separate containers of two modules hold the same mutable value."""
+    """Return the attribute paths at which two modules refer to the same mutable object."""
     others = Walk(second).entries
     return [
         path
@@ -116,7 +116,7 @@ def _identity(value: Any) -> int:
 
 
 def separate(module: Any, paths: Collection[Path]) -> None:
-    """Give a module its own copies of data that it shares with the program."""
+    """Replace the module's attributes at `paths` with deep copies, so they are no longer shared."""
     entries = Walk(module).entries if paths else {}
     values = [entries[path] for path in paths if path in entries and entries[path].kind == "value"]
     copies = {id(entry.value): _copy(entry.value) for entry in values}
@@ -133,7 +133,7 @@ def _copy(value: Any) -> Any:
 
 
 def materialize(module: Any, first_pass: Callable[[Any], Any]) -> None:
-    """Create the lazy parameters of a module, and undo every other effect of that forward pass."""
+    """Initialize a module's lazy parameters with a forward pass, and undo its other effects."""
     lazy = [
         part
         for part in module.modules()
