@@ -229,7 +229,8 @@ class ReadingOptions(OptionGroup, frozen=True):
             written by 'mpidl look --write'.
         rename: Rename a column, as in "Druck=pressure Débit=flow". All files of a dataset, and all
             inputs of a trained model, must use the same names.
-        time_format: The strptime format of a time column, as in "date=%d.%m.%Y %H:%M".
+        time_format: The strptime format of a time column, as in "date=%d.%m.%Y %H:%M", or
+            "date=excel" for Excel's day numbers.
         axes: Axis names of the arrays, as in time,level,y,x, or u=time,y,x for one array.
         channels_first: Images are (channels, height, width): transpose them to (height, width,
             channels).

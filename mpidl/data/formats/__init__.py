@@ -296,7 +296,8 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
                 option=option,
                 remedy=f"omit {option}, or choose another --format",
             )
-    return kind.read(given, Place(origin=lambda key: f"--{key}", remedy="see 'mpidl shard --help'"))
+    remedy = "see 'mpidl shard --help'"
+    return kind.read(given, Place(origin=lambda key: f"--{key.replace('_', '-')}", remedy=remedy))
 
 
 def _check_roles(roles: Roles, where: str) -> None:

@@ -26,6 +26,7 @@ from mpidl.data.tables.folders import (
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
+from mpidl.data.tables.text.content import is_workbook
 from mpidl.data.tables.text.dialect import SEPARATORS
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
@@ -81,6 +82,9 @@ class CsvImporter(TableImporter):
                 remedy = f"use one of {', '.join(SEPARATORS.values())}, or one character"
                 what = f"{self.separator!r} cannot separate columns"
                 raise place.error(what, "separator", remedy=remedy)
+            if self.header is False and self.header_row:
+                what = "a file without a header has no header row"
+                raise place.error(what, "header_row", remedy="use --skip-rows with --no-header")
             try:
                 known = b"a,\n".decode(self.encoding or "utf-8") == "a,\n"
             except (LookupError, UnicodeDecodeError):
@@ -101,6 +105,16 @@ class CsvImporter(TableImporter):
         from mpidl.data.tables.text.opening import is_table
 
         return name.endswith(_TEXTS) and is_table(path)
+
+    @classmethod
+    def open(
+        cls, paths: Sequence[Path], roles: Roles, options: Any, context: Context | None = None
+    ) -> Source:
+        with together(context, "opening a table"):
+            if options.sheet and not any(map(is_workbook, paths)):
+                what, remedy = "is not a workbook, so it has no sheets", "omit --sheet"
+                raise DataError(what, file=paths[0], option="--sheet", remedy=remedy)
+        return super().open(paths, roles, options, context)
 
     @classmethod
     def table(

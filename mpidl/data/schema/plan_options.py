@@ -127,6 +127,7 @@ SERIES = ("series", "time")  # keywords for the series identifier and the time c
 # Keywords for cell formats: the decimal mark, and whether 1/2/2024 starts with day or month
 FORMS = {"point": "1,234.5", "comma": "1.234,5", "day": "%d/%m/%Y", "month": "%m/%d/%Y"}
 SCALED = "1"  # the unit of a column in which k, K, M and B are multipliers instead of units
+SERIAL = "days since 1899-12-30"  # the format of the day numbers of Excel
 _CODES = "%Y or %y, %m or %b, %d, %j, %a, %H or %I, %M, %S, %f, %p, %z"  # of --time-format
 _SAME_PART = {"y": "Y", "b": "m", "B": "m", "A": "a", "I": "H", "Z": "z"}
 # Axis names that --axes accepts
@@ -156,7 +157,8 @@ def read_words(
         axes: "time,level,y,x" for all arrays with that many axes, or "name=time,y,x" for one.
         missing: "-999" for all columns and arrays, or "name=-999" for one.
         rename: Space-separated "old=new" column renames.
-        time_formats: "name=%d.%m.%Y" entries, with the `strptime` format of a time column.
+        time_formats: "name=%d.%m.%Y" entries, with the `strptime` format of a time column, or
+            "name=excel" for Excel's day numbers.
 
     Raises:
         ConfigError: An entry is malformed or has an unknown keyword.
@@ -200,10 +202,12 @@ def read_words(
 
 def _parse_time_format(text: str) -> tuple[str, ColumnPlan]:
     name, form = _split_assignment(text)
+    if form == "excel":
+        return name, ColumnPlan("date", form=SERIAL)
     codes = re.findall("%(.?)", form or "")
     parts = [_SAME_PART.get(code, code) for code in codes if code != "%"]
     if not parts or len(set(parts)) < len(parts) or not set(parts) <= set("YmdjHMSfpza"):
-        remedy = "write NAME=FORMAT, as in 'date=%d.%m.%Y %H:%M', with at most one each of "
+        remedy = "write NAME=excel, or NAME=FORMAT as in 'date=%d.%m.%Y', with at most one each of "
         raise _option_error("--time-format", text, remedy + _CODES)
     return name, ColumnPlan("date", form=form)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -32,6 +33,7 @@ from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidate
 from mpidl.data.tables.columns.kinds import is_doubtful_date
 from mpidl.data.tables.columns.layout import Planner, TableLayout, not_a_time
 from mpidl.data.tables.columns.names import match_names
+from mpidl.data.tables.columns.summaries import SUBTOTAL, find_subtotal
 from mpidl.data.tables.scan import (
     WantedColumn,
     encode_again,
@@ -120,8 +122,33 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     ragged = _ragged_columns(table, layout.fields.arrays)
     columns = _lazy_columns(table, layout, ragged) if stored else _load_columns(table, layout, kept)
+    with together(context, "looking for subtotals"):
+        for name, profile in () if stored or roles.known else whole.profiles.items():
+            if "total" in profile.first and not choice.of(name).kind:
+                _reject_subtotals(table, layout, name, columns)
     sizes = {name: column.sizes for name, column in ragged.items()}
     return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
+
+
+def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Columns) -> None:
+    """Reject rows that have a label such as "Total" in column `name`, and the sums of others."""
+    cells = _read_whole(table, [name])[name]
+    rows = np.flatnonzero(matches(cells, SUBTOTAL))[:SHOWN].tolist()
+    plans = {name: layout.columns[name] for name in layout.fields.names}
+    numeric = [n for n, plan in plans.items() if plan.kind != "id" and not plan.words]
+    numbers = columns(numeric, 0, len(cells) if len(rows) < SHOWN else rows[-1] + 1).values()
+    labels = {row: cells[row].as_py() for row in rows}
+    if numeric and (row := find_subtotal(labels, np.stack([*numbers], axis=1))) is not None:
+        skip = f", or skip them with --comment {shlex.quote(labels[row])}"
+        can_skip = name == table.file.names[0] and len(set(labels.values())) == 1
+        raise DataError(
+            f"{table.file.whole().place(row)} has {labels[row]!r} in column {name!r}, and the sums "
+            "or means of the rows next to it: such rows may be subtotals and not samples",
+            file=table.where,
+            column=name,
+            remedy=f"delete these rows{skip if can_skip else ''}; if they are samples, "
+            f"add {write_option('--read', name, layout.columns[name].kind or '')}",
+        )
 
 
 def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:

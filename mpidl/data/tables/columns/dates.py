@@ -11,6 +11,7 @@ import pyarrow as arrow
 import pyarrow.compute as compute
 from numpy.typing import NDArray
 
+from mpidl.data.schema.plan_options import SERIAL
 from mpidl.data.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
 DAY = 86400.0
@@ -124,10 +125,11 @@ _PATTERNS = {
     "whole hour": r"^(?P<H>\d{1,2})\.(?P<M>00)\.(?P<S>00)$",  # 18.00.00 is no day of a month
     **{name: rf"^{day}(?:(?:T|:|,? +){_CLOCK}{_ZONE})?$" for name, day in _DAYS.items()},
     "digits": rf"^{_DAYS['digits']}(?:[T :](?P<H>\d\d):?(?P<M>\d\d):?(?P<S>\d\d)?{_ZONE})?$",
+    "interval": rf"^{_DAYS['year first']}(?:T{_CLOCK}{_ZONE})?(?P<end>/(?:\d{{4}}-|P)\S+)$",
     "clock": rf"^{_CLOCK}{_ZONE}$",
     "year behind": rf"^{_WEEKDAY}{_MONTH} +{_DAY} +{_CLOCK} (?P<y>\d{{4}})$",
 }
-_WORDS = {"w": "%V", "m": "%m", "d": "%d", "M": "%M", "S": "%S", "p": "%p", "z": "%z"}
+_WORDS = {"w": "%V", "m": "%m", "d": "%d", "M": "%M", "S": "%S", "p": "%p", "z": "%z", "end": ""}
 # The `strptime` directives, and %q for a quarter
 _DIRECTIVES = {code: rf"(?P<{code}>\d{{1,2}})" for code in "mdHM"}
 _DIRECTIVES |= {"Y": r"(?P<y>\d{4})", "y": r"(?P<y>\d\d)", "I": _DIRECTIVES["H"], "%": "%"}
@@ -185,7 +187,6 @@ def find_dates(cells: Any) -> Dates:
     return Dates(is_date, day_first, month_first)
 
 
-SERIAL = "days since 1899-12-30"  # as Excel counts them
 # Numeric time formats -> (seconds per unit, value at the start of 1970)
 COUNTED = {
     SERIAL: (86400.0, 25569.0),
@@ -195,6 +196,7 @@ COUNTED = {
 }
 # Formats of dates that are written as integers, by their number of digits
 STAMPS = {8: "%Y%m%d", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
+STAMPS |= {6: "%Y%m", 7: "%Y%j"}
 
 
 def form_of(cell: str, *, day_first: bool = False) -> str:
@@ -228,7 +230,11 @@ def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]
         return _typed_seconds(cells)
     if form in COUNTED:
         seconds, first = COUNTED[form]
-        numbers = to_numpy(cells.cast(arrow.float64(), safe=False).fill_null(float("nan")))
+        if is_text(cells.type):
+            cells = compute.replace_substring(cells.cast(arrow.string()), ",", ".")
+            is_number = to_arrow(matches(cells, r"^-?\d+\.?\d*([eE][+-]?\d+)?$"))
+            cells = compute.if_else(is_number, cells, one(None))
+        numbers = to_numpy(cells.cast(arrow.float64(), safe=False))
         return np.asarray((numbers - first) * seconds)
     if not is_text(cells.type):  # days as 20240131
         cells = cells.cast(arrow.int64(), safe=False)

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan, Kind
-from mpidl.data.schema.plan_options import SCALED, write_option
+from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
 from mpidl.data.tables.arrays import to_texts
-from mpidl.data.tables.columns.dates import SERIAL, STAMPS, fits, form_of
+from mpidl.data.tables.columns.dates import STAMPS, fits, form_of
 from mpidl.data.tables.columns.profile import COMMA, POINT, TIMES, Profile, describe_numbers
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -26,11 +26,16 @@ _DATED = re.compile(r"(?i)(.*[ _-])?(date|datum|fecha|data|datetime|timestamp|wh
 _CLOCK = re.compile(
     r"(?i)(.*[ _-])?(date|datetime|time|timestamp|ts|epoch|unix|unixtime)([ _-].*)?"
 )
+_PERIOD = re.compile(r"(?i).*(month|period|yyyy|doy).*|ym")  # a name for 202401 or 2024031
 _SOME, _DAYS = 10, (36_526, 54_788)  # minimum rows, and range of values, for `may_be_days`
 _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
 _CODE = re.compile(r"[A-Z]+\W?\d")  # E11.9, A/5
-_NO_DATA = "skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
+_LETTERED = re.compile(r"\d+([A-Za-z]|st|nd|rd|th)?")  # codes such as 1A, 3M or 2nd
+_NO_DATA = (
+    "skip lines that hold no data with --skip-rows N (and --header-row N for the line with the "
+    "names), --skip-footer N or --comment PREFIX"
+)
 # A detection limit, "not detected", or a commented-out number
 NO_CODE = re.compile(r"(?i)[<>≤≥%#] ?[-=]?\.?\d.*|(n\.?d|b\.?d\.?l?|<?lo[dq]|trace)\.?")
 _WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
@@ -164,6 +169,8 @@ def _date_form(column: Column) -> str | None:
     """Return the specified format if it fits, else the first date's format, or None."""
     profile, said = column.profile, column.said.form or ""
     text = profile.first.get("date", ("", ""))[1]
+    if said == SERIAL and not (text or column.said.why):
+        return said
     is_refuted = {"%m": profile.day_first, "%d": profile.month_first}.get(said[:2])
     cells = [cell for _, cell in profile.first.values()]
     if "%" in said and not is_refuted and (fits(said, cells) or not (text or column.said.why)):
@@ -196,12 +203,16 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
     """Return the format and unit of a column of numbers, or None if they are codes like 1A, 2B."""
     profile, units = column.profile, _units(column)
     if len(units) > 1:
-        if column.said.kind == "number" or column.named:
-            raise column.error(
-                f"the column {column.name!r} has numbers in {units[0]!r} and in {units[1]!r}",
-                f"write them in one unit; if they are categories, train with {column.say('word')}",
-            )
-        return None
+        are_codes = all(map(_LETTERED.fullmatch, profile.strings))
+        are_phrases = len(units) > FEW or any(len(unit) > 7 or " " in unit for unit in units)
+        if (are_codes or are_phrases) and not (column.said.kind == "number" or column.named):
+            return None
+        place, text = profile.first["written"]
+        raise column.error(
+            f"{place} has {text!r} in column {column.name!r}, which has numbers in {units[0]!r} "
+            f"and in {units[1]!r}",
+            f"write them in one unit; if they are categories, train with {column.say('word')}",
+        )
     form = form_of_numbers(column)
     why = "all cells are numbers"
     if form:
@@ -215,7 +226,8 @@ def _counted_form(column: Column) -> str | None:
     low, high = column.profile.extent
     declared = column.said.kind == "date"
     stamp = STAMPS.get(len(f"{low:.0f}")) if column.profile.stamps and high < 10 * low else None
-    if stamp and (low < 1e8 or declared or is_clock(column.name) or _DATED.fullmatch(column.name)):
+    is_named = any(names.fullmatch(column.name.strip()) for names in (_CLOCK, _DATED, _PERIOD))
+    if stamp and (stamp == "%Y%m%d" or declared or is_named):
         return stamp
     if 20_000 <= low <= high <= 80_000 and (declared or _DATED.fullmatch(column.name.strip())):
         return SERIAL
@@ -226,11 +238,11 @@ def _counted_form(column: Column) -> str | None:
     return None
 
 
-def may_be_days(profile: Profile) -> bool:
-    """Return whether all cells are integers that Excel would show as dates in 2000 to 2049."""
+def may_be_days(name: str, profile: Profile) -> bool:
+    """Return whether a column may hold Excel's day numbers for the years 2000 to 2049."""
     low, high = profile.extent
-    whole = profile.whole and profile.plain == profile.cells >= _SOME
-    return whole and _DAYS[0] <= low < high <= _DAYS[1]
+    is_likely = is_clock(name) or (profile.whole and profile.cells >= _SOME)
+    return is_likely and profile.plain == profile.cells and _DAYS[0] <= low < high <= _DAYS[1]
 
 
 def is_clock(name: str) -> bool:
@@ -242,7 +254,7 @@ def _units(column: Column) -> list[str]:
     """Return the distinct units of a numeric column. Multipliers, as in 5K, have the unit `SCALED`.
 
     Raises:
-        DataError: A letter may be a multiplier or a unit, or only some numbers have the unit.
+        DataError: A letter may be something other than a unit, or only some numbers have the unit.
     """
     profile, said = column.profile, column.said
     written = sorted(unit for unit in profile.units if unit)
@@ -258,11 +270,16 @@ def _units(column: Column) -> list[str]:
     is_partial = (
         is_partial and len(units) == 1 and (units == ["%"] or not _MONEY.fullmatch(units[0]))
     )
-    if (may_scale or is_partial) and (said.kind != "number" or len(units) > 1):
-        place, text = profile.first["written"]
+    place, text = profile.first.get("written", ("", ""))
+    what = "only some have a unit" if is_partial else ""
+    if len(units) == 1 and re.fullmatch(r"\d+[A-Za-c]", text) and not profile.points:
+        what = "the letter may be a unit or part of a code"
+    if len(units) == 1 and units[0].lstrip("°º ") in ("S", "W") and profile.bounds[1] <= 180:
+        what = "the letter may be a unit, or mean south or west, which needs a minus sign"
+    what = "the letters may be multipliers or units" if may_scale else what
+    if what and (said.kind != "number" or len(units) > 1):
         cells = [text, *(cell for cell in sorted(profile.strings) if cell.endswith(units[-1]))][:2]
         cells += [profile.first["plain"][1]] if profile.plain else []
-        what = "the letters may be multipliers or units" if may_scale else "only some have a unit"
         choices = [f"{column.say('scaled')} if 5K is 5000"] * may_scale
         choices += [f"{column.say('number')} to drop the unit {units[0]}"] * (len(units) == 1)
         raise column.error(

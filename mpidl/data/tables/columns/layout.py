@@ -304,7 +304,7 @@ class Planner(NamedTuple):
         amounts = is_guess and plan.kind == "number"
         if amounts and profile.whole and profile.plain:
             return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
-        return _numbers_note(plan, profile, told=known.kind is not None)
+        return _numbers_note(name, plan, profile, told=known.kind is not None)
 
 
 def not_a_time(place: str, text: str, name: str, where: str) -> DataError:
@@ -318,13 +318,13 @@ def not_a_time(place: str, text: str, name: str, where: str) -> DataError:
     )
 
 
-def _numbers_note(plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
+def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) -> str:
     """Return a note on a numeric column, or ""; `told` means that the user set its type."""
     if plan.form == COMMA:
         return "numbers have decimal commas: 1,5 is 1.5"
     if plan.kind == "number" and (plan.form or plan.unit) and "written" in profile.first:
         return f"numbers are written as {profile.first['written'][1]!r}"
-    if plan.kind == "number" and not told and may_be_days(profile):
+    if plan.kind == "number" and not told and may_be_days(name, profile):
         return (
             "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
         )

@@ -19,7 +19,8 @@ from numpy.typing import NDArray
 from mpidl.data.schema.missing import are_marks, find_mark, may_be_mark
 from mpidl.data.sources.source import MISSING
 from mpidl.data.tables.arrays import matches, one, places_in, to_arrow, to_numpy, to_texts
-from mpidl.data.tables.columns.dates import find_dates
+from mpidl.data.tables.columns.dates import STAMPS, find_dates
+from mpidl.data.tables.columns.summaries import SUBTOTAL
 
 # Values of `ColumnPlan.form` for a decimal point and a decimal comma
 POINT, COMMA = "1,234.5", "1.234,5"
@@ -125,6 +126,7 @@ class DistinctCells(NamedTuple):
         points: 1 for a plain number with a decimal point, 2 if it matches `GROUPED`, otherwise 0.
         marks: `NumberFormats.marks` of a formatted number.
         units: `NumberFormats.units` of a formatted number.
+        totals: Whether the string may be the label of a subtotal.
     """
 
     strings: Any
@@ -135,6 +137,7 @@ class DistinctCells(NamedTuple):
     points: NDArray[np.int64]
     marks: NDArray[np.int64]
     units: NDArray[np.object_]
+    totals: NDArray[np.bool_]
 
 
 def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Iterator[DistinctCells]:
@@ -168,7 +171,9 @@ def describe_cells(columns: Sequence[Any], profiles: Sequence[Profile]) -> Itera
                 numbers[rest[part]] = to_numpy(to_numbers(cells.filter(to_arrow(part)), form))
         types[rest[mask]] = kind
     lengths = to_numpy(compute.utf8_length(strings))
-    arrays: tuple[Any, ...] = (strings, counts, lengths, types, numbers, points, marks, units)
+    totals = is_new & (types == _WORD)
+    totals[totals] = matches(strings.filter(to_arrow(totals)), SUBTOTAL)
+    arrays: Any = (strings, counts, lengths, types, numbers, points, marks, units, totals)
     for low, high in pairwise(accumulate(map(len, distinct), initial=0)):
         yield DistinctCells(*(array[low:high] for array in arrays))
 
@@ -201,7 +206,7 @@ class Profile(msgspec.Struct):
         words: Number of cells with other strings.
         length: Total length of these strings.
         first: Location and text of the first cell of each type: "gap", "plain", "infinite",
-            "grouped", "written", "date" or "word"; "gap NA" for each spelling.
+            "grouped", "written", "date", "word" or "total"; "gap NA" for each spelling.
     """
 
     limit: int = 1000
@@ -353,6 +358,8 @@ class Profile(msgspec.Struct):
                 self.units |= set(cells.units[mask].tolist())
             else:
                 self.length += int(cells.lengths[mask] @ counts[mask])
+                if cells.totals.any():
+                    see("total", int(cells.totals.argmax()))
         self.plain, self.dates = self.plain + totals[_PLAIN], self.dates + totals[_DATE]
         self.written, self.words = self.written + totals[_WRITTEN], self.words + totals[_WORD]
         if totals[_GAP]:
@@ -430,15 +437,17 @@ def _merge(earlier: Profile, other: Profile) -> Profile:
 
 
 def are_stamps(numbers: NDArray[Any], low: float, high: float) -> bool:
-    """Return whether all integers are plausible dates like 20240131, or times like 2024013123."""
-    scale = next(
-        (n for n in (1, 100, 10**4, 10**6) if 19000101 * n <= low <= high < 21010000 * n), 0
-    )
-    if not scale:
+    """Return whether all integers are plausible dates in one of the formats `STAMPS`."""
+    digits = len(f"{low:.0f}")
+    year = 10 ** (digits - 4)
+    if digits not in STAMPS or not 1900 * year <= low <= high < 2101 * year:
         return False
-    days, hours = np.divmod(numbers.astype(np.int64) * 100 // scale, 100)
-    months, days = days // 100 % 100, days % 100
-    return bool(((months >= 1) & (months <= 12) & (days >= 1) & (days <= 31) & (hours <= 24)).all())
+    rest = numbers.astype(np.int64) % year
+    if digits == 7:
+        return bool(((rest >= 1) & (rest <= 366)).all())
+    months, days, hours = (rest * 100**n // year % 100 for n in (1, 2, 3))
+    are_days = (days >= (digits > 6)) & (days <= 31) & (hours <= 24)
+    return bool(((months >= 1) & (months <= 12) & are_days).all())
 
 
 def plain_texts(column: Any) -> Any:

@@ -16,27 +16,28 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, Any
 from xml.etree import ElementTree
 
 import pyarrow as arrow
 
+from mpidl.data.tables.text.sheet_area import check_area, check_ods, excel_extents
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _PARTS = {"[Content_Types].xml", "content.xml"}  # of Excel, of LibreOffice
-_FILLED = re.compile(rb'<(?:\w+:)?c\b[^>]*? r="([A-Z]{1,3})(\d{1,7})"[^>/]*>')  # in a sheet's XML
-_COMMA = re.compile(r"\D*[\d. ]+,\d+\D*")
-_AREA, _SPARSE = 2_000_000, 20  # a sheet with a larger area must have 1 in 20 cells filled
+_COMMA = re.compile(r"\D*[\d. ]+,\d+\D*")  # text that may be a number with a decimal comma
 
 
 def is_workbook(path: Path) -> bool:
-    """Return whether a zip archive is an Excel or LibreOffice workbook."""
-    with suppress(zipfile.BadZipFile, OSError, RuntimeError), zipfile.ZipFile(path) as archive:
-        return not _PARTS.isdisjoint(archive.namelist())
-    return False
+    """Return whether a file is an Excel or LibreOffice workbook, judging by its content."""
+    head = TextBytes(path).head() if path.is_file() else b""
+    if head.startswith(_ZIP):
+        with suppress(zipfile.BadZipFile, OSError, RuntimeError), zipfile.ZipFile(path) as archive:
+            return not _PARTS.isdisjoint(archive.namelist())
+    return head.startswith(_OLD_EXCEL)
 
 
 def read_sheet(path: Path, sheet: str | None, expected: Collection[str]) -> TextBytes:
@@ -47,12 +48,12 @@ def read_sheet(path: Path, sheet: str | None, expected: Collection[str]) -> Text
             `expected` column names, or else the first one with rows.
 
     Raises:
-        BadZipFile: The workbook is damaged or password-protected.
-        DataError: There is no such sheet.
+        DataError: The workbook is damaged or password-protected, or has no such sheet.
         PlatformError: The package that reads workbooks is not installed.
     """
     calamine = load_extra("python_calamine", "reading workbooks")
     try:
+        check_ods(path)
         with calamine.CalamineWorkbook.from_path(path) as book:
             names, visible = book.sheet_names, calamine.SheetVisibleEnum.Visible
             choices = [entry.name for entry in book.sheets_metadata if entry.visible == visible]
@@ -66,47 +67,29 @@ def read_sheet(path: Path, sheet: str | None, expected: Collection[str]) -> Text
                 )
             chosen = None
             for name in choices:
-                _check_area(path, name)
+                check_area(path, name, excel_extents(path, name, names.index(name) + 1))
                 candidate = book.get_sheet_by_name(name)
+                if not zipfile.is_zipfile(path):  # .xls, in which a cell takes at least 6 bytes
+                    extent = path.stat().st_size // 6, candidate.height, candidate.width
+                    check_area(path, name, [extent])
                 top = {str(cell).strip() for row in candidate.to_python(nrows=100) for cell in row}
                 if candidate.height > 1 and (not expected or not top.isdisjoint(expected)):
                     chosen = candidate
                     break
                 chosen = chosen or (candidate if candidate.height > 1 else None)
             content, notes = _write(chosen) if chosen else ("", [])
-    except (calamine.CalamineError, OSError, ValueError, ElementTree.ParseError) as error:
-        raise zipfile.BadZipFile(f"the workbook cannot be read: {error}") from error
+    except (
+        calamine.CalamineError,
+        OSError,
+        ValueError,
+        ElementTree.ParseError,
+        *_DAMAGED,
+    ) as error:
+        raise _damaged(path, error) from error
     if chosen and sheet is None and len(names) > 1:
         others = ", ".join(repr(name) for name in names if name != chosen.name)
         notes.append(f"the sheet {chosen.name!r} is read, and not {others} (--sheet NAME)")
     return TextBytes(path, content.encode(), tuple(notes), is_workbook=True)
-
-
-def _check_area(path: Path, sheet: str) -> None:
-    """Reject an .xlsx sheet with a far-away cell, since calamine allocates all cells up to it."""
-    with suppress(zipfile.BadZipFile, KeyError), zipfile.ZipFile(path) as archive:  # other formats
-        book, links = (
-            [element.attrib for element in ElementTree.fromstring(archive.read(part)).iter()]
-            for part in ("xl/workbook.xml", "xl/_rels/workbook.xml.rels")
-        )
-        keys = {key for entry in book if entry.get("name") == sheet for key in entry.values()}
-        target = "".join(link["Target"] for link in links if link.get("Id") in keys)
-        count, rows, columns, data = 0, 0, {b"A"}, b""
-        with archive.open(target[1:] if target.startswith("/") else f"xl/{target}") as file:
-            while piece := file.read(HEAD):
-                data = data[-100:] + piece  # a tag may span two pieces
-                cells = _FILLED.findall(data)
-                count, rows = count + len(cells), max(rows, 0, *(int(row) for _, row in cells))
-                columns.update(column for column, _ in cells)
-        last = max(columns, key=lambda column: (len(column), column))
-        width = sum((letter - 64) * 26**power for power, letter in enumerate(reversed(last)))
-        if rows * width > max(_AREA, _SPARSE * count):
-            raise DataError(
-                f"the sheet {sheet!r} has only {count:,} cells, but they reach to column "
-                f"{last.decode()} and row {rows}",
-                file=path,
-                remedy="delete the cells outside the table, or choose another sheet with --sheet",
-            )
 
 
 def _write(sheet: Any) -> tuple[str, list[str]]:
@@ -143,8 +126,9 @@ def _cell(value: Any) -> Any:
 
 
 HEAD = 1 << 18  # bytes that are read to detect the compression, encoding and dialect
-MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 _ZIP = b"PK\x03\x04"
+MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
+MAGIC[_ZIP] = "zip"
 _OLD_EXCEL = b"\xd0\xcf\x11\xe0"  # .xls
 # Byte order marks, longest first: the UTF-32 LE mark starts with the UTF-16 LE mark
 MARKS = {
@@ -199,44 +183,34 @@ class TextBytes:
         Raises:
             DataError: The file cannot be read, or is damaged.
         """
-        with self._errors(), ExitStack() as stack:
-            file: Any = stack.enter_context(self._unpacked())
-            if self.wide:
-                wide, start = file, self.start
-                wide.seek(start)
-                file = stack.enter_context(_Recoded(wide, self.wide))
-                skip(file, offset)
-            else:
-                file.seek(self.start + offset)
-            yield file
+        try:
+            with reading(self.path), ExitStack() as stack:
+                file: Any = io.BytesIO(self.content or b"")
+                if self.content is None:
+                    file = stack.enter_context(open(self.path, "rb"))
+                if self.packed:
+                    file = stack.enter_context(_UNPACK[self.packed](file))
+                skip(file, self.start)
+                if self.wide:
+                    source = arrow.PythonFile(file, "r")
+                    file = arrow.transcoding_input_stream(source, self.wide, "utf-8")
+                if self.packed or self.wide:
+                    skip(file, offset)
+                else:
+                    file.seek(self.start + offset)
+                yield file
+        except _DAMAGED as error:
+            raise _damaged(self.path, error) from error
 
     def head(self) -> bytes:
         """Return the first `HEAD` bytes of the text."""
         with self.open() as file:
             return read_up_to(file, HEAD)
 
-    @contextmanager
-    def _unpacked(self) -> Iterator[IO[bytes]]:
-        with ExitStack() as stack:
-            file: IO[bytes] = io.BytesIO(self.content or b"")
-            if self.content is None:
-                file = stack.enter_context(open(self.path, "rb"))
-            if self.packed:
-                opened = _UNPACK[self.packed](file)
-                file = cast(IO[bytes], stack.enter_context(opened))
-            yield file
 
-    @contextmanager
-    def _errors(self) -> Iterator[None]:
-        try:
-            with reading(self.path):
-                yield
-        except _DAMAGED as error:
-            raise DataError(
-                f"cannot be read as a table: {error}",
-                file=self.path,
-                remedy="the archive is damaged or of another kind: copy or unpack it again",
-            ) from error
+def _damaged(path: Path, error: Exception) -> DataError:
+    remedy = "the file is damaged, password-protected or of another kind: copy or save it again"
+    return DataError(f"cannot be read as a table: {error}", file=path, remedy=remedy)
 
 
 def open_bytes(path: Path, sheet: str | None = None, expected: Collection[str] = ()) -> TextBytes:
@@ -245,15 +219,12 @@ def open_bytes(path: Path, sheet: str | None = None, expected: Collection[str] =
     Raises:
         DataError: The file is unreadable or damaged.
     """
+    if is_workbook(path):
+        return read_sheet(path, sheet, expected)
     with reading(path):
         text = TextBytes(path, None if path.is_file() else path.read_bytes())
     head = text.head()
     packed = next((name for magic, name in MAGIC.items() if head.startswith(magic)), "")
-    if head.startswith(_OLD_EXCEL) or (head.startswith(_ZIP) and is_workbook(path)):
-        with text._errors():
-            return read_sheet(path, sheet, expected)
-    if head.startswith(_ZIP):
-        packed = "zip"
     if packed:
         text = replace(text, packed=packed)
         head = text.head()
@@ -289,26 +260,6 @@ def skip(file: IO[bytes], size: int) -> None:
         size -= len(piece)
 
 
-class _Recoded(io.RawIOBase):
-    """A stream that recodes a file to UTF-8."""
-
-    def __init__(self, file: IO[bytes], encoding: str) -> None:
-        self._file, self._left = file, b""
-        self._decoder = codecs.getincrementaldecoder(encoding)()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._left and (piece := self._file.read(HEAD)):
-            self._left = self._decoder.decode(piece).encode()
-        if not self._left:
-            self._decoder.decode(b"", final=True)
-        data, self._left = self._left[: len(buffer)], self._left[len(buffer) :]
-        buffer[: len(data)] = data
-        return len(data)
-
-
 def _unzip(file: IO[bytes]) -> IO[bytes]:
     """Open the only file in a zip archive; raise `BadZipFile` unless there is exactly one."""
     archive = zipfile.ZipFile(file)
@@ -322,39 +273,10 @@ def _unzip(file: IO[bytes]) -> IO[bytes]:
     return archive.open(names[0])
 
 
-class _Stream(io.RawIOBase):
-    """A forward-only pyarrow decompression stream that seeks backward by restarting."""
-
-    def __init__(self, file: IO[bytes], packed: str) -> None:
-        self._file, self._packed = file, packed
-        self._rewind()
-
-    def _rewind(self) -> None:
-        self._file.seek(0)
-        self._stream = arrow.CompressedInputStream(arrow.PythonFile(self._file, "r"), self._packed)
-        self._at = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Seek to an absolute offset."""
-        if offset < self._at:
-            self._rewind()
-        skip(cast(IO[bytes], self), offset - self._at)
-        return self._at
-
-    def readinto(self, buffer: Any) -> int:
-        data = self._stream.read(len(buffer))
-        buffer[: len(data)] = data
-        self._at += len(data)
-        return len(data)
-
-
 _UNPACK: dict[str, Callable[[IO[bytes]], Any]] = {
     "gzip": gzip.open,
     "bzip2": bz2.open,
     "xz": lzma.open,
     "zip": _unzip,
-    "zstd": lambda file: _Stream(file, "zstd"),
+    "zstd": lambda file: arrow.CompressedInputStream(arrow.PythonFile(file, "r"), "zstd"),
 }

@@ -230,8 +230,9 @@ def _with_spans(dialect: Dialect, lines: Sequence[str]) -> Dialect:
             first, spans = full, below
         if len(set(widths[first + 1 :])) < 2:  # R gives the column of row names no header
             return replace(dialect, aligned=spans if len(spans) == dialect.width else ())
-    titles = frozenset(lines[:first])
-    return replace(dialect, width=len(spans), spans=spans, titles=titles) if spans else dialect
+    fixed = replace(dialect, width=len(spans), spans=spans, titles=frozenset(lines[:first]))
+    full_rows = (lines[n] for n in range(first, len(lines)) if widths[n] == dialect.width)
+    return fixed if spans and all(len(fixed.cells(line)) > 1 for line in full_rows) else dialect
 
 
 def _have_phrases(lines: Sequence[str], width: int) -> bool:

@@ -15,20 +15,16 @@ from numpy.typing import NDArray
 
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.profile import COMMA, POINT, to_numbers
+from mpidl.data.tables.columns.summaries import EXTREME, SUMMARY, is_summary
 from mpidl.data.tables.text.blocks import MalformedRow, TextRows, count_lines
 from mpidl.data.tables.text.content import TextBytes, read_up_to
 from mpidl.data.tables.text.dialect import Dialect
 from mpidl.errors import DataError
 
 _EMPTY = b",; \t\r\n"
-# Labels that denote a summary only next to another summary row; "Max" is also a name
-_EXTREME = re.compile(r"(?i:min|max|minimum|maximum|count)[:.]?")
-_SUMMARY = re.compile(
-    r"(?i)(?:(?:grand|sub)[ -]?)?(?:totals?|totale|sums?|summe|gesamt|insgesamt|mean|average|avg|"
-    rf"mittelwert|moyenne|promedio|median|sd|std|stdev|std\.? dev\.?|{_EXTREME.pattern})[:.]?"
-)
 # Labels that are also ordinary values, such as "Total phosphorus" and the French region "Somme"
-_MAYBE_SUM = re.compile(rf"{_SUMMARY.pattern}\W.*|somme")
+_MAYBE_SUM = re.compile(rf"{SUMMARY.pattern}\W.*|somme")
+_PROSE = re.compile(r": |^[*(©]|(\S+ ){4}")  # unlike the first cell of an incomplete row
 Tail = Sequence[tuple[int, str]]  # the byte offset and the text of each line
 
 
@@ -68,13 +64,11 @@ def count_remarks(tail: Tail, dialect: Dialect) -> int:
         ):
             cells = filled = [line.strip()]
         is_apart = dialect.counted or not any(dialect.cells(tail[index - 1][1]))
-        if len(cells) == width:
-            may_be_row = len(filled) > 1 or not is_apart
-        else:  # a row may be incomplete
-            may_be_row = (width == 2 or dialect.separator == " ") and not is_apart
+        may_be_row = len(cells) == width and (len(filled) > 1 or not is_apart)
         if may_be_row or not (" " in filled[0] or filled[0] == "```"):
             break
-        count = len(tail) - index
+        if is_apart or (dialect.separator != " " and _PROSE.search(filled[0])):
+            count = len(tail) - index
     return count
 
 
@@ -92,19 +86,19 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
     table = ((at, cells) for at, cells in lines if any(cells) and not dialect.is_comment(cells))
     offset, last = next(table, (0, []))
     column = next((column for column, cell in enumerate(last) if cell), 0)
-    is_plain = len(last) == dialect.width and _SUMMARY.fullmatch(last[column]) is not None
+    is_plain = len(last) == dialect.width and SUMMARY.fullmatch(last[column]) is not None
     if not is_plain and not (len(last) == dialect.width and _MAYBE_SUM.fullmatch(last[column])):
         return 0
     summaries = {offset: last}
     summaries |= takewhile(
-        lambda row: is_plain and len(row[1]) == len(last) and _SUMMARY.fullmatch(row[1][column]),
+        lambda row: is_plain and len(row[1]) == len(last) and SUMMARY.fullmatch(row[1][column]),
         table,
     )
     labels = [cells[column] for cells in summaries.values()]
     count = sum(at >= min(summaries) for at, _ in tail)
     if dialect.counted and not column:
         return count
-    if all(map(_EXTREME.match, labels)):
+    if all(map(EXTREME.match, labels)):
         return 0
     statistics = _column_statistics(replace(rows, stop=min(summaries)), column, labels)
     if statistics is None or len(set(labels)) < len(labels):
@@ -112,11 +106,8 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
     for cells in summaries.values():
         for form, (sums, counts) in zip((POINT, COMMA), statistics, strict=True):
             numbers = to_numpy(to_numbers(to_texts(cells), form))
-            filled = ~np.isnan(numbers) & ((numbers != 0) | (sums != 0))  # zeros prove nothing
-            is_sum = np.isclose(numbers, sums, 1e-3, 0)[filled]
-            is_mean = np.isclose(numbers * counts, sums, 2e-2, 0)[filled & (counts > 0)]
-            are_means = 2 * is_mean.sum() > len(is_mean)  # any year is close to the mean year
-            if (is_sum.any() or are_means) if is_plain else (is_sum.any() and is_sum.all()):
+            fits = counts.sum() == statistics[:, 1].sum(axis=1).max()  # the file's decimal mark
+            if fits and is_summary(cells[column], numbers, sums, counts):
                 return count
     if not is_plain:
         return 0

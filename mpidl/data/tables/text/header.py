@@ -17,8 +17,16 @@ from mpidl.data.tables.text.dialect import Dialect, Row
 
 _RULE = re.compile(r"[:+|]?[-=]{2}[-=:+|]*")  # between names and rows, as of psql
 _BRACKETS = re.compile(r"[\[(].*[\])]")
-# Units (m, W/m2, kg m-2 s-1) and the column formats of RDB files (15s)
-_SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdnSDN]|1/\S+|")
+_SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdnSDN]|1/\S+|[\[(].*[\])]")
+# A cell that contains one of these is a unit, and not a remark such as "error"
+_UNIT = re.compile(
+    r"^[\[(].*[\])]$|[%°‰µμΩ²³^$€£]|\w/\w|^\d+[sdnSDN]$|(?<![^\W\d])("  # 15s: a format in RDB files
+    r"[kMGhdcmunp]?(m|g|s|l|L|A|V|W|Wh|J|N|K|Pa|Hz|S|mol|bar|eV)|[mun]M|h|d|C|ft|in|mi|lbs?|oz"
+    r"|pp[mbt]v?|ps[iu]|[cr]pm|dB|mph|kts?|atm|mmHg|NTU|pH|DU|USD|EUR|UTC"
+    r"|(?i:deg\w*|sec\w*|min\w*|hours?|hr|days?|years?|yr|\w*(met(er|re)|gram|lit(er|re))s?|volts?"
+    r"|amps?|watts?|ohms?|celsius|kelvin|percent|counts?|feet|inch(es)?|knots|unitless)"
+    r"|Avg|Smp|Max|Tot|Std)(?![^\W\d])"  # how a logger has processed the values
+)
 # Cells of samples: dates, ids, and measurements below the detection limit
 _DATA = re.compile(rf"{NO_CODE.pattern}|[^[(]*(\d[-/.:]\d.*|\d{{3}})")
 _TOP = 40  # rows among which the header is searched
@@ -226,7 +234,7 @@ def _units(
 ) -> tuple[int, dict[str, str]]:
     """Return the number of first `rows` that hold units or a rule, and the units."""
     table = [[cell.strip() for cell in cells] for _, cells in rows[:_BELOW]]
-    if len(table) > 1 and all(map(_RULE.fullmatch, table[0])):
+    if len(table) > 1 and _RULE.fullmatch("".join(table[0])):
         return 1, {}
     upper = list(takewhile(lambda row: not any(map(dialect.is_number, row)), table))
     data = [map(str.strip, row) for _, row in rows[len(upper) :] if len(row) == dialect.width]
@@ -251,8 +259,9 @@ def _are_units(row: Sequence[str], columns: Sequence[Sequence[str]], numeric: se
         return False
     words = [row[column] for column in numeric if not is_missing(row[column])]
     others = [cell for column, cell in enumerate(row) if column not in numeric]
-    are_short = all(map(_SHORT.fullmatch, words)) and len(words) > 1
-    stand_alone = others and not any(others)
+    stand_alone = bool(others) and not any(others)
     if not words:  # dimensionless
-        return bool(stand_alone and numeric) and {row[column] for column in numeric} == {"-"}
-    return bool(all(map(_BRACKETS.fullmatch, words)) or are_short or stand_alone)
+        return stand_alone and {row[column] for column in numeric} == {"-"}
+    are_short = all(map(_SHORT.fullmatch, words)) and len(words) > 1
+    is_marked = are_short or stand_alone or all(map(_BRACKETS.fullmatch, words))
+    return is_marked and any(map(_UNIT.search, words))

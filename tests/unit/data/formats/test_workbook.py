@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+import struct
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,6 +14,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.formats import open_source
+from mpidl.data.tables.text.sheet_area import excel_extents
 from mpidl.errors import DataError
 from tests.raising import raises
 
@@ -142,5 +144,40 @@ def test_a_far_away_cell_is_named_only_if_its_sheet_is_read(tmp_path: Path) -> N
     stray = '<row r="1048576"><c r="XFD1048576"><v>1</v></c></row></sheetData>'
     edit_workbook(path, "</sheetData>", stray, "xl/worksheets/s2.xml")
     assert open_source([path], "Ausbeute").samples == 3
-    with raises(DataError, match="XFD.*1048576"):
+    with raises(DataError, match="16384.*1048576"):
         open_source([path], sheet="S2")
+
+
+@pytest.mark.parametrize("last", ["<t:table-cell/>", '<t:table-cell o:value-type="float"/>'])
+def test_a_far_away_cell_of_libreoffice_is_rejected(tmp_path: Path, last: str) -> None:
+    """Empty cells up to the end of the sheet are usual, and do not count."""
+    pytest.importorskip("python_calamine")
+    row = '<t:table-row t:number-rows-repeated="{}">{}</t:table-row>'.format
+    cells = '<t:table-cell o:value-type="float" o:value="1.5" t:number-columns-repeated="2"/>'
+    gap = '<t:table-cell t:number-columns-repeated="16383"/>'
+    spaces = " ".join(
+        f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"'
+        for name in ("office", "table")
+    )
+    rows = row(3, cells) + row(1_000_000, gap) + row(1, gap + last)
+    content = f'<o:document-content {spaces}><t:table t:name="A">{rows}</t:table>'
+    content = re.sub(r"\bt:", "table:", re.sub(r"\bo:", "office:", content))
+    with zipfile.ZipFile(tmp_path / "a.ods", "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("META-INF/manifest.xml", "<manifest/>")
+        archive.writestr("content.xml", content + "</office:document-content>")
+    if "float" in last:
+        with raises(DataError, match="16384.*1000004"):
+            open_source([tmp_path / "a.ods"])
+    else:
+        assert open_source([tmp_path / "a.ods"]).samples == 3
+
+
+def test_the_cells_of_a_binary_sheet_are_located(tmp_path: Path) -> None:
+    """The records are a long unknown one, a row, a blank cell and a number."""
+    records = b"\x94\x01\x80\x01" + bytes(128) + struct.pack("<BBI", 0, 4, 999_999)
+    records += struct.pack("<BBII", 1, 8, 9000, 0) + struct.pack("<BBIId", 5, 16, 700, 0, 1.5)
+    with zipfile.ZipFile(tmp_path / "a.xlsb", "w") as archive:
+        archive.writestr("xl/workbook.bin", b"")
+        archive.writestr("xl/worksheets/sheet2.bin", records)
+    assert list(excel_extents(tmp_path / "a.xlsb", "B", 2)) == [(1, 1_000_000, 701)]

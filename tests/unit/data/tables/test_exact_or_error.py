@@ -13,6 +13,8 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import LinePlan
 from mpidl.data.schema.plan_options import load_plan, read_words, write_plan
+from mpidl.data.tables.arrays import to_texts
+from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import ConfigError, DataError
 from tests.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
@@ -89,6 +91,12 @@ CLEAR = {
     "spaces between tabs": ("x\twind speed\ty\n1\t5 km\t0.5\n2\t6 km\t1.5\n", [1, 2]),
     "padded metadata": ("Station:,Alpha,\nHeight:,47,\n,,\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
     "metadata as wide as the table": ("Mast,7,Hourly\nx,z,y\n1,5,0.5\n2,6,1.5\n", [1, 2]),
+    "amperes": (column(["1.5A", "2A"]), [1.5, 2]),
+    "watts": (column(["60 W", "900 W"]), [60, 900]),
+    "a category Total": (SITES + "Total,9,9\nA,1,1\nB,1,1\nTotal,5,7\n", [1, 2, 3, 9, 1, 1, 5]),
+    "units in words": ("k,x,y\nname,volts,Deg C\nA,1,0.5\nB,2,1.5\n", [1, 2]),
+    "a source directly below": (SITES + "Source: my survey\n", [1, 2, 3]),
+    "remarks after an empty line": (SITES + "\nby hand\nin May\n", [1, 2, 3]),
     "a long cell": (f"x,z,y\n1,{'AC' * 99_999},0.5\n2,{'GT' * 99_999},1.5\n", [1, 2]),
 }
 
@@ -138,6 +146,30 @@ AMBIGUOUS = {
         "SD",
         {"--skip-footer 0": [1, 2, 9]},
     ),
+    "a letter": (column(["1A", "2A"]), "1A", {"--read x=number": [1, 2], "--read x=word": [1, 0]}),
+    "south": (column(["12.5 S", "13.5 S"]), "12.5 S", {"--read x=number": [12.5, 13.5]}),
+    "west": (column(["12.5°W", "13.5°W"]), "12.5°W", {"--read x=number": [12.5, 13.5]}),
+    "two units": (column(["5 MB", "7 kB"]), "5 MB", {"--read x=word": [1, 0]}),
+    "subtotals": (
+        SITES + "Total,6,4.5\nD,4,1\nE,5,1\nTotal,9,2\n",
+        "Total",
+        {"--comment Total": [1, 2, 3, 4, 5], "--read site=word": [1, 2, 3, 6, 4, 5, 9]},
+    ),
+    "subtotals above": (
+        "site,x,y\nEast Sum,3,2\nA,1,.5\nB,2,1.5\nWest Sum,9,2\nD,4,1\nE,5,1\n",
+        "East Sum",
+        {"--read site=id": [3, 1, 2, 9, 4, 5]},
+    ),
+    "means of groups": (
+        SITES + "Mean,2,1.5\nD,4,1\n",
+        "Mean",
+        {"--comment Mean": [1, 2, 3, 4]},
+    ),
+    "South Dakota with the mean": (
+        "state,x,y\nIA,1,.5\nMN,1,.7\nSD,1,.9\n",
+        "SD",
+        {"--skip-footer 0": [1, 1, 1]},
+    ),
     "total": (
         "site,x,y\nA,1,0.5\nB,2,1.5\nTotal,9,7.5\n",
         "Total",
@@ -155,6 +187,60 @@ def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
         assert flags in caught.value.remedy
         source = read(text, flags, features=["x"])
         np.testing.assert_array_equal(first_feature(source), np.float32(values))
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "flags"),
+    [
+        ("site,x,y\nA,error,fail\nB,1,.5\nC,2,.6\nD,3,.7\n", 2, "--header-row 1 --skip-rows 2"),
+        ("site,x,y\n,low,high\nB,1,.5\nC,2,.6\nD,3,.7\n", 2, "--header-row 1 --skip-rows 2"),
+        (SITES + "San Diego,big\n", 5, "--skip-footer 1"),
+        (SITES + "San Diego\n", 5, "--skip-footer 1"),
+        ("x z y\n1 2 .5\n2 3 .5\n3 6 .8\n3 .7\n", 5, "--skip-footer 1"),
+        (
+            "   x       z   y\n"
+            + "".join(f"   {n}  -2.500  .5\n" for n in "123")
+            + "   4-122.500  .7\n",
+            5,
+            "--skip-footer 1",
+        ),
+    ],
+    ids=range(6),
+)
+def test_a_line_that_may_be_a_sample_is_skipped_only_on_request(read, text, line, flags):
+    with raises(DataError, match=f"line {line}") as caught:
+        read(text, features=["x"])
+    assert flags.split()[0] in caught.value.remedy
+    assert first_feature(read(text, flags, features=["x"])).tolist() == [1, 2, 3]
+
+
+DECEMBER = 1_701_388_800  # 2023-12-01
+INTERVALS = [f"2023-12-0{day}T00:00:00.0/2023-12-0{day + 1}T00:00:00.0" for day in (1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "formats", "days"),
+    [
+        ("span", INTERVALS, [], 1),
+        ("month", ["202312", "202401"], [], 31),
+        ("date", ["2023335", "2024001"], [], 31),
+        ("time", ["45261", "45261.25", ""], ["time=excel"], 0.25),
+        ("time", ["45261,0", "45261,5"], ["time=excel"], 0.5),
+    ],
+)
+def test_times_are_no_features(read, name, cells, formats, days):
+    text = f"{name};x;y\n" + "".join(f"{cell};1;2\n" for cell in cells)
+    source = read(text, plan=read_words(time_formats=formats))
+    assert source.fields["features"].columns == ("x",)
+    form = source.plan.columns[name].form
+    times = dates_to_seconds(to_texts(cells), form)
+    assert times[:2].tolist() == [DECEMBER, DECEMBER + days * 86400]
+
+
+def test_numbers_that_resemble_times_stay_features(read):
+    source = read("price,date,time,y\n202311,202313,45261.5,0\n202312,202314,45262.5,1\n")
+    assert source.fields["features"].columns == ("price", "date", "time")
+    assert any("--read time=date" in note for note in source.notes)
 
 
 def test_an_ambiguous_column_that_is_not_needed_is_no_error(read):
@@ -218,8 +304,12 @@ def test_invalid_line_options_are_rejected(read):
     for flags in ("--skip-rows 9", "--skip-footer 9", "--skip-footer 3", "--skip-footer 4"):
         with pytest.raises(DataError):
             read(SITES, flags)
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, option="--header-row"):
         read(SITES, "--header-row 0")
+    with raises(ConfigError, option="--header-row"):
+        read(SITES, "--header-row 1", header=False)
+    with raises(DataError, option="--sheet"):
+        read(SITES, sheet="2")
 
 
 def reread(read, trained, text, **options):

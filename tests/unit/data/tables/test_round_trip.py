@@ -18,6 +18,6 @@ def test_a_table_is_read_exactly_or_the_error_names_the_deciding_option(tmp_path
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 def test_units_do_not_make_the_space_a_separator(tmp_path, separator):
-    rows = (separator.join([f"{row} km", "1.5", "clay", "2A", "loam"]) for row in range(9))
+    rows = (separator.join([f"{row} km", "1.5", "clay", "2nd", "loam"]) for row in range(9))
     (tmp_path / "a.csv").write_text("\n".join(rows))
     assert len(open_source([tmp_path / "a.csv"]).plan.columns) == 5
