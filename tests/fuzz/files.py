@@ -140,7 +140,7 @@ def _csv(folder: Path) -> Target:
     return Target(seeds, by_file(folder / "a.csv", read_all))
 
 
-@target("workbook", "mpidl.data.tables.text.content")
+@target("workbook", "mpidl.data.tables.text.content", "mpidl.data.tables.text.sheet_area")
 def _workbook(folder: Path) -> Target:
     pytest.importorskip("python_calamine")
     made = write_workbook(folder / "a.xlsx", [[["a", "label"], [1, "x"], [2.5, "y"]]])

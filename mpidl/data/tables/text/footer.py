@@ -24,7 +24,7 @@ from mpidl.errors import DataError
 _EMPTY = b",; \t\r\n"
 # Labels that are also ordinary values, such as "Total phosphorus" and the French region "Somme"
 _MAYBE_SUM = re.compile(rf"{SUMMARY.pattern}\W.*|somme")
-_PROSE = re.compile(r": |^[*(©]|(\S+ ){4}")  # unlike the first cell of an incomplete row
+_PROSE = re.compile(r": |^[*(©]|(\S+ ){4}")  # an incomplete row does not start like this
 Tail = Sequence[tuple[int, str]]  # the byte offset and the text of each line
 
 

@@ -174,7 +174,7 @@ def test_a_far_away_cell_of_libreoffice_is_rejected(tmp_path: Path, last: str) -
 
 
 def test_the_cells_of_a_binary_sheet_are_located(tmp_path: Path) -> None:
-    """The records are a long unknown one, a row, a blank cell and a number."""
+    """Use four records: a long one of another type, a row, a blank cell and a number."""
     records = b"\x94\x01\x80\x01" + bytes(128) + struct.pack("<BBI", 0, 4, 999_999)
     records += struct.pack("<BBII", 1, 8, 9000, 0) + struct.pack("<BBIId", 5, 16, 700, 0, 1.5)
     with zipfile.ZipFile(tmp_path / "a.xlsb", "w") as archive:
