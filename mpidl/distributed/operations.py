@@ -351,7 +351,7 @@ def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = No
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
     """Receive into `array` from rank `source`, and return `array`.
 
-    Its size and dtype must match those of the sent array.
+    `array` must have the same size and dtype as the sent array.
     """
     taken = Taken(array, "recv")
     collectives.recv(taken.flat, source, comm=resolve_group(group).group(), tag=tag)
