@@ -110,13 +110,8 @@ def _links(rank: int, size: int, root: int) -> Iterator[tuple[int, bool, int, in
         if me & distance:
             yield (me - distance + root) % size, True, me, min(distance, size - me)
             return
-        if me + distance < size:
-            yield (
-                (me + distance + root) % size,
-                False,
-                me + distance,
-                min(distance, size - me - distance),
-            )
+        if (child := me + distance) < size:
+            yield (child + root) % size, False, child, min(distance, size - child)
         distance *= 2
 
 

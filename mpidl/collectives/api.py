@@ -28,7 +28,7 @@ from mpidl.collectives.algorithms import (
 from mpidl.collectives.dispatch import algorithm_for, goes_by_nccl, run, run_by_nccl, tag_of_call
 from mpidl.collectives.execute import execute
 from mpidl.collectives.group import Group, get_group
-from mpidl.collectives.reduction import is_half
+from mpidl.collectives.reduction import as_wire, is_half
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import mpi, transport
@@ -57,7 +57,7 @@ def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int =
     wire_tag = _peer_tag(dest, tag, group, "send")
     with group.during("send", buffer, f"to {dest}"), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MOST):
-            group.comm.Send(_as_wire(host[start:stop]), dest, wire_tag)
+            group.comm.Send(as_wire(host[start:stop]), dest, wire_tag)
 
 
 def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
@@ -102,12 +102,7 @@ def _receive(host: Any, source: int, group: Group, tag: int) -> None:
             where=f"rank {group.rank}",
             remedy="make both buffers equal in length and dtype",
         )
-    group.comm.Recv(_as_wire(host), source, tag)
-
-
-def _as_wire(buffer: Any) -> Any:
-    """View fp16 and bf16 arrays as uint16, since MPI has no 16-bit float type."""
-    return buffer.view(np.uint16) if is_half(buffer.dtype) else buffer
+    group.comm.Recv(as_wire(host), source, tag)
 
 
 # Remedy for strategies that need windows when messages are encrypted
@@ -358,13 +353,13 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
         algorithms.direct_reduce_scatter if is_half(buffer.dtype) else ring.reduce_scatter
     )
     group = get_group(comm)
-    if _shares_blocks(buffer, group):
+    if shares_blocks(buffer, group):
         schedule = reduce_scatter_on_node
     _run_in_place(schedule, CollectiveCall("reduce_scatter", buffer, op, name), group)
     return _local_block(buffer, group)
 
 
-def _shares_blocks(buffer: Any, group: Group) -> bool:
+def shares_blocks(buffer: Any, group: Group) -> bool:
     """Return whether a reduce-scatter or all-gather of `buffer` can use shared memory."""
     able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
     return able and isinstance(buffer, ndarray) and buffer.dtype.kind != "c"
@@ -386,7 +381,7 @@ def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str =
         chosen = "bruck" if buffer.nbytes < SHORT_GATHER else "ring"
     checks.known(chosen, ALL_GATHER, name)
     group = get_group(comm)
-    shared = algorithm == "auto" and _shares_blocks(buffer, group)
+    shared = algorithm == "auto" and shares_blocks(buffer, group)
     call = CollectiveCall("all_gather", buffer, "sum", name)
     schedule = all_gather_on_node if shared else ALL_GATHER[chosen]
     _run_in_place(schedule, call, group, by_name=algorithm != "auto")

@@ -84,10 +84,8 @@ def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int
         if reduce:
             function(target, incoming, out=target)
         if on_round is not None:
-            sent, received = (
-                world[dest] if high > low else -1,
-                world[source] if stop > start else -1,
-            )
+            sent = world[dest] if high > low else -1
+            received = world[source] if stop > start else -1
             ended = time.monotonic_ns() if reduce else arrived
             on_round((group.key, group.count, sent, received, begun, arrived, ended))
 

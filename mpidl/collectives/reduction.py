@@ -43,6 +43,11 @@ def is_half(dtype: np.dtype[Any]) -> bool:
     return dtype.num in HALVES
 
 
+def as_wire(buffer: Any) -> Any:
+    """View fp16 and bf16 arrays as uint16, since MPI has no 16-bit float type."""
+    return buffer.view(np.uint16) if is_half(buffer.dtype) else buffer
+
+
 def call_hash(call: CollectiveCall | None) -> int:
     """Return a 32-bit hash of a collective's name, reduction and buffer name."""
     return hash_words(call.what, call.op, call.name) if call is not None else 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Literal, NamedTuple
 
 Range = tuple[int, int]
@@ -128,8 +129,4 @@ def segments(whole: Range, size: int) -> list[Range]:
 
 def pair_ranges(first: list[Range], second: list[Range]) -> Iterator[tuple[Range, Range]]:
     """Zip two lists of ranges, padding the shorter list with empty ranges."""
-    for index in range(max(len(first), len(second))):
-        yield (
-            first[index] if index < len(first) else NOTHING,
-            second[index] if index < len(second) else NOTHING,
-        )
+    return zip_longest(first, second, fillvalue=NOTHING)

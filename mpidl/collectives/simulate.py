@@ -134,29 +134,19 @@ def _try_together(ranks: Sequence[_Rank], op: str, traffic: Traffic) -> bool:
     return False
 
 
-def _exchange_blocks(what: str, parts: list[NDArray[Any]], op: str) -> None:
-    total = tree_reduce([part.copy() for part in parts], op)
-    for rank, part in enumerate(parts):
-        block = slice(*block_range(rank, len(parts), part.size))
-        if what == "reduce_scatter":
-            part[:] = np.zeros_like(part)  # undefined outside of the own block
-            part[block] = total[block]
-            continue
-        for other in parts:
-            other[block] = part[block]
-
-
 def _together(step: Native | Shared, parts: list[NDArray[Any]], op: str) -> None:
+    """Run a collective on all `parts`. Zero what it leaves undefined, so nothing relies on it."""
     what = step.what if isinstance(step, Shared) else "all_reduce"
-    if what in ("reduce_scatter", "all_gather"):
-        _exchange_blocks(what, parts, op)
-        return
-    total = tree_reduce([part.copy() for part in parts], op)
-    if what == "reduce":
-        for part in parts[1:]:
-            part[:] = np.zeros_like(part)  # undefined: nobody may rely on it
-        parts[0][:] = total
-        return
-    value = total if what == "all_reduce" else parts[0].copy()
-    for part in parts:
-        part[:] = value
+    blocks = [slice(*block_range(rank, len(parts), parts[0].size)) for rank in range(len(parts))]
+    if what == "broadcast":
+        result = parts[0].copy()
+    elif what == "all_gather":
+        result = np.concatenate([part[block] for part, block in zip(parts, blocks, strict=True)])
+    else:
+        result = tree_reduce([part.copy() for part in parts], op)
+    for rank, part in enumerate(parts):
+        part[:] = 0
+        if what == "reduce_scatter":
+            part[blocks[rank]] = result[blocks[rank]]
+        elif what != "reduce" or rank == 0:
+            part[:] = result

@@ -222,10 +222,8 @@ def load() -> Any:
 
 def preload() -> None:
     """Load MPI if it is installed; a missing MPI is reported at its first use."""
-    try:
+    with suppress(PlatformError):
         load()
-    except PlatformError:
-        return
 
 
 def initialize(limit: float = 0.0) -> Any:
@@ -248,7 +246,7 @@ def initialize(limit: float = 0.0) -> Any:
     if not mpi.Is_initialized():
         _disable_ucx_windows()
         init_thread(mpi, limit)
-        atexit.register(_finalize_at_exit, mpi)
+        atexit.register(_finalize_at_exit)
     elif not _initialized:
         atexit.register(_run_hooks)  # whoever has initialized it finalizes it
     if not _initialized:
@@ -323,7 +321,10 @@ def all_end(limit: float) -> bool:
 
 def finalize() -> None:
     """Run the exit hooks and finalize MPI now. Collective."""
-    _finalize(load())
+    _run_hooks()
+    mpi = load()
+    if _finalizes and mpi.Is_initialized() and not mpi.Is_finalized():
+        mpi.Finalize()
 
 
 def _run_hooks() -> None:
@@ -333,19 +334,13 @@ def _run_hooks() -> None:
         _hooks.pop()()
 
 
-def _finalize(mpi: Any) -> None:
-    _run_hooks()
-    if _finalizes and mpi.Is_initialized() and not mpi.Is_finalized():
-        mpi.Finalize()
-
-
-def _finalize_at_exit(mpi: Any) -> None:
+def _finalize_at_exit() -> None:
     """Finalize MPI at exit. Under srun, ignore SIGTERM to preserve this rank's exit status.
 
     When one rank exits with an error status, srun sends SIGTERM to the others and reports the
     highest status. A job that has stopped for its time limit would then look killed.
     """
-    _run_hooks()
+    _run_hooks()  # first, so that SIGTERM can still end a hook that waits for other ranks
     if "SLURM_STEP_NUM_TASKS" in os.environ:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    _finalize(mpi)
+    finalize()

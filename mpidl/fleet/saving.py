@@ -224,13 +224,11 @@ class LoopCheckpoints:
         self.context.on_root(lambda: current_operation().require("resume"), "asking the policy")
         admission = Admission.of_site()
         with route_messages(logger.notice if self.context.is_root else None):
-            if Path(place).suffix == SUFFIX:
-                path, snapshot = (
-                    Path(place),
-                    ckpt.load_snapshot(Path(place), self.context, admission.file),
-                )
+            path = Path(place)
+            if path.suffix == SUFFIX:
+                snapshot = ckpt.load_snapshot(path, self.context, admission.file)
             else:
-                path, snapshot = ckpt.load_newest(Path(place), self.context, admission.file)
+                path, snapshot = ckpt.load_newest(path, self.context, admission.file)
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
             for text in _normalization_notices(snapshot.meta, str(path)):
                 logger.status(text)

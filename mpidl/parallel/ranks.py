@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,11 +43,7 @@ class Replicas(Context):
         try:
             super().raise_on_all(error, activity)
         except MpidlError as shared:
-            _raise_alone(shared)
-
-
-def _raise_alone(error: MpidlError) -> NoReturn:
-    raise error.replace(agreed=False) from error
+            raise shared.replace(agreed=False) from shared
 
 
 @dataclass

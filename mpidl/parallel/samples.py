@@ -9,7 +9,7 @@ import numpy as np
 
 from mpidl.backend import Array, Ops
 from mpidl.collectives import Group, all_gather
-from mpidl.collectives.reduction import is_half
+from mpidl.collectives.reduction import as_wire
 from mpidl.errors import ConfigError
 
 TAG = 3
@@ -55,11 +55,6 @@ class ArrayExchange:
             self.group.requests.Waitall(self._requests)
         if self._arrived is not None and self._arrived is not self._into:
             self._into[...] = self.ops.to_device(self._arrived)
-
-
-def as_wire(host: Any) -> Any:
-    """View 16-bit floats, which MPI lacks, as integers."""
-    return host.view(np.uint16) if is_half(host.dtype) else host
 
 
 SETTING = "parallel.sequence"

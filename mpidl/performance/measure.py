@@ -88,21 +88,18 @@ def fit(sizes: Sequence[int], seconds: Sequence[float]) -> tuple[float, float]:
     return seconds[0], 1 / max(slope, 1e-15)
 
 
-def measure_machine(group: Group, *, sizes: Sequence[int] = SIZES) -> Machine:
+def measure_machine(group: Group) -> Machine:
     """Measure the parameters of the cost model. Collective.
 
     Messages are sent around rings, formed by the ranks of a node or by the first rank of each node.
     A parameter that cannot be measured with this placement keeps its default.
-
-    Args:
-        sizes: Sizes in bytes of the messages between nodes, ascending.
     """
     parameters = _measure_node(group)
     if group.node_count > 1:
         ring = _neighbors([group.nodes.index(node) for node in range(group.node_count)], group.rank)
-        calls = [_exchange(group, nbytes, *ring) for nbytes in sizes]
+        calls = [_exchange(group, nbytes, *ring) for nbytes in SIZES]
         times = [time_interleaved({"exchange": call}, group, seconds=0.3) for call in calls]
-        latency, rate = fit(sizes, [timing["exchange"] for timing in times])
+        latency, rate = fit(SIZES, [timing["exchange"] for timing in times])
         parameters |= {"latency_us": latency * 1e6, "bandwidth_gb_s": rate / 1e9}
     return Machine(**parameters)
 

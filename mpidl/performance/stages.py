@@ -1,7 +1,7 @@
 """Count the parameters, FLOPs, activations and messages of each stage of a model-parallel model.
 
-The model is partitioned by the same code as in a real run. `RULES` describes the communication of
-each layer type in `mpidl.parallel.layers`; a test compares it with what real ranks send.
+The model is partitioned by the same code as in a real run. This module describes the communication
+of each layer type in `mpidl.parallel.layers`; a test compares it with what real ranks send.
 """
 
 from __future__ import annotations
@@ -62,89 +62,47 @@ class LayerMessage(NamedTuple):
     backward: int
 
 
-def _columns(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("tensor", "sum", math.prod(shape), 0, int(layer.needs_input_gradient))
+def _tensor_messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
+    """Yield the messages of one tensor-parallel or expert-parallel layer."""
+    inputs = math.prod(shape)
+    if isinstance(layer, ColumnParallel):
+        yield LayerMessage("tensor", "sum", inputs, 0, int(layer.needs_input_gradient))
+    if isinstance(layer, Gathered):  # also column-parallel; the last shard is padded
+        size, ranks = layer.size, layer.group.size
+        elements = math.prod(layer.output_shape(shape)) // size * ranks * -(-size // ranks)
+        yield LayerMessage("tensor", "gather", elements, int(not layer.leaves_apart), 0)
+    elif isinstance(layer, RowParallel | DividedVocabulary):
+        yield LayerMessage("tensor", "sum", math.prod(layer.output_shape(shape)), 1, 0)
+    elif isinstance(layer, DividedHeads):
+        yield LayerMessage("tensor", "sum", inputs, 1, 1)
+    elif isinstance(layer, DividedExperts):
+        yield LayerMessage("expert", "all_to_all", layer.capacity * layer.k * inputs, 2, 2)
 
 
-def _gathered(layer: Any, shape: Shape) -> LayerMessage:
-    """Describe the all-gather of a layer's sharded output; the last shard is padded."""
-    size, ranks = layer.size, layer.group.size
-    elements = math.prod(layer.output_shape(shape)) // size * ranks * -(-size // ranks)
-    return LayerMessage("tensor", "gather", elements, int(not layer.leaves_apart), 0)
-
-
-def _outputs(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("tensor", "sum", math.prod(layer.output_shape(shape)), 1, 0)
-
-
-def _heads(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("tensor", "sum", math.prod(shape), 1, 1)
-
-
-def _experts(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("expert", "all_to_all", layer.capacity * layer.k * math.prod(shape), 2, 2)
-
-
-def _ring(layer: Any, shape: Shape) -> LayerMessage:
-    """Describe the messages in which ring attention passes keys and values between ranks.
-
-    In the backward pass, the gradients of the keys and values travel one additional hop.
-    """
-    if not isinstance(layer.attention, RingAttention):
-        return LayerMessage("sequence", "pass", 0, 0, 0)
-    size = layer.attention.group.size
-    heads = layer.group.size if isinstance(layer, DividedHeads) else 1
-    return LayerMessage("sequence", "pass", 2 * math.prod(shape) / heads, size - 1, 2 * size - 1)
-
-
-def _halo(layer: Any, shape: Shape) -> LayerMessage:
-    """Describe a layer's halo exchange, whose size does not depend on the size of the shard."""
-    ways = int(layer.before > 0) + int(layer.behind > 0)
-    rows = (layer.before + layer.behind) / max(ways, 1)
-    elements = rows * math.prod(shape[1:]) * layer.group.size
-    return LayerMessage("sequence", "pass", elements, ways, ways * layer.needs_input_gradient)
-
-
-def _mean(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("sequence", "sum", math.prod(layer.output_shape(shape)), 1, 1)
-
-
-def _group_norm(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("sequence", "sum", shape[-1] * layer.group.size, 2, 2)
-
-
-def _modes(layer: Any, shape: Shape) -> LayerMessage:
-    """Describe the all-reduce of a spectral layer's complex Fourier modes.
-
-    For 2-D inputs, the first axis has negative frequencies too, which doubles the number of modes.
-    """
-    kept = layer.modes if len(shape) == 2 else 2 * layer.modes**2
-    return LayerMessage("sequence", "sum", 2 * kept * shape[-1] * layer.group.size, 1, 1)
-
-
-def _whole(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("sequence", "gather", math.prod(shape), 1, 0)
-
-
-def _parts(layer: Any, shape: Shape) -> LayerMessage:
-    return LayerMessage("sequence", "sum", math.prod(shape), 0, int(layer.needs_input_gradient))
-
-
-RULES: tuple[tuple[type[Layer], Callable[[Any, Shape], LayerMessage]], ...] = (
-    (ColumnParallel, _columns),
-    (Gathered, _gathered),
-    (RowParallel, _outputs),
-    (DividedVocabulary, _outputs),
-    (DividedHeads, _heads),
-    (DividedExperts, _experts),
-    (SelfAttention, _ring),
-    (Halo, _halo),
-    (MeanOverParts, _mean),
-    (DividedGroupNorm, _group_norm),
-    (DividedSpectralConv, _modes),
-    (WholeSamples, _whole),
-    (WholeSamples, _parts),
-)
+def _sequence_messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
+    """Yield the messages of one sequence-parallel layer."""
+    inputs = math.prod(shape)
+    if isinstance(layer, SelfAttention) and isinstance(layer.attention, RingAttention):
+        # In the backward pass, the gradients of the keys and values travel one additional hop.
+        size = layer.attention.group.size
+        heads = layer.group.size if isinstance(layer, DividedHeads) else 1
+        yield LayerMessage("sequence", "pass", 2 * inputs / heads, size - 1, 2 * size - 1)
+    elif isinstance(layer, Halo):  # the size of a halo does not depend on the size of the shard
+        ways = int(layer.before > 0) + int(layer.behind > 0)
+        rows = (layer.before + layer.behind) / max(ways, 1)
+        elements = rows * math.prod(shape[1:]) * layer.group.size
+        yield LayerMessage("sequence", "pass", elements, ways, ways * layer.needs_input_gradient)
+    elif isinstance(layer, MeanOverParts):
+        yield LayerMessage("sequence", "sum", math.prod(layer.output_shape(shape)), 1, 1)
+    elif isinstance(layer, DividedGroupNorm):
+        yield LayerMessage("sequence", "sum", shape[-1] * layer.group.size, 2, 2)
+    elif isinstance(layer, DividedSpectralConv):
+        # The modes are complex. In 2-D, the first axis has negative frequencies too.
+        kept = layer.modes if len(shape) == 2 else 2 * layer.modes**2
+        yield LayerMessage("sequence", "sum", 2 * kept * shape[-1] * layer.group.size, 1, 1)
+    elif isinstance(layer, WholeSamples):
+        yield LayerMessage("sequence", "gather", inputs, 1, 0)
+        yield LayerMessage("sequence", "sum", inputs, 0, int(layer.needs_input_gradient))
 
 
 def visit(layer: Layer, shape: Shape) -> Iterator[tuple[Layer, Shape]]:
@@ -165,11 +123,9 @@ def messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
         shape: Shape of a full-length input sample.
     """
     for inner, before in visit(layer, shape):
-        for kind, rule in RULES:
-            if isinstance(inner, kind):
-                message = rule(inner, before)
-                if message.elements and message.forward + message.backward:
-                    yield message
+        for message in (*_tensor_messages(inner, before), *_sequence_messages(inner, before)):
+            if message.elements and message.forward + message.backward:
+                yield message
 
 
 @dataclass(frozen=True)

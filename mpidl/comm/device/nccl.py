@@ -121,14 +121,11 @@ class Communicator:
     ) -> None:
         """Send and receive (array, peer) pairs concurrently, skipping empty arrays."""
         with self.together():
-            for array, dest in sent:
-                if array.size:
-                    where, stream = _pointers(array)
-                    self._comm.send(where, array.nbytes, BYTE, dest, stream)
-            for array, source in received:
-                if array.size:
-                    where, stream = _pointers(array)
-                    self._comm.recv(where, array.nbytes, BYTE, source, stream)
+            for post, messages in ((self._comm.send, sent), (self._comm.recv, received)):
+                for array, peer in messages:
+                    if array.size:
+                        where, stream = _pointers(array)
+                        post(where, array.nbytes, BYTE, peer, stream)
 
     @contextmanager
     def together(self) -> Iterator[None]:

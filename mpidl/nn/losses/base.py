@@ -148,9 +148,7 @@ class Loss(ABC):
         Raises:
             ShapeError: The targets do not fit the outputs.
         """
-        if not isinstance(
-            targets, self.ops.xp.ndarray
-        ):  # accept host arrays, as Model.forward does
+        if not isinstance(targets, self.ops.xp.ndarray):  # a host array, as in Model.forward
             targets = self.ops.to_device(np.asarray(targets))
         if len(outputs) != len(targets):
             raise ShapeError(

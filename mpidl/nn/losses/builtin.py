@@ -89,8 +89,7 @@ class CrossEntropy(Loss):
         if outputs.shape != targets.shape:
             raise ShapeError(
                 f"the model's outputs have shape {tuple(outputs.shape)}, but the class "
-                "probabilities have shape "
-                f"{tuple(targets.shape)}",
+                f"probabilities have shape {tuple(targets.shape)}",
                 where="loss",
                 remedy="pass one probability per class",
             )
@@ -100,8 +99,7 @@ class CrossEntropy(Loss):
         if not output_shape or squeeze(output_shape[:-1]) != squeeze(target_shape):
             raise ShapeError(
                 f"the model's outputs have shape {tuple(output_shape)}, but the class labels have "
-                "shape "
-                f"{tuple(target_shape)}",
+                f"shape {tuple(target_shape)}",
                 where="loss",
                 remedy="make the outputs the shape of the labels plus a last axis of classes, or "
                 "use a regression loss such as mse",
@@ -124,10 +122,8 @@ class CrossEntropy(Loss):
         losses = self.workspace.get("losses", (len(logits),), accumulator(outputs.dtype))
         correct = self.workspace.get("correct", (len(logits),), np.uint8)
         gradient = self.workspace.get("gradient", logits.shape, outputs.dtype)
-        arrays, numbers = (
-            (losses, gradient, correct),
-            (scale / positions, self.options.label_smoothing),
-        )
+        arrays = losses, gradient, correct
+        numbers = scale / positions, self.options.label_smoothing
         if targets.dtype.kind == "f":
             probabilities = targets.reshape(logits.shape)
             if self.weights is not None:

@@ -376,11 +376,9 @@ class TorchModule(Layer, PythonState):
             self._device.seeded(*self.runtime.key, self.number), self.title, not len(x)
         )
         with self._device.working(), self._binding.gathering():
+            batch = self._dummy_batch(x) if this.absent else x
             # A module that keeps its input would see the next batch in the same memory.
-            batch, copy = (
-                self._dummy_batch(x) if this.absent else x,
-                self._trial.effects.has_changes,
-            )
+            copy = self._trial.effects.has_changes
             inputs = self.arguments.tensors(batch, self.input_dtype, self._device, copy=copy)
             if train and self.needs_input_gradient:
                 inputs.requires_grad_()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any
@@ -285,16 +285,10 @@ class _Trial:
                 )
 
 
-class _NoTracker:
+class _NoTracker(nullcontext[None]):
     """Replaces the module tracker of `FlopCounterMode`, whose hooks break `autograd.grad`."""
 
     parents = ("Global",)
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *error: object) -> None:
-        pass
 
 
 def _describe(output: Any) -> Any:

@@ -17,6 +17,7 @@ import torch
 
 from mpidl import collectives
 from mpidl.collectives import Group, checks
+from mpidl.collectives.api import shares_blocks
 from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.collectives.schedule import segments
 from mpidl.comm import objects, transport
@@ -122,19 +123,13 @@ def all_gather(group: Group, output: Any, tensor: Any) -> None:
     source, target = TensorBuffer(tensor), TensorBuffer(output, load=False)
     length, detail = source.array.size, f"bytes of {tensor.dtype}"
     target.array[group.rank * length : (group.rank + 1) * length] = source.array
-    if _is_in_shared_memory(group, target.array):  # the kernel compares the calls itself
+    if shares_blocks(target.array, group):  # the kernel compares the calls itself
         with group.during("all_gather", source.array, "", detail):
             group.shared.run(target.array, "sum", "all_gather")
     else:
         compare_calls(group, "all_gather", detail, source.array)
         collectives.all_gather(target.array, comm=group)
     target.store()
-
-
-def _is_in_shared_memory(group: Group, array: Any) -> bool:
-    """Return whether all-gather and reduce-scatter of `array` can use the shared-memory kernel."""
-    is_able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
-    return is_able and type(array) is np.ndarray
 
 
 def all_gather_list(group: Group, outputs: Sequence[Any], tensor: Any) -> None:
@@ -171,7 +166,7 @@ def reduce_scatter(group: Group, output: Any, tensor: Any, op: str) -> None:
     length = target.array.size
     blocks = source.array.reshape(group.size, length)
     # The collective overwrites its buffer, so it works on copies of the input.
-    is_chunked = _is_in_shared_memory(group, source.array)
+    is_chunked = shares_blocks(source.array, group)
     step = CHUNK // (group.size * dtype.itemsize) if is_chunked else max(length, 1)
     for start in range(0, length, step):
         chunk = blocks[:, start : start + step].copy().reshape(-1)

@@ -14,6 +14,7 @@ from mpidl.collectives import Group
 from mpidl.distributed.arrays import as_array
 from mpidl.errors import NumericsError
 from mpidl.sync.consistency import require_identical
+from mpidl.torch.backend.tensors import flat_bytes
 from mpidl.torch.gradients.tracking import is_lazy
 
 _MEAN, _SUM = 1, 2  # PyTorch's codes for the argument `reduction`
@@ -136,6 +137,5 @@ def _as_bytes(tensors: Mapping[str, Any]) -> dict[str, Any]:
         if is_lazy(tensor) or tensor.is_meta or tensor.is_quantized:
             continue
         if tensor.layout == torch.strided and tensor.numel():
-            flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
-            arrays[name] = as_array(flat.as_strided((flat.numel(),), (1,)).view(torch.uint8))
+            arrays[name] = as_array(flat_bytes(tensor))
     return arrays

@@ -162,7 +162,7 @@ def test_all_reduce_has_the_bits_of_plain_messages(
 def test_other_collectives_have_the_bits_of_plain_messages(
     plain: Context, secure: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api, "_shares_blocks", lambda buffer, group: False)  # of one node
+    monkeypatch.setattr(api, "shares_blocks", lambda buffer, group: False)  # of one node
     found = []
     for context in (plain, secure):
         group, rank = Group(context.comm, name="several"), context.rank

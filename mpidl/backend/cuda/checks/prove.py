@@ -48,14 +48,9 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     @property
     def finding(self) -> TrialResult:
         """The `TrialResult` that this line reports. Valid for a line printed after a test."""
-        return TrialResult(
-            name=self.end,
-            gap=self.gap,
-            seconds=self.seconds,
-            without=self.without,
-            problem=self.problem,
-            compiles=self.compiles,
-        )
+        fields = msgspec.structs.asdict(self)
+        del fields["begin"]
+        return TrialResult(name=fields.pop("end"), **fields)
 
 
 def prove(device: int, *, again: bool = False) -> GpuVerdict:
@@ -144,13 +139,9 @@ class _Trials:
         now = "start"
         try:
             while (line := self._next()) is not None:
-                if line.begin:
-                    now = line.begin
-                elif line.end != "start":
-                    now = ""
+                now = line.begin
+                if not line.begin and line.end != "start":
                     yield line.finding
-                else:
-                    now = ""
             status = self._process.wait(PATIENCE)
             if status == BUSY:
                 raise ExclusiveGpuError("the GPU is in exclusive mode", where="GPU self-test")

@@ -156,8 +156,8 @@ class Products:
         _check(a, b, out)
         if not out.size:
             return lambda *_: True
-        if not a.shape[1]:
-            return _fill_zeros(accumulate) if epilogue == Epilogue.DEFAULT else lambda *_: False
+        if not a.shape[1]:  # `gemm` writes zeros without calling cuBLAS
+            return _by_cublas(accumulate) if epilogue == Epilogue.DEFAULT else lambda *_: False
         if a.shape[1] == 1 and epilogue in BACKWARD:
             return lambda *_: False
         count = a.size * b.shape[1]
@@ -256,15 +256,6 @@ def _address(array: Any) -> int:
 def _by_cublas(accumulate: bool) -> Start:
     def start(a: Any, b: Any, out: Any, *_: Any) -> bool:
         gemm(a, b, out, accumulate)
-        return True
-
-    return start
-
-
-def _fill_zeros(accumulate: bool) -> Start:
-    def start(a: Any, b: Any, out: Any, *_: Any) -> bool:
-        if not accumulate:
-            out[...] = 0
         return True
 
     return start

@@ -60,6 +60,7 @@ def compute_metric(metric: Any, *states: Any) -> Any:
 
 
 _REDUCTIONS = {"sum": torch.sum, "min": torch.min, "max": torch.max}
+_REDUCE_FUNCTIONS = (torch.mean, sum, min, max, *_REDUCTIONS.values())
 
 
 class LoggedValues:
@@ -89,13 +90,7 @@ class LoggedValues:
         """Record a call of `self.log`. Lightning's display and distributed options are ignored."""
         where = f"self.log({name!r})"
         reduction = str(getattr(reduce_fx, "__name__", reduce_fx)).lower().replace("avg", "mean")
-        is_builtin = isinstance(reduce_fx, str) or reduce_fx in (
-            torch.mean,
-            sum,
-            min,
-            max,
-            *_REDUCTIONS.values(),
-        )
+        is_builtin = isinstance(reduce_fx, str) or reduce_fx in _REDUCE_FUNCTIONS
         if not is_builtin or reduction not in ("mean", *_REDUCTIONS):
             raise unsupported(f"reduce_fx={reduce_fx!r}", where, "use mean, sum, min or max")
         library = sys.modules.get("torchmetrics")

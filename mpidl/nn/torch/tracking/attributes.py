@@ -360,10 +360,7 @@ class Attributes:
 
 def differing(before: Records, after: Records, always: Collection[Path] = ()) -> list[Path]:
     """Return the attribute paths whose records differ; omit paths nested in a returned path."""
-    paths: dict[Path, None] = {}
-    for path in {**after, **before}:
-        if path in always or before.get(path) != after.get(path):
-            paths[path] = None
+    paths = {p: None for p in after | before if p in always or before.get(p) != after.get(p)}
     return [p for p in paths if not any(p[:end] in paths for end in range(1, len(p)))]
 
 
