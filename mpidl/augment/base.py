@@ -67,7 +67,7 @@ class Samples:
 
     @property
     def has_field_targets(self) -> bool:
-        """Whether targets are dense, with a value or class at every input position."""
+        """Return whether there is a target at every spatial position, as in a segmentation mask."""
         return bool(self.space) and self.target_shape[: len(self.space)] == self.space
 
     @property
@@ -77,7 +77,7 @@ class Samples:
 
     @property
     def target_channels(self) -> int:
-        """Number of values per position in a dense target."""
+        """Return the number of target values at each spatial position."""
         return math.prod(self.target_shape[len(self.space) :])
 
 
@@ -124,17 +124,17 @@ class Augmentation(ABC):
 
 
 class Moving(Augmentation):
-    """Base class of geometric augmentations, which are fused into one kernel call.
+    """Base class of geometric augmentations, such as crops and flips, which run as one kernel.
 
-    Dense targets are transformed together with their inputs.
+    Per-pixel targets, such as segmentation masks, are transformed together with their inputs.
     """
 
     def check(self) -> None:
         target = self.samples.target_shape
         if len(target) > 1 and not self.samples.has_field_targets:
             raise self.error(
-                f"would move inputs of shape {self.samples.shape}, but not their targets of shape "
-                f"{target}, which have other axes than the inputs"
+                f"cannot transform targets of shape {target} together with inputs of shape "
+                f"{self.samples.shape}, because the targets have other axes"
             )
 
     @abstractmethod

@@ -76,7 +76,11 @@ class Mixing(Augmentation):
         """
 
     def mix_fields(self, ops: Ops, y: Array, other: Array, table: Array, drawn: Drawn) -> bool:
-        """Mix dense targets in place like their inputs, or return False to mix them linearly."""
+        """Mix per-pixel targets in place in the same way as their inputs, and return True.
+
+        Returns False, without changing them, if the caller must take a weighted mean of the targets
+        instead.
+        """
         return False
 
 
@@ -108,8 +112,9 @@ def fixed(values: NDArray[np.float64]) -> NDArray[np.int64]:
 def beta_quantiles(alpha: float) -> NDArray[np.float64]:
     """Return CELLS + 1 evenly spaced quantiles of Beta(alpha, alpha).
 
-    Below 1/2 the density x^(alpha - 1) (1 - x)^(alpha - 1) dx is (1 - x)^(alpha - 1) dt / alpha
-    with t = x^alpha: bounded, so that the trapezoidal rule works. It is symmetric around 1/2.
+    The density is symmetric around 1/2, so only the lower half is integrated. The substitution t =
+    x^alpha makes the integrand (1 - x)^(alpha - 1) / alpha, which is bounded and suits the
+    trapezoidal rule.
     """
     t = np.linspace(0, 0.5**alpha, _STEPS + 1)
     density = (1 - t ** (1 / alpha)) ** (alpha - 1)

@@ -19,7 +19,7 @@ from mpidl.options import Section
 
 
 class Pipeline:
-    """Applies a set of augmentations to inputs and dense targets.
+    """Applies a set of augmentations to inputs, and to per-pixel targets such as masks.
 
     Args:
         chosen: Options of each selected augmentation, by name.
@@ -56,9 +56,10 @@ class Pipeline:
         return self.ops.to_device(np.array(pairs, np.int64)) if pairs else None
 
     def _record(self, count: int, channels: int) -> Any:
-        """Return the argument struct of `augment_geometry` for a batch size and channel count.
+        """Return the struct of arguments for the geometric augmentation kernel.
 
-        Each batch size keeps its own struct, because queued CUDA kernels may still be reading it.
+        There is a separate struct for each batch size and channel count, because queued CUDA
+        kernels may still be reading an earlier one.
         """
         record = self._records.get((count, channels))
         if record is None:

@@ -83,7 +83,8 @@ class Crop(Moving):
         beyond = self.options.mode in ("zero", "mean")
         if self.samples.has_field_targets and self.samples.targets == "values" and beyond:
             raise self.error(
-                "pads inputs, but targets are fields, which have no value beyond the edge",
+                "cannot pad with a constant, because the per-pixel targets have no value beyond "
+                "the edge",
                 'set augment.crop.mode = "reflect" or "edge", or use augment.roll for periodic '
                 "fields",
             )
@@ -182,8 +183,8 @@ class Rotate(Moving):
         self.needs_space((2, 3), "fields (height, width, channels)")
         if options.turns and samples.taken[-1] != samples.taken[-2]:
             raise self.error(
-                f"turns fields that are not square: {samples.taken_shape}; a rotation by 90 "
-                "degrees would change their shape",
+                f"cannot rotate samples that are not square by 90 degrees: their shape is "
+                f"{samples.taken_shape}",
                 "set augment.rotate.turns = false (mirrored fields only)",
             )
         self._check_pairs("vectors", options.vectors, samples.channels)
@@ -209,7 +210,7 @@ class Rotate(Moving):
 
 
 class Flip(Moving):
-    """Randomly flips images. For vector fields use rotate, which also flips their signs."""
+    """Randomly flips images. For vector fields use `rotate`, which also negates the components."""
 
     name = "flip"
 

@@ -1,4 +1,4 @@
-"""Options that several commands share; choices and help come from the registries."""
+"""Command-line options that several commands share, and the code that opens their model."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ class ModelOptions(Protocol):
 
 
 def open_together(args: ModelOptions, context: Context) -> tuple[Predictor, Context]:
-    """Load the model for a command in which all ranks run the same code. Collective.
+    """Load the model on all ranks, for a command in which every rank calls it. Collective.
 
     Returns:
         This rank's predictor (a model shard with --parallel) and its data-parallel context.
@@ -175,12 +175,12 @@ def open_together(args: ModelOptions, context: Context) -> tuple[Predictor, Cont
 
 @contextmanager
 def opened_model(args: ModelOptions, context: Context) -> Iterator[Opened | None]:
-    """Load the model named by the checkpoint, --backend and --parallel options. Collective.
+    """Load the model that the checkpoint, --backend and --parallel options name. Collective.
 
     Yields:
-        The predictor and the context of the ranks that call it. With --parallel, only the leader of
-        each model-parallel group gets them. The other ranks serve their leader until it is done,
-        and then get None.
+        The predictor, and the context of the ranks that call it. With --parallel, only the first
+        rank of each model-parallel group gets this pair. The other ranks of the group compute their
+        shards of the model at its request, and yield None when it has finished.
     """
     from mpidl.comm.signals import StopRequest
     from mpidl.inference.model_group import ModelGroup, read_sizes

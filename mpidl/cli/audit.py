@@ -107,7 +107,7 @@ def _show(args: AuditCommand, logs: Logs) -> JsonObject:
 
 
 def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
-    """Print the chain of records that produced a file."""
+    """Print the audit records of the runs that created or used a file, and of their inputs."""
     from mpidl.security.audit.folder import trace_history
     from mpidl.storage.reading import content_sha256
 
@@ -154,7 +154,7 @@ def _filter_records(only: Iterable[str], records: list[Record]) -> list[Record]:
         name, _, value = text.partition("=")
         if name not in names:
             raise ConfigError(
-                f"{name!r} is not a field",
+                f"{name!r} is not a field of audit records",
                 where=f"--only {text}",
                 option="--only",
                 remedy=nearest(name, names),

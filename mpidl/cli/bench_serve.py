@@ -78,7 +78,7 @@ class LoadOptions(OptionGroup, frozen=True):
 
 
 def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) -> dict[str, Any]:
-    """Measure each number of clients, then each rate."""
+    """Load-test the server at each number of clients, then at each request rate."""
     from mpidl.observe.plot import check_plot, plot_load
     from mpidl.serving.load.client import make_infer, read_address
 
@@ -114,7 +114,7 @@ def _check(args: LoadOptions, seconds: float) -> str:
         remedy = "start it without mpirun (srun -n 1), and set the load with --clients or --rate"
         raise ConfigError("must run as a single process", where=where, remedy=remedy)
     if max(args.rate or (0,)) * max(seconds, args.warmup) > MOST_ARRIVALS:
-        what = f"more than {MOST_ARRIVALS:,} requests would arrive"
+        what = f"the load test would send more than {MOST_ARRIVALS:,} requests, which is the limit"
         raise ConfigError(what, where=where, remedy="lower --rate or --seconds")
     return args.target
 

@@ -165,7 +165,7 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def audit(self) -> AuditedCommand:
-        """Return the collector of this command's audit log entries."""
+        """Return the object through which this command adds entries to the audit log."""
         from mpidl.storage.journal import AuditedCommand
 
         return AuditedCommand()
@@ -193,7 +193,7 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
 def describe_argument(
     field: msgspec.structs.FieldInfo, kind: Any, text: str
 ) -> tuple[list[str], dict[str, Any]]:
-    """Return the names and keyword arguments of `add_argument` for a field.
+    """Return the positional and keyword arguments of argparse's `add_argument` for an option.
 
     Args:
         kind: The field's type, including its annotations.
@@ -256,7 +256,7 @@ def _annotations(kind: Any) -> Iterator[Any]:
 
 
 def _element_type(kind: Any) -> tuple[Any, bool]:
-    """Return the element type without annotations, and whether None is allowed."""
+    """Return the innermost type of an option, such as int, and whether the option may be None."""
     optional = False
     while typing.get_origin(kind) is not None:
         inner = [

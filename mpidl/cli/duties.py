@@ -22,7 +22,7 @@ MOST = 64  # maximum number of values in a field of a record
 
 
 def perform(name: str, command: Command) -> JsonObject | None:
-    """Check permissions, run a command and record it. Collective if the command is.
+    """Check permissions, run a command, and write its audit record. Collective for MPI commands.
 
     Args:
         name: The command's name, such as "train" or "keys issue".

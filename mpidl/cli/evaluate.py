@@ -117,7 +117,8 @@ def _open(
         with context.fail_together("checking the data"):
             if inputs.rows is not None:
                 raise ConfigError(
-                    "a model that is partitioned by sample rows requires a stored dataset",
+                    "a model that splits the rows of each sample over several ranks requires a "
+                    "stored dataset",
                     file=folder,
                     remedy="create one with 'mpidl shard'",
                 )

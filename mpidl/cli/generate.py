@@ -224,7 +224,11 @@ def _sampling(args: GenerateCommand, number: int) -> Sampling:
 def _decode_all(
     engine: Engine, coder: Coder, prompt: str | None
 ) -> list[tuple[int, tuple[int, ...]]]:
-    """Run the engine until done and return (request index, tokens). Streams if `prompt` is set."""
+    """Generate all submitted completions, and return (request index, tokens) for each.
+
+    Args:
+        prompt: If given, print this prompt, and then each token as it is generated.
+    """
     from mpidl.generation.text import Stream
 
     completions: list[tuple[int, tuple[int, ...]]] = []

@@ -126,8 +126,7 @@ def _write_custom(args: InitCommand) -> JsonObject:
     if args.task not in (AUTO, "custom") or args.feature or args.label or not is_custom(config):
         raise ConfigError(
             "--model takes a module with training_step, and cannot be combined with --task, "
-            "--feature or --label; got "
-            f"{args.model}",
+            f"--feature or --label; got {args.model}",
             option="--model",
             remedy="for another model, run 'mpidl init' without --model, and edit [model]",
         )
@@ -148,7 +147,7 @@ def _write_custom(args: InitCommand) -> JsonObject:
 
 
 def _count_samples(config: Config) -> int:
-    """Return the length of the training data, or 0 if its class needs arguments."""
+    """Return the size of the training set; 0 if its class needs arguments that are not set."""
     from mpidl.data.schema.manifest import load_manifest
     from mpidl.modeling.datasets import open_split
 
@@ -196,7 +195,7 @@ def _collect_facts(args: InitCommand) -> Facts:
 
 
 def run_name(data: Path, out: Path) -> str:
-    """Return an unused run name, taken from the TOML file or, for run.toml, from the dataset."""
+    """Return an unused run name: the stem of `out`, or the dataset's name if `out` is run.toml."""
     folder = data.resolve()
     dataset_name = folder.parent.name if folder.name == "train" else folder.name
     name = re.sub(r"[^\w.-]", "_", out.stem if out.stem != "run" else dataset_name) or "run"

@@ -165,7 +165,7 @@ def install(args: InstallKeys) -> Result:
 
 
 def revoke(args: RevokeKeys) -> Result:
-    """Revoke certificates and tokens, and sign a new revocation list even if none was added."""
+    """Revoke certificates and tokens, and sign a new revocation list even if it is unchanged."""
     serials = {_serial(text) for text in args.serial}
     opened = authority.open_authority()
     if args.name:
@@ -230,7 +230,10 @@ def rotate(args: RotateKeys) -> Result:
 def _rotate_elsewhere(
     name: str, out: Path, keys: requests.NewKeys, passphrase: bytes | None, text: str
 ) -> Result:
-    """Generate new keys and a request for a remote authority. The old keys stay in use."""
+    """Generate new keys, and a certificate request for an authority on another machine.
+
+    The old keys stay in use until the new certificates are installed.
+    """
     check_folder(out)
     following = enrolment.next_folder(_identity_folder(name))
     with writing(following):
@@ -373,7 +376,7 @@ def _identity_folder(name: str) -> Path:
     if not WORD.fullmatch(name) or not folder.is_dir():
         names = sorted(path.name for path in keystore.keys_folder().glob("[!.]*"))
         raise ConfigError(
-            f"there are no keys of {name[:80]!r}",
+            f"there are no keys of the identity {name[:80]!r}",
             file=keystore.keys_folder(),
             remedy=nearest(name, names) if names else "'mpidl keys issue' or 'request' makes them",
         )

@@ -41,7 +41,7 @@ Holder = Annotated[str | None, Flag(metavar="NAME")]
 
 
 class KeysAction(Command, frozen=True):
-    """Base class of the subcommands. Each calls the function of its name in `key_actions`."""
+    """Base class of the `mpidl keys` subcommands, which `key_actions` implements."""
 
     def run(self) -> JsonObject:
         action = next(name for name, kind in KeysCommand.ACTIONS.items() if kind is type(self))

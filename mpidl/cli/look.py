@@ -112,10 +112,10 @@ def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
 
 
 def _write_plan(parts: list[FieldGroup], path: Path) -> None:
-    """Write the reading plan as TOML.
+    """Write the inferred column types and axes to a TOML file, for use with --read.
 
     Raises:
-        ConfigError: The data has no reading plan, or the file exists.
+        ConfigError: The data has no columns or axes to configure, or the file exists.
     """
     from mpidl.data.schema.plan import OPEN
     from mpidl.data.schema.plan_options import write_plan
@@ -126,7 +126,7 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
         plan = plan.with_words(part.plan or OPEN)
     if plan == OPEN:
         raise ConfigError(
-            "there is no plan to write: this data has no configurable columns or axes",
+            "there is no plan to write: this data has no column types or axes to configure",
             option="--write",
             remedy="omit --write",
         )
@@ -136,7 +136,10 @@ def _write_plan(parts: list[FieldGroup], path: Path) -> None:
 
 
 def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> bool:
-    """Plot samples from the field group with the most bytes per sample; False if reading fails."""
+    """Plot a few samples, and return whether they could be read.
+
+    If `parts` has several groups of fields, the group with the largest samples is plotted.
+    """
     from mpidl.data.prepare.inspection import SCAN_BYTES
     from mpidl.observe.samples import plot_samples
 

@@ -125,7 +125,7 @@ class _PrintCompletion(argparse.Action):
 
 
 class _Parser(argparse.ArgumentParser):
-    """Parser that prints errors on rank 0 only, using the rank in the launcher's environment."""
+    """An argument parser that prints errors on rank 0 only, even before MPI is initialized."""
 
     def __init__(self, *args: Any, command: str = "", **options: Any) -> None:
         super().__init__(*args, **options)
@@ -274,13 +274,13 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _current_context() -> Context | None:
-    """Return the MPI context if one exists, without importing it (and NumPy) otherwise."""
+    """Return the MPI context, or None if there is none. Does not import MPI or NumPy."""
     module = sys.modules.get("mpidl.comm.context")
     return None if module is None else module.current()
 
 
 def _wait_for_root() -> None:
-    """Let rank 0 print its message: a launcher kills all ranks when the first one fails."""
+    """Wait until rank 0 has printed its message, since mpirun kills all ranks when one fails."""
     context = _current_context()
     if context is not None:
         context.barrier()

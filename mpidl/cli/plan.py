@@ -174,7 +174,7 @@ class PlanCommand(Command, frozen=True):
 
 
 def _calibrate(machine: Machine, args: PlanCommand, notes: list[str]) -> Calibration:
-    """Return the cost model, calibrated with the runs in --measured. Updates `notes`."""
+    """Return the cost model, fitted to the runs in --measured. Records assumptions in `notes`."""
     from mpidl.performance.calibration import Calibration
 
     work, defaults = _read_work(args), _read_work(PlanCommand())
@@ -245,7 +245,7 @@ def _plan_split(machine: Machine, args: PlanCommand, ranks: tuple[int, int]) -> 
 def _plan_heterogeneous(
     machine: Machine, work: Work, unlike: str, *, quiet: bool
 ) -> dict[str, Any]:
-    """Compare equal batch shares with shares proportional to each rank's speed."""
+    """Compare splitting the batch equally with splitting it in proportion to each rank's speed."""
     from mpidl.performance.step import plan_unequal_step
 
     kinds = _read_kinds(unlike)
@@ -277,7 +277,9 @@ def _read_kinds(text: str) -> list[tuple[int, float]]:
     if len(groups) < len(matches) or not all(count and seconds for count, seconds in groups):
         remedy = "write groups of ranks x milliseconds, such as 8x250,4x750"
         raise ConfigError(
-            f"expected COUNTxMS groups, got {text!r}", option="--unlike", remedy=remedy
+            f"expected a list of rank counts and compute times (COUNTxMS), got {text!r}",
+            option="--unlike",
+            remedy=remedy,
         )
     return groups
 
@@ -328,7 +330,7 @@ def _check_algorithm(work: Work) -> None:
 
 
 def _read_spread(text: str | None) -> float:
-    """Return the relative spread of compute times from a percentage or a run folder."""
+    """Return the relative standard deviation of compute times, from a percentage or a run."""
     from mpidl.observe.metrics import read_metrics
     from mpidl.performance.step import USUAL, measured_spread
 
@@ -385,7 +387,7 @@ def _cell(step: Step, name: str) -> str:
 
 
 def _print_calculation(work: Work, step: Step) -> None:
-    """Print how the central estimate of one row is calculated."""
+    """Print the calculation behind the predicted step time for one number of ranks."""
     compute, slowest, total = (1e3 * value for value in (work.compute, step.slowest, step.seconds))
     reduction = f"ZeRO stage {work.zero_stage} reduce-scatter" if work.zero_stage else "all-reduce"
     lines = [

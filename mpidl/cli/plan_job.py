@@ -27,7 +27,7 @@ LOGITS = "cross_entropy"  # the only loss that supports logits sharded over rank
 
 
 def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[Mesh], None]]:
-    """Return the workload, and a function that rejects meshes that the run cannot use.
+    """Return the run's workload, and a function that rejects parallel layouts it cannot use.
 
     Args:
         config: The run's configuration. Its training data determines input and output shapes.
@@ -79,7 +79,7 @@ def _find_model(config: Config, task: Task) -> Callable[[], list[Layer]]:
 
 
 def _defers_gradients(blueprint: Blueprint) -> bool:
-    """Compute `Model.defers_gradients` without allocating the model."""
+    """Return whether all layers can postpone their weight gradients. Allocates no parameters."""
     layers = blueprint.make()
     names = [spec.name for specs in declare_layers(layers, blueprint.shape)[0] for spec in specs]
     return all(
@@ -90,7 +90,7 @@ def _defers_gradients(blueprint: Blueprint) -> bool:
 
 
 def check_mesh(config: Config, task: Task, mesh: Mesh, defers: bool) -> None:
-    """Validate a mesh with the same checks that training applies.
+    """Check that a run can use a layout of data, tensor and pipeline ranks, as training would.
 
     Args:
         defers: Whether all layers can defer their weight gradients.

@@ -1,4 +1,4 @@
-"""Read the runs that calibrate `mpidl plan`: run directories, or figures written as RANKS=MS."""
+"""Reads the measured runs that calibrate `mpidl plan`: run directories, or times as RANKS=MS."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ OPTIONS = {
 
 @dataclass(frozen=True)
 class MeasuredRun:
-    """One value of --measured. A figure gives only the first three attributes.
+    """A run given with --measured. For a value RANKS=MS, only the first three attributes are set.
 
     Attributes:
         name: The value as it was given.
@@ -73,7 +73,10 @@ def read_measured(values: Sequence[str]) -> list[MeasuredRun]:
     runs = sorted(map(_read_value, values), key=lambda run: run.ranks)
     for ranks, count in Counter(run.ranks for run in runs).items():
         if count > 1:
-            raise _error(f"{count} runs have {ranks} rank(s)", "give one run for each rank count")
+            raise _error(
+                f"{count} runs have the same number of ranks, {ranks}",
+                "give one run for each rank count",
+            )
     expected: dict[str, Any] = {}
     for run in runs:
         for name, value in run.properties.items():
@@ -87,15 +90,19 @@ def read_measured(values: Sequence[str]) -> list[MeasuredRun]:
 
 
 def adopt_machine(machine: Machine, runs: Sequence[MeasuredRun], *, has_layout: bool) -> Machine:
-    """Return the machine with the runs' ranks per node, after checking that it matches the runs.
+    """Check that a machine description matches the measured runs, and return it.
 
     Args:
-        has_layout: Whether the user has given the ranks per node.
+        has_layout: Whether the user has given the ranks per node. If false, the returned machine
+            takes that number from the runs.
     """
     if not has_layout:
         sizes = [size for run in runs for size in run.node_sizes]
         if not sizes:
-            raise _error("figures require the number of ranks per node", "give --ranks-per-node")
+            raise _error(
+                "step times given as RANKS=MS require the number of ranks per node",
+                "give --ranks-per-node",
+            )
         machine = replace(machine, ranks_per_node=max(sizes))
     for run in runs:
         if run.node_sizes and len(run.node_sizes) != machine.count_nodes(run.ranks):
@@ -106,7 +113,8 @@ def adopt_machine(machine: Machine, runs: Sequence[MeasuredRun], *, has_layout: 
             )
         if run.uses_gpus is not None and run.uses_gpus != bool(machine.gpu_link_gb_s):
             raise ConfigError(
-                f"{run.name} ran on {'GPUs' if run.uses_gpus else 'CPUs'}",
+                f"{run.name} ran on {'GPUs' if run.uses_gpus else 'CPUs'}, but the planned machine "
+                f"uses {'CPUs' if run.uses_gpus else 'GPUs'}",
                 option="--gpu-link-gb-s",
                 remedy="give the link speed between the GPUs of a node if the runs use GPUs, "
                 "and 0 if they use CPUs",
@@ -125,7 +133,7 @@ def adopt_work(work: Work, defaults: Work, runs: Sequence[MeasuredRun]) -> Work:
     for name, value in settings.items():
         if getattr(work, name) not in (value, getattr(defaults, name)):
             raise ConfigError(
-                "cannot differ from the runs in --measured, which determine it",
+                "cannot differ from the setting that the runs in --measured have used",
                 option=OPTIONS[name],
                 remedy="omit the option, or measure runs with that setting",
             )
@@ -147,7 +155,7 @@ def _read_value(text: str) -> MeasuredRun:
 
 
 def _read_directory(facts: RunFacts) -> MeasuredRun:
-    """Return the median step time, the layout and the settings of a run's latest job."""
+    """Return the median step time, ranks per node and settings of a run's latest job."""
     settings, ranks, meta = _read_settings(facts), len(facts.ranks), facts.meta
     if not ranks or facts.ranks[-1].number != ranks - 1 or (meta and meta.ranks != ranks):
         remedy = "let the run finish, or give its step time as RANKS=MS"

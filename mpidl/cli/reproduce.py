@@ -102,7 +102,7 @@ def _read(args: ReproduceCommand, context: Context) -> Provenance:
 def _configure(
     provenance: Provenance, args: ReproduceCommand, context: Context
 ) -> tuple[Config, Context]:
-    """Return the configuration under the site's security settings, and its context. Collective."""
+    """Build the configuration, enforce the site's security settings, and connect. Collective."""
     site = site_security(context)
     with context.fail_together("reading the configuration"):
         config = _configuration(provenance, args).within(site)
@@ -110,7 +110,7 @@ def _configure(
 
 
 def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
-    """Return the recorded configuration, ending at the recorded step and without [security]."""
+    """Return the bundle's configuration, set to stop at the bundle's step, without [security]."""
     from mpidl.config import build_config
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override

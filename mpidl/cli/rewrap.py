@@ -69,10 +69,10 @@ class RewrapCommand(Command, frozen=True):
 
 
 def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
-    """Raise if a recipient to remove appears in none of the files. Collective.
+    """Raise an error if a recipient to remove appears in none of the files. Collective.
 
-    An interrupted call may already have updated some files. A file with a journal counts as a
-    match, so that its update is always completed.
+    An interrupted earlier call may have left a journal next to a file. Such a file counts as
+    containing all of the recipients, so that its update is always completed.
     """
     from mpidl.cli.sealed_paths import each_file
     from mpidl.security.sealing.files import JOURNAL, recipients
@@ -93,7 +93,8 @@ def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:
     with init().fail_together("comparing the recipients"):
         if unknown := sorted(set(names) - present):
             raise SecurityError(
-                f"no file is sealed for {', '.join(unknown)}, but for {', '.join(sorted(present))}",
+                f"no file is sealed for {', '.join(unknown)}; the recipients are "
+                f"{', '.join(sorted(present))}",
                 file=", ".join(map(str, paths)),
                 remedy="name one of the current recipients",
             )

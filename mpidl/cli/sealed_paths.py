@@ -85,10 +85,11 @@ def _files(paths: Sequence[Path], out: Path | None) -> Iterator[tuple[Path, Path
 
 
 def _frozen_to_copy(paths: Sequence[Path], out: Path | None) -> list[Path]:
-    """Return the shared frozen-weight files that must be copied with the checkpoints in `paths`.
+    """Return the files of frozen weights that the checkpoints in `paths` refer to.
 
-    If `out` is None, return no files and print a note instead: changing a shared file in place
-    could make the run's other checkpoints unreadable.
+    These files must be copied to `out` too. If `out` is None, the result is empty and a note is
+    printed instead. All checkpoints of a run share such a file, so changing it in place could make
+    the others unreadable.
     """
     from mpidl.checkpoint.file.frozen import PATTERN
     from mpidl.checkpoint.file.reader import frozen_files

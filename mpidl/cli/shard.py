@@ -213,7 +213,7 @@ def _given_parts(
 
 
 def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
-    """Return the time series window settings from --frames or the --like dataset, or None."""
+    """Return the sliding-window settings from --frames or from the --like dataset, or None."""
     from mpidl.data.sources.series_windows import Windows
 
     if args.frames is not None:

@@ -86,7 +86,7 @@ class _Run:
         self._injector: Injector | None = None
 
     def write(self, text: str) -> None:
-        """Print a line on rank 0, which may be another process after a rank failure."""
+        """Print a line on rank 0. A rank failure may change which process is rank 0."""
         if self._context.is_root:
             print_line(text)
 
@@ -104,7 +104,10 @@ class _Run:
     def _simulated(
         self, faults: str, context: Context, output: Path, *, again: bool
     ) -> list[Observer]:
-        """Return the observers that inject the --simulate faults, by original rank number."""
+        """Return the observers that inject the faults of --simulate.
+
+        The faults refer to the rank numbers at the start of the job, also after ranks have failed.
+        """
         from mpidl.fault.injection import simulate_faults
         from mpidl.train.observers.faults import SimulatedFaults
 
@@ -146,15 +149,15 @@ def _describe_run(trainer: Trainer) -> str:
     )
     return (
         f"{trainer.config.model.name}: {parts.model.parameters.whole.count:,} parameters"
-        f"{_describe_division(trainer)}; "
+        f"{_describe_layout(trainer)}; "
         f"{len(parts.data.train):,} samples {origin}; "
         f"{context.size} rank(s) on {context.nodes} node(s), {context.threads} thread(s) each, "
         f"on {context.cores.used} of {context.cores.allotted} allotted core(s); "
-        f"{parts.model.ops.describe()}{_describe_channel(context.channel)}{_describe_way(trainer)}"
+        f"{parts.model.ops.describe()}{_describe_channel(context.channel)}{_describe_transport(trainer)}"
     )
 
 
-def _describe_division(trainer: Trainer) -> str:
+def _describe_layout(trainer: Trainer) -> str:
     """Describe the model-parallel layout and the pipeline bubble."""
     step = trainer.parts.step
     division = step.division
@@ -175,8 +178,8 @@ def _describe_division(trainer: Trainer) -> str:
     )
 
 
-def _describe_way(trainer: Trainer) -> str:
-    """Describe the transport of gradients between GPUs."""
+def _describe_transport(trainer: Trainer) -> str:
+    """Describe how gradients are sent between GPUs, or return "" if that does not apply."""
     way = trainer.parts.strategy.way
     return f"; gradients: {way}" if way else ""
 
@@ -205,11 +208,11 @@ def _describe_result(result: RunResult, output: Path, task: str) -> str:
         f"{result.quality.samples:,} samples; {result.seconds:.1f} s, "
         f"{write_rate(result.samples_per_second)} samples/s\n"
         f"{test}{_describe_privacy(result)}"
-        f"checkpoint: {result.checkpoint}{shown}{_next(result, output, task)}"
+        f"checkpoint: {result.checkpoint}{shown}{_next_hint(result, output, task)}"
     )
 
 
-def _next(result: RunResult, output: Path, task: str) -> str:
+def _next_hint(result: RunResult, output: Path, task: str) -> str:
     """Return a hint to run `mpidl predict`, shown only after a user's first finished run."""
     others = (path for path in output.parent.glob("*/config.json") if path.parent != output)
     if result.stopped or next(others, None) is not None:

@@ -72,10 +72,12 @@ TRACKERS: Mapping[str, type[TrackerOptions]] = {"mlflow": MlflowOptions, "wandb"
 
 
 def read_callback(given: str | Mapping[str, Any], place: Place) -> dict[str, Any]:
-    """Validate an entry and return it as a table. A named file is read, but not executed.
+    """Validate one entry of `train.callbacks`, and return it as a dict.
+
+    If the entry names a class in a file, the file is read for its checksum but not executed.
 
     Args:
-        place: The place of the section [train].
+        place: The location of the section [train], for error messages.
     """
     entry = {"name": given} if isinstance(given, str) else dict(given)
     name = entry.pop("name", None)
@@ -93,6 +95,6 @@ def read_callback(given: str | Mapping[str, Any], place: Place) -> dict[str, Any
 
 
 def callback_code(entry: Mapping[str, Any]) -> Code:
-    """Return the code that a callback entry refers to, as it was when the settings were read."""
+    """Return a callback's source code, as it was when the settings were read."""
     name, sha256 = entry["name"], entry.get("code", "")
     return _codes.get((name, sha256)) or find_code(name, sha256, CALLBACKS)

@@ -125,8 +125,9 @@ class DataConfig(Section, frozen=True):
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
         """Read the section, and record the checksum of each code file that it refers to.
 
-        No code is executed. A file whose checksum is already recorded is not looked up until it is
-        used, so a trained model can be loaded without the file that defines its dataset.
+        No code is executed. If the settings already hold a file's checksum, the file is not opened
+        until it is needed. A trained model can thus be loaded without the file that defines its
+        dataset.
         """
         section, checksums = super().read(tree, place), {}
         for key, name in section.code_names.items():
@@ -153,14 +154,14 @@ class DataConfig(Section, frozen=True):
         return code
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dict, omitting the `CUSTOM_KEYS` that have their defaults."""
+        """Return the settings as a dict, without unused settings that older releases reject."""
         defaults = DataConfig(self.train)
         unused = {key for key in CUSTOM_KEYS if getattr(self, key) == getattr(defaults, key)}
         return {key: value for key, value in super().to_tree().items() if key not in unused}
 
     @property
     def window_size(self) -> tuple[int, int]:
-        """Return `window_bytes`, and `read_bytes` with its default resolved."""
+        """Return the settings `window_bytes` and `read_bytes`, with the default filled in."""
         default = READ_BYTES if self.window_bytes == WINDOW_BYTES else 0
         return self.window_bytes, default if self.read_bytes is None else self.read_bytes
 
@@ -187,7 +188,7 @@ class DataConfig(Section, frozen=True):
 
     @property
     def held_out(self) -> dict[Split, str]:
-        """Return the validation and test datasets. The first one selects the best checkpoint."""
+        """Return the validation and test sets by split. The first entry selects the best model."""
         is_same = (self.test, self.test_args) == (self.validation, self.validation_args)
         test = None if is_same else self.test
         splits: dict[Split, str | None] = {"validation": self.validation, "test": test}
@@ -235,7 +236,7 @@ class DataConfig(Section, frozen=True):
             )
 
     def _check_custom(self, place: Place) -> None:
-        """Reject settings that conflict with a custom dataset, or that are set without one."""
+        """Reject settings that conflict with a dataset defined in Python, or that require one."""
         if len(self.folders) > 1 and any(map(is_custom_dataset, self.folders)):
             what = "data.train cannot mix a custom dataset with other datasets"
             remedy = "join them in one dataset, such as a ConcatDataset, or run 'mpidl shard' on it"
@@ -249,7 +250,7 @@ class DataConfig(Section, frozen=True):
                 raise place.error(what, f"{key}_args", remedy=f"remove data.{key}_args")
         if "train" in self.custom_splits and self.balance != "none":
             what = (
-                "data.balance needs the labels of a stored dataset, and data.train is custom "
+                "data.balance needs the labels of a stored dataset, but data.train is custom "
                 "(defined by Python code)"
             )
             remedy = f"store it with 'mpidl shard {self.folders[0]}', or remove data.balance"

@@ -123,12 +123,12 @@ def _exists(path: Path | str) -> bool:
 
 
 def names_code(text: str, setting: str) -> bool:
-    """Return whether a setting's value refers to code ("FILE.py:NAME" or a name), not a path."""
+    """Return whether a setting's value names code, as "FILE.py:NAME" does, instead of a path."""
     return setting in CODE or (setting.startswith("data.") and names_dataset(text))
 
 
 def _source(text: str, setting: str) -> str:
-    """Return the file path in a setting's value; "" for a component name or an identity."""
+    """Return the file path in a setting's value; "" if the value is a name, such as "resnet"."""
     if names_code(text, setting):
         source = text.rpartition(":")[0]
         return source if source.endswith(SUFFIX) else ""
@@ -163,17 +163,17 @@ def locate_inputs(
     *,
     cwd_first: bool = False,
 ) -> dict[str, Any]:
-    """Return the stored settings of a run with input paths that are valid in this process.
+    """Return a run's stored settings, with the input paths corrected if the run has moved.
 
-    The stored `train.output` gives the position of each input relative to the run directory, so
-    an input is found if it was moved together with the run. Paths that are not found are kept.
+    An input is found if it was moved together with the run, so that its path relative to the run
+    directory is unchanged. Paths that cannot be found are kept.
 
     Args:
-        run: The directory in which the run is now.
-        trained_on: The absolute path and manifest digest of each dataset during training. A
-            candidate with one of these digests wins over another dataset of the same name.
-        cwd_first: Keep a relative path that exists from the working directory. By default it is
-            the last choice, because it may belong to another project.
+        run: The current location of the run directory.
+        trained_on: The manifest digest of each dataset used in training, by absolute path. If
+            several candidates exist, the one with such a digest is chosen.
+        cwd_first: Prefer a relative path that exists in the working directory. By default that is
+            the last choice, because the path may belong to another project.
     """
     train = tree.get("train")
     output = train.get("output") if isinstance(train, dict) else None
@@ -206,10 +206,10 @@ def _digest(dataset: str) -> str:
 
 
 def follow_run_settings(tree: dict[str, Any], run: Path) -> dict[str, Any]:
-    """Adapt the `run.toml` inside a run directory to where that directory is now.
+    """Adapt the settings of a run's `run.toml` to the current location of the run directory.
 
-    The file records the `train.output` that it was written with. Unless the user has edited the
-    setting since, it means the file's own directory, so that a copy never trains the original.
+    `train.output` is set to that directory, unless the user has edited the setting. Training a copy
+    of a run thus never modifies the original.
     """
     tree = locate_inputs(tree, run, cwd_first=True)
     train, written = tree.get("train"), tree.get(WRITER)
@@ -229,7 +229,7 @@ def _candidates(path: str, output: str, run: Path, places: list[str]) -> Iterato
 
 
 def make_relative(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return settings whose inputs below the working directory have relative paths."""
+    """Return the settings with relative paths for the inputs inside the working directory."""
     cwd = Path.cwd()
 
     def shorten(path: str, setting: str) -> str:

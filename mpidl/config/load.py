@@ -141,7 +141,7 @@ class Config(Section, frozen=True):
         epochs, warmup = self.train.epochs, self.optim.warmup_epochs
         if warmup < epochs or self.optim.schedule == "one_cycle":
             return
-        what = f"optim.warmup_epochs is {warmup:g}, and the run has {epochs} epoch(s)"
+        what = f"optim.warmup_epochs is {warmup:g}, but the run has {epochs} epoch(s)"
         if warmup > FAR * epochs:
             raise place.error(
                 f"{what}: the learning rate would stay close to 0",
@@ -220,7 +220,11 @@ class Config(Section, frozen=True):
         return [*filter(None, (self.model.found(), self.loss.found())), *datasets]
 
     def run_info(self, **known: Any) -> RunInfo:
-        """Return the `RunInfo` for strategies; `known` adds fields known only at run time."""
+        """Return the properties of the run that a synchronization strategy needs to know.
+
+        Args:
+            known: Further fields of `RunInfo` that are known only at run time.
+        """
         optimizer = self.optim.chosen
         return RunInfo(
             micro_batches=self.train.micro_batches,
@@ -309,7 +313,7 @@ def _rename_former(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
-    """Complete [model] in place with the options stored in `model.weights`; explicit options win.
+    """Add the model options stored in the file `model.weights` to [model], unless they are set.
 
     Args:
         note: Called with any assumptions made about the weights file.
@@ -355,9 +359,10 @@ def _run_checkpoint(folder: Path) -> Path | None:
 
 
 def _apply_patch_defaults(tree: dict[str, Any]) -> None:
-    """Use the legacy model defaults if the run trains on random patches (`augment.patch`).
+    """Use the model defaults of earlier releases if the run trains on random patches.
 
-    A patch has no absolute position within its sample.
+    The current defaults rely on each pixel's absolute position, which a patch (`augment.patch`)
+    does not have.
     """
     given, augment = tree.get("model"), tree.get("augment")
     if isinstance(given, dict) and isinstance(augment, dict) and "patch" in augment:
@@ -372,7 +377,7 @@ def check_inputs(config: Config, path: Path | str) -> None:
 def load_on_root(
     context: Context, path: Path | str, overrides: Sequence[str], *, note: Note = lambda text: None
 ) -> tuple[Config, Context]:
-    """Load the configuration on rank 0, broadcast it, and open the secure channel. Collective.
+    """Load the configuration on rank 0, broadcast it, and set up MPI encryption. Collective.
 
     Returns:
         The configuration with the site's settings enforced, and the context to use from now on.
@@ -413,13 +418,17 @@ def build_config(
 
 
 def _seed_imports(data: Any) -> AbstractContextManager[None]:
-    """Return a context that seeds imports, since the model's file may also define the datasets."""
+    """Return a context manager that fixes the random seed while a user's files are imported.
+
+    The seed is needed only if [data] names a custom dataset. The model's file may define that
+    dataset too, and split it at random on import.
+    """
     names = data.values() if isinstance(data, dict) else ()
     return seeded_imports() if any(map(names_dataset, names)) else nullcontext()
 
 
 def guard_code(security: SecurityConfig) -> AbstractContextManager[None]:
-    """Return a context that applies the run's signature checks to code that is loaded later."""
+    """Return a context manager in which user code must pass the run's signature checks."""
     return guarded(partial(_signed, security.to_tree(), Place()))
 
 

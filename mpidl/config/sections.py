@@ -1,4 +1,4 @@
-"""The sections of a run configuration. Registries provide the options of named components."""
+"""The sections of a run configuration, such as [model], [optim] and [train]."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ class LossConfig(OpenChoice, frozen=True):
 
 
 class GroupConfig(Section, frozen=True):
-    """The settings of a parameter group besides the options of its optimizer.
+    """The parameters and learning rate of one entry of `[[optim.groups]]`.
 
     Attributes:
         params: Names of layers or parameters, or patterns, as in model.frozen.
@@ -238,7 +238,7 @@ class OptimConfig(Choice, frozen=True):
 
     @property
     def buffer_count(self) -> int:
-        """Return how many optimizer state buffers are as large as the trainable parameters."""
+        """Return the number of optimizer state values per parameter, including the EMA."""
         return len(self.chosen.buffers) + bool(self.ema)
 
     @property

@@ -25,7 +25,8 @@ class Admission(Access):
     def data_set(self, folder: Path | str) -> str:
         """Verify that a trusted key has signed a dataset's manifest and the checksums in it.
 
-        The `Reader` compares the files themselves with these checksums if `data.verify` is set.
+        This method does not read the shard files. `Reader` compares them with the checksums later,
+        if `data.verify` is set.
 
         Returns:
             The SHA-256 of the signed manifest, or "" if no signature is required.
@@ -50,7 +51,7 @@ class Admission(Access):
         for shard in manifest.shards:
             if shard.sha256 is None:
                 raise SecurityError(
-                    f"holds no SHA-256 of {shard.file}, so that file cannot be verified",
+                    f"the manifest has no SHA-256 of {shard.file}, so that file cannot be verified",
                     file=where,
                     remedy="make the index with 'mpidl index --checksum', then sign it",
                 )
@@ -146,9 +147,10 @@ def manifest_digest(folder: Path | str) -> str:
 
 
 def _read(folder: Path | str) -> tuple[Manifest, str, str]:
-    """Read a manifest once; return it with the SHA-256 of its plaintext and of its file.
+    """Return a manifest, the SHA-256 of its plaintext, and the SHA-256 of its stored file.
 
-    The plaintext digest identifies the dataset, so a signature survives later encryption.
+    The digests differ if the file is encrypted. The plaintext digest identifies the dataset, so a
+    signature stays valid if the dataset is encrypted later.
     """
     path = Path(folder) / NAME
     with reading(path):

@@ -209,7 +209,7 @@ def check_mpirun(library: vendor.MpiVersion) -> Finding:
 
 
 def check_launcher(library: str) -> list[Finding]:
-    """Report the batch scheduler, and whether processes that it launches can form one MPI job.
+    """Report the batch scheduler, and whether the ranks that it starts can connect through MPI.
 
     Args:
         library: Version string of the MPI library, or empty if the probe failed.

@@ -33,7 +33,7 @@ def _examine(device: int) -> list[Finding]:
 
 
 def describe(verdict: GpuVerdict) -> list[Finding]:
-    """Convert self-test results to report lines, with a single line for all kernels that passed."""
+    """Convert GPU self-test results to report lines. All passing kernels share one line."""
     kernels = [trial for trial in verdict.findings if trial.name.startswith("kernel ")]
     sound = [trial for trial in kernels if not trial.reason]
     agree = f"{len(sound)} of {len(kernels)} agree with plain NumPy"

@@ -1,4 +1,4 @@
-"""Checks what HPC centers need beyond a working MPI: their own MPI, Slingshot and containers."""
+"""Checks problems specific to HPC centers: MPI modules, the Slingshot network and containers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def check_site(library: MpiVersion, loaded: Sequence[str]) -> list[Finding]:
 
 
 def _check_modules(loaded: Sequence[str]) -> Iterator[Finding]:
-    """Report an MPI from PyPI or conda that hides the MPI of a loaded environment module."""
+    """Report if mpi4py uses an MPI from PyPI or conda although a site's MPI module is loaded."""
     names = os.environ.get("LOADEDMODULES", "").split(":")
     modules = [name for name in names if re.search(r"mpi(ch)?([-/]|$)|mvapich", name.lower())]
     bundled = [path for path in loaded if Path(path).parent == Path(sys.prefix).resolve() / "lib"]
@@ -50,7 +50,7 @@ def _check_modules(loaded: Sequence[str]) -> Iterator[Finding]:
 
 
 def _check_cray(library: MpiVersion, loaded: Sequence[str]) -> Iterator[Finding]:
-    """Report whether Cray MPICH has its GPU transport layer (GTL), and a known thread defect."""
+    """Check that Cray MPICH links its GPU transport layer (GTL), and has no known thread bug."""
     has_gtl = any("libmpi_gtl" in path for path in loaded)
     is_enabled = os.environ.get("MPICH_GPU_SUPPORT_ENABLED", "0") != "0"
     if is_enabled and not has_gtl:

@@ -26,7 +26,7 @@ DASHES = ("", "7 3", "2 3", "9 3 2 3")
 
 
 def draw_run(facts: RunFacts) -> Iterator[str]:
-    """Draw charts of the loss, metric, learning rate, speed, and a custom step's logged values."""
+    """Yield a run's charts: loss, main metric, logged values, learning rate and throughput."""
     for name in dict.fromkeys(("loss", facts.metric, *facts.terms)):
         steps, tests = facts.of_kind("step", name), facts.of_kind("evaluation", name)
         lines = [
@@ -67,7 +67,7 @@ def _best(facts: RunFacts, name: str) -> Mark | None:
 
 
 def draw_comparison(runs: Sequence[RunFacts], names: Sequence[str]) -> Iterator[str]:
-    """Draw the validation loss and metric of several runs, falling back to training values.
+    """Yield charts that compare runs by validation loss and metric, or else by training values.
 
     Args:
         runs: The runs, best first. Only the first `MOST_RUNS` get a color.

@@ -61,7 +61,7 @@ class TrainingRun:
 
 
 def total_seconds(records: Sequence[Record]) -> float:
-    """Return the training time summed over all jobs of a run; each job's clock starts at 0."""
+    """Return the training time summed over a run's jobs, each of which logs times from 0."""
     times = [record["seconds"] for record in records if type(record.get("seconds")) in (int, float)]
     pairs = zip(times, [*times[1:], 0.0], strict=False)
     return float(sum(time for time, later in pairs if later < time))
@@ -140,7 +140,7 @@ def _numbers(record: Record) -> Record:
 
 
 def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str, int]:
-    """Return the selection metric and its sign: 1 if larger is better, else -1."""
+    """Return the metric that selects the best checkpoint, and 1 if larger is better, else -1."""
     if (wanted := settings.get(f"{WRITER}.best")) in record:
         larger = settings.get("task.maximize")
         is_larger = is_larger_better(str(wanted)) if larger is None else wanted in larger
@@ -155,7 +155,7 @@ def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str,
 
 
 def differences(runs: Sequence[TrainingRun | RunFacts]) -> list[dict[str, Any]]:
-    """Return, for each run, the settings whose values are not equal in all runs."""
+    """Return each run's values of the settings that differ between the runs."""
     names = dict.fromkeys(name for run in runs for name in run.settings if name != OUTPUT)
     differing = [
         name
@@ -200,7 +200,7 @@ def overall_speed(records: Sequence[Record]) -> float:
 
 
 def _split_by_job(records: Sequence[Record]) -> list[list[Record]]:
-    """Group the timed records by job, because each job's clock starts at 0."""
+    """Group the log records that have a time by job; each resume or recovery starts a new job."""
     jobs: list[list[Record]] = [[]]
     for record in records:
         if record["kind"] in ("resume", "recovery"):
@@ -234,7 +234,7 @@ def pass_seconds(seconds: Mapping[str, float]) -> float:
 
 
 def worst_end(flights: Sequence[Flight]) -> str:
-    """Return the end state of a job whose ranks have all ended; a failure takes precedence."""
+    """Return how a job ended, given the final state of each rank; a failure takes precedence."""
     ends = [record.end for record in flights]
     return next((end for end in ends if end in ("error", "watchdog")), ends[0])
 
@@ -272,10 +272,11 @@ class RunFacts:
         damaged: Number of unreadable lines in metrics.jsonl.
         metric: The metric that selects the best checkpoint, or "loss".
         best: The best evaluation record by that metric, or None.
-        ranks: The ranks of the latest job whose flight records are readable, in order.
+        ranks: The timings of the latest job's ranks, in order; ranks without a readable flight
+            recorder file are missing.
         steps: Number of steps that the latest job has run.
-        how: End state of the latest job: one of `flight.ENDS`, "running", "" if ranks were killed,
-            or "unknown" if there are no flight records.
+        how: How the latest job ended: one of `flight.ENDS`, "running", "" if ranks were killed, or
+            "unknown" if there are no flight recorder files.
         reason: The error message, if the job failed.
         exchanges: The most recent collectives of rank 0.
         meta: Metadata of the newest readable checkpoint, or None.
@@ -347,7 +348,7 @@ class RunFacts:
         return max((record["step"] for record in self.records), default=0)
 
     def share(self, part: str) -> float:
-        """Return the fraction of all ranks' time that was spent in a phase."""
+        """Return the fraction of all ranks' time spent in a phase, such as "read" or "forward"."""
         total = sum(sum(rank.seconds.values()) for rank in self.ranks)
         return sum(rank.seconds.get(part, 0.0) for rank in self.ranks) / total if total else 0.0
 
@@ -426,7 +427,7 @@ def _read_history(folder: Path) -> History:
 
 
 def _read_flights(folder: Path, *, wait: bool) -> tuple[list[Flight], str]:
-    """Return the flight records and end state of the latest job that has run a step."""
+    """Return each rank's flight recorder data and the end state of the last job that trained."""
     for job in reversed(flight.jobs(folder)):
         flights = flight.read_all(job)
         if not any(record.last.step for record in flights):

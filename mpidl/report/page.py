@@ -50,9 +50,12 @@ def changed_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _defaults(chosen: Mapping[str, str], wanted: Collection[str] = ()) -> dict[str, Any]:
-    """Return the default value of each setting, given that the settings in `chosen` are applied.
+    """Return the default value of each setting, by dotted name.
 
-    If `wanted` is not empty, only the settings that it names are returned.
+    Args:
+        chosen: Settings that select components, such as "optim.name". They determine which other
+            settings exist.
+        wanted: The settings to return; empty for all.
     """
     tree: dict[str, dict[str, Any]] = {"data": {"train": "data"}}
     for name, value in chosen.items():
@@ -87,7 +90,10 @@ def describe_parts(facts: RunFacts) -> str:
 
 
 def _select_ranks(ranks: Sequence[Rank]) -> tuple[Sequence[Rank], str]:
-    """Return the ranks to show (all, or the slowest, the median and the fastest) and a caption."""
+    """Return the ranks to show in the time breakdown, and a caption.
+
+    If there are too many, only the slowest ranks, the median rank and the fastest rank are shown.
+    """
     if len(ranks) <= MOST_RANKS:
         return ranks, ""
     order = sorted(ranks, key=lambda rank: -rank.computing)

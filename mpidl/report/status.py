@@ -226,7 +226,7 @@ class RunStatus:
 
 
 def part_of(rank: Flight) -> str:
-    """Return the current phase of a rank, or its end state."""
+    """Return what a rank is doing, such as "backward", or how it ended."""
     return rank.end or PARTS.get(rank.last.phase, rank.last.phase)
 
 
@@ -248,7 +248,8 @@ class Watcher:
         """Return the current status.
 
         Args:
-            once: Wait a few seconds for a heartbeat, because no later call will detect one.
+            once: Set if this is the only call. It then waits a few seconds for a heartbeat, to find
+                out whether the job is running.
         """
         jobs = flight.jobs(self.folder)
         if len(jobs) != self._jobs:  # a resumed job may have more epochs
@@ -277,7 +278,11 @@ class Watcher:
         )
 
     def _state(self, ranks: Sequence[Flight]) -> str:
-        """Return the job's state from changes in heartbeats, without comparing node clocks."""
+        """Return whether the job is running, silent or has ended, and how.
+
+        A job is running if its heartbeats keep changing. This avoids comparing the clocks of
+        different nodes.
+        """
         if _ended(ranks):
             return worst_end(ranks)
         signs, now = tuple(rank.alive for rank in ranks), time.monotonic()

@@ -59,13 +59,13 @@ class Task(ABC):
         maximize: Whether larger values of the metric `best` are better.
         counts_correct: Whether training steps count correct predictions.
         needs_label: Whether the dataset must have a label.
-        draws: Whether each training step uses a random part of each sample, such as a time window;
-            see `draw`.
+        draws: Whether each training step uses a random part of each sample, such as a time window.
         gives_tokens: Whether the inputs are token ids of shape (t,).
         divisible: Whether model parallelism is supported, which requires a single forward pass per
             sample.
         has_rows: Whether evaluation supports spatial parallelism, in which each rank holds some
-            rows of a sample's grid. The metrics must be sums over these rows (see `Metric.join`).
+            rows of each image or grid. The metrics must be sums over these rows (see
+            `Metric.join`).
         leaves_out: Whether the metrics ignore missing targets.
         declares_metrics: Whether `metric_names` is complete before the first evaluation.
         maximized: Names of the custom metrics for which larger is better (the setting
@@ -103,7 +103,11 @@ class Task(ABC):
     def choose_features(
         cls, options: Any, manifest: Manifest, wanted: str | tuple[str, ...] | None
     ) -> str | tuple[str, ...] | None:
-        """Return the input fields, given `data.feature`; None selects the only feature."""
+        """Return the names of the input fields; None selects the dataset's only feature.
+
+        Args:
+            wanted: The setting `data.feature`.
+        """
         return wanted
 
     @classmethod
@@ -165,9 +169,10 @@ class Task(ABC):
                 )
 
     def missing_in(self, fields: Mapping[str, Field]) -> dict[str, tuple[float, ...]]:
-        """Return the fill values for missing data, by field name.
+        """Return the values that replace missing elements in a dataset with these `fields`.
 
-        The targets of this dataset may have missing values even if the training targets have none.
+        Missing targets become NaN if the task can ignore them, even if the training data had no
+        missing targets.
         """
         fill_values = dict(self.spec.missing)
         names = [target.name for target in self.spec.target.fields if target.name in fields]
@@ -191,7 +196,7 @@ class Task(ABC):
     @property
     @abstractmethod
     def output_sizes(self) -> Sequence[int]:
-        """Return values to try for the model's `outputs` argument until one fits the targets."""
+        """Return the candidates for the model's `outputs` argument; the first that fits is used."""
 
     @abstractmethod
     def fits(self, output_shape: Shape) -> bool:
@@ -208,7 +213,7 @@ class Task(ABC):
         return ConfigError(what, setting="model", remedy=remedy)
 
     def _expected_outputs(self) -> tuple[str, str]:
-        """Return the required output shape and the advice for the error of `refuse_model`."""
+        """Return a description of the required output shape and a remedy, for an error message."""
         wanted = " or ".join(str((size,)) for size in self.output_sizes)
         remedy = "change the model or its options, or choose another task.name"
         return f"the task {self.spec.task!r} expects {wanted}", remedy
@@ -231,7 +236,7 @@ class Task(ABC):
         return loss
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
-        """Adapt a loss to evaluation data, which may lack other targets than the training data."""
+        """Adapt the loss to evaluation data, whose missing targets may differ from training's."""
         self._has_weights = loss.has_weights
         return loss
 
@@ -239,7 +244,7 @@ class Task(ABC):
     def draw(
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
-        """Select the random part of each sample to train on, independently of the rank count.
+        """Select a random part of each sample to train on; it does not depend on the rank count.
 
         Args:
             samples: (n,) indices of the samples in the dataset.
@@ -250,11 +255,11 @@ class Task(ABC):
 
     @property
     def input_fields(self) -> Sequence[FieldSpec]:
-        """Return the specs, including normalization, of the arrays that `features` returns."""
+        """Return the shape and normalization of each array that `features` returns."""
         return self.spec.features
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
-        """Return the input fields of a batch as stored."""
+        """Return the input arrays of a batch, before normalization."""
         return [arrays[field.name] for field in self.spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
@@ -295,7 +300,7 @@ class Task(ABC):
 
     @property
     def sums(self) -> int:
-        """Return the length of the accumulator for the loss, sample count and metric sums."""
+        """Return how many sums an evaluation accumulates: loss, sample count and metrics."""
         return 2 + sum(metric.size for metric in self.metrics) + self._has_weights
 
     def add(self, sums: Sums, scored: Scored) -> None:
@@ -311,7 +316,7 @@ class Task(ABC):
             metric.add(metric_sums, scored)
 
     def _split_sums(self, sums: Sums) -> Iterator[tuple[Metric, Sums]]:
-        """Yield each metric with its view of the accumulator."""
+        """Yield each metric with the slice of `sums` that belongs to it."""
         start = 2
         for metric in self.metrics:
             yield metric, sums[start : start + metric.size]

@@ -155,7 +155,7 @@ def count_classes(field: Field, name: str, where: str) -> int:
     if field.classes:
         return field.classes
     raise DataError(
-        f"the field {name!r} was not sharded as a label, so that its classes were not counted",
+        f"the field {name!r} was not sharded as a label, so its number of classes is unknown",
         file=where,
         column=name,
         remedy=MessageText(
@@ -185,7 +185,7 @@ def check_classes(target: TargetSpec, label: Field | None, where: str) -> None:
 
 
 def _check_class_names(target: TargetSpec, label: Field, where: str) -> None:
-    """Check that class indices match training, since each dataset numbers its own classes."""
+    """Check that each class index has the same name in this dataset as in the training data."""
     ours, theirs = target.class_names, label.class_names
     if not ours or not theirs or ours == theirs:
         return
@@ -326,8 +326,8 @@ class Segmentation(ClassTask):
             )
         if options.classes > classes or 0 <= options.ignore < options.classes:
             raise ConfigError(
-                f"task.classes is {options.classes}, but the masks {name!r} hold numbers up to "
-                f"{classes - 1}, and task.ignore is {options.ignore}",
+                f"task.classes is {options.classes}, but must be at most {classes} for the masks "
+                f"{name!r}, and task.ignore ({options.ignore}) must not be one of the classes",
                 where=where,
                 setting="task.classes",
                 file=where,
@@ -340,7 +340,7 @@ class Segmentation(ClassTask):
         classes = options.classes or classes
         if not squeeze(field.shape):
             raise DataError(
-                f"the label {name!r} is one number for a sample, but a segmentation learns a class "
+                f"the label {name!r} has one value per sample, but segmentation needs a class "
                 "for each pixel",
                 file=where,
                 column=name,

@@ -108,7 +108,7 @@ class SoftClasses(SoftLoss):
 
 
 class SoftLabels(SoftLoss):
-    """The binary version of `SoftClasses`, averaged over the labels of a sample."""
+    """The distillation loss of multi-label tasks: binary KL divergence, averaged over labels."""
 
     def compare(self, outputs: Array, taught: Array, targets: Array, scale: float) -> LossResult:
         shape = (len(outputs), outputs.size // max(len(outputs), 1))
@@ -145,7 +145,7 @@ class SoftValues(SoftLoss):
 
 @dataclass(frozen=True)
 class _BothResults(LossResult):
-    """The result of the target loss, with the gradient of both losses.
+    """The result of the loss on the targets, combined with the result of the distillation loss.
 
     Attributes:
         soft: The result of the distillation loss.

@@ -90,8 +90,8 @@ class LanguageModel(Task):
             )
         if field.shape[0] < 2:
             raise DataError(
-                f"windows of {field.shape[0]} token(s) have no next token to predict: a sequence "
-                "needs at least 2 tokens",
+                f"a sequence needs at least 2 tokens for next-token prediction, but the samples "
+                f"have {field.shape[0]} token(s)",
                 file=where,
                 remedy="shard the text again with a larger --window",
             )

@@ -123,8 +123,9 @@ class Metric(ABC):
 
     Attributes:
         size: Number of sums.
-        join: Function that all-reduces per-sample values (n,) in place over the ranks that hold
-            spatial shards of the same samples. Used with spatial parallelism.
+        join: Function that all-reduces an array of per-sample values in place. With spatial
+            parallelism, it sums over the ranks that hold parts of the same samples; otherwise it
+            does nothing.
     """
 
     size: int
@@ -159,7 +160,7 @@ def ratio(numerator: Any, denominator: Any) -> Any:
 
 
 class Accuracy(Metric):
-    """The fraction of correct predictions, averaged over the positions of each sample."""
+    """The fraction of correct predictions; for sequences, averaged over each sample's positions."""
 
     size = 2
 

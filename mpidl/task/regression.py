@@ -92,9 +92,8 @@ class Regression(Task):
             if label is None or not is_real(label) or label.shape != expected.shape:
                 actual = "no such field" if label is None else f"{label.dtype} of {label.shape}"
                 raise DataError(
-                    f"the model was trained for real values {expected.name!r} of shape "
-                    f"{expected.shape}, "
-                    f"but the dataset has {actual}",
+                    f"the model expects the label {expected.name!r} to hold real values of shape "
+                    f"{expected.shape}, but the dataset has {actual}",
                     file=where,
                     column=expected.name,
                     remedy=OTHER_DATA,
@@ -157,7 +156,7 @@ class Regression(Task):
         )
 
     def _by_channel(self, numbers: Sequence[Sequence[float]]) -> NDArray[np.float64]:
-        """Expand the values of each field to one value per target channel."""
+        """Expand a statistic of each label field to one value per target channel."""
         fields = self.spec.target.fields
         widths = [self.channels]
         if len(fields) > 1:

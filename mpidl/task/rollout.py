@@ -31,11 +31,11 @@ Scales = tuple[NDArray[np.float64], NDArray[np.float64]]
 
 @dataclass(frozen=True)
 class GridField:
-    """One field of a trajectory.
+    """One field of a trajectory (a time series of spatial grids), and the meaning of its axes.
 
     Attributes:
         timed: Whether the first axis of the field is time.
-        space: The grid, or () if the field is uniform in space.
+        space: Shape of the spatial grid, or () if the field is uniform in space.
         components: The axes after time and space, which become channels.
     """
 
@@ -69,10 +69,10 @@ class GridField:
 def arrange_fields(
     specs: Sequence[FieldSpec], kinds: Mapping[str, Kind], dimensions: int
 ) -> tuple[Shape, list[GridField]]:
-    """Return the grid of a trajectory, and how each field is placed on it.
+    """Return the shape of the spatial grid that the fields share, and each field's axes.
 
     Args:
-        kinds: The kind of each field that is static or a forcing.
+        kinds: "static" or "forcing" for each field that is an input but is not predicted.
         dimensions: Number of spatial axes, or `AUTO`.
 
     Raises:
@@ -113,8 +113,8 @@ def _find_grid(variables: Sequence[FieldSpec], dimensions: int) -> Shape:
         return frame[: max(*shared, len(frame) - 1)]
     if dimensions == AUTO and (len(frame) == 2 or (len(frame) > 2 and len(variables) > 1)):
         raise ConfigError(
-            f"the last axis of the frames {frame} of {name!r} may be channels or space: the number "
-            "of spatial axes is ambiguous",
+            f"the number of spatial axes is ambiguous: each time step of {name!r} has the shape "
+            f"{frame}, whose last axis may be channels or space",
             setting="task.dimensions",
             remedy=f"set task.dimensions to {len(frame) - 1} or {len(frame)}",
         )
@@ -178,8 +178,10 @@ class RolloutErrors(Metric):
         return details
 
     def _by_frame(self, sums: Sums) -> dict[str, tuple[Sums, Sums]]:
-        """Return per-frame (RMSE, relative error): overall under "", and per variable under
-        "[name]".
+        """Return the RMSE and the relative error at each lead time.
+
+        The key "" has the errors over all variables. If there are several variables, the key
+        "[name]" has the errors of one variable.
         """
         rows = sums.reshape(len(self.variables), -1)
         parts = {"": rows.sum(axis=0)}
@@ -239,8 +241,8 @@ class Rollout(Task):
             for name in getattr(options, setting):
                 if name not in manifest.fields or (name in options.static and setting != "static"):
                     raise ConfigError(
-                        f"{name!r} must be a field of the dataset, and either static or a forcing "
-                        "(listed in only one of task.static and task.forcings)",
+                        f"{name!r} must be a field of the dataset, and must not be listed in both "
+                        "task.static and task.forcings",
                         setting=f"task.{setting}",
                         remedy=f"choose from {', '.join(manifest.fields)}; 'mpidl shard' stores a "
                         "variable without time if --feature names it",
@@ -307,7 +309,7 @@ class Rollout(Task):
 
     @property
     def frame(self) -> Shape:
-        """Shape of a frame, (*space, channels)."""
+        """Return the shape of the predicted variables at one time step: (*space, channels)."""
         return (*self.grid, _count_channels(self._variables))
 
     @property
@@ -362,12 +364,15 @@ class Rollout(Task):
         }
 
     def _frames(self, fields: Sequence[GridField], arrays: Arrays, times: slice) -> NDArray[Any]:
-        """Return stored frames `times` of the fields, concatenated: (n, t, *space, channels)."""
+        """Return the time steps `times` of the fields as one array (n, t, *space, channels)."""
         parts = [field.frames(arrays[field.spec.name], self.grid)[:, times] for field in fields]
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
-        """Return the input of the first step, followed by the forcings of all later steps."""
+        """Return the model's input for the first forecast step, with later forcings appended.
+
+        Forcings are inputs that are known in advance for every step. They are appended as channels.
+        """
         history, parts = self.options.history, []
         groups = (self._variables, self._static, self._forcings)
         for fields, times in zip(
@@ -402,7 +407,7 @@ class Rollout(Task):
 
     @cached_property
     def _channels(self) -> dict[str, slice]:
-        """Return which channels of a frame belong to each variable."""
+        """Return the slice of the channel axis that holds each predicted variable."""
         ends = accumulate(variable.channels for variable in self._variables)
         pairs = zip(self._variables, ends, strict=True)
         return {variable.spec.name: slice(end - variable.channels, end) for variable, end in pairs}

@@ -25,7 +25,7 @@ CUSTOM = "custom"  # the task of a module with `training_step`
 
 
 class FieldSpec(msgspec.Struct, frozen=True):
-    """The description of one dataset field in a model, with its normalization (value - mean) / std.
+    """What a model expects of one dataset field, including its normalization (value - mean) / std.
 
     Attributes:
         name: Name of the field.
@@ -40,10 +40,10 @@ class FieldSpec(msgspec.Struct, frozen=True):
         missing: Fill values for missing data, shaped like `mean`. If empty, missing values are
             rejected.
         present: Fraction of a label's values that are not missing.
-        dtype: How a model with several inputs receives the field: normalized ("float"), or as
-            stored ("int64" or "bool"). Before the model is built, this is the dtype to try first,
-            and "mask" means integers that are 0 or 1. Empty for a model with one input, and for
-            models from mpidl 0.3.0, which also normalized integers.
+        dtype: How a model with several inputs receives the field: "float" means normalized, and
+            "int64" or "bool" means as stored. Before the model is built, it is the dtype to try
+            first, and may also be "mask" for integers that are 0 or 1. It is empty if the model has
+            one input or is from mpidl 0.3.0, which normalized all fields.
     """
 
     name: str
@@ -153,7 +153,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return FieldShapes(shapes, {field.name: field.dtype or "float" for field in self.features})
 
     def taken_as(self, dtypes: Mapping[str, str]) -> InputSpec:
-        """Return a copy with a model's input dtypes. Integer inputs are not normalized."""
+        """Return a copy whose input fields have `dtypes`. Integer inputs are not normalized."""
 
         def settle(field: FieldSpec) -> FieldSpec:
             dtype = field.dtype and dtypes.get(field.name, "float")
@@ -168,9 +168,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return list(dict.fromkeys(f.name for f in (*self.features, *self.target.fields)))
 
     def named_as(self, other: InputSpec) -> InputSpec:
-        """Return a copy that is completed with the class names, columns and references of `other`.
+        """Return a copy that takes missing class names, columns and metadata from `other`.
 
-        Shapes with a single element, such as () and (1,), are replaced by the shape in `other`.
+        If a field has a single element in both, such as the shapes () and (1,), it also takes its
+        shape from `other`.
         """
         target = msgspec.structs.replace(
             self.target,
@@ -260,7 +261,7 @@ def join_shapes(shapes: list[Shape], layout: str) -> Shape:
 
 
 def normalization(field: Field, layout: str, *, channels: bool = True) -> tuple[Numbers, Numbers]:
-    """Return the mean and standard deviation of a field, or 0 and 1 if none are recorded.
+    """Return the means and standard deviations that normalize a field; 0 and 1 if it has none.
 
     A standard deviation of 0 is replaced by 1.
 

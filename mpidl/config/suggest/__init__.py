@@ -45,7 +45,7 @@ def suggest_custom(
     *,
     has_optimizers: bool,
 ) -> list[Block]:
-    """Suggest a configuration for a module with `training_step`; common settings are comments.
+    """Suggest a configuration for a module with `training_step`; optional keys are commented out.
 
     Args:
         data: The settings "train", and "validation" and "test" if there are such datasets.

@@ -76,7 +76,7 @@ OTHER_LABEL = MessageText(
 
 @dataclass(frozen=True)
 class DataWish:
-    """The user's choices for the data.
+    """The user's choices of task, fields and rank count, for suggesting a configuration.
 
     Attributes:
         task: Name of the task, or "auto".
@@ -121,8 +121,8 @@ def find_splits(folder: Path) -> tuple[Path, HeldOut]:
 def choose_held_out(splits: HeldOut, validation: Path | None, test: Path | None) -> HeldOut:
     """Choose `data.validation` and `data.test`.
 
-    A single held-out split selects the model, so it is the validation set whatever its folder is
-    called, unless the user explicitly passes it as the test set.
+    If there is only one held-out split, it becomes the validation set even if its folder is called
+    "test". The user can override this by passing it as `test`.
 
     Args:
         splits: The splits next to the training set.
@@ -149,7 +149,7 @@ def collect(
     cores: int,
     validation: Path | None = None,
 ) -> Facts:
-    """Collect the facts about the training datasets in `folders`.
+    """Inspect the training datasets in `folders`, and return their properties as `Facts`.
 
     Raises:
         DataError: A dataset is unusable, or the datasets are incompatible.
@@ -165,7 +165,7 @@ def collect(
 def read_manifest(
     manifest: Manifest, folders: Sequence[Path], test: Path | None, wish: DataWish, cores: int
 ) -> Facts:
-    """Return the facts that follow from the combined manifest of the training datasets.
+    """Return the dataset properties (`Facts`) that the combined manifest alone provides.
 
     Raises:
         DataError: The data lacks a field that the task needs.
@@ -276,7 +276,7 @@ def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
 
 
 def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Facts:
-    """Add label statistics to the facts, and reject constant labels."""
+    """Read the labels, add their statistics to `facts`, and reject constant labels."""
     if len(facts.labels) != 1:
         return facts
     (name, field), *_ = facts.labels.items()
@@ -358,7 +358,7 @@ def _looks_like_classes(name: str, field: Field, readers: Sequence[Reader]) -> b
 def check_test(
     folder: Path | None, folders: Sequence[Path], split: Split = "test"
 ) -> Manifest | None:
-    """Return the manifest of a held-out dataset.
+    """Check that a validation or test set is not also training data; return its manifest.
 
     Raises:
         ConfigError: The dataset is also used for training.

@@ -93,12 +93,12 @@ class Facts:
 
     @property
     def is_rollout(self) -> bool:
-        """Return whether samples are trajectories (t, ...)."""
+        """Return whether the task is autoregressive forecasting of samples (t, ...)."""
         return self.task == "rollout"
 
     @cached_property
     def frame_axes(self) -> int:
-        """Number of spatial axes in a trajectory (t, *space, channels); 0 for vectors."""
+        """Return the number of spatial axes of samples (t, *space, channels); may be 0."""
         frame = next(iter(self.features.values())).shape[1:]
         if len(frame) == 1:
             return int(frame[0] >= FEWEST)
@@ -108,7 +108,7 @@ class Facts:
 
     @cached_property
     def shape(self) -> Shape:
-        """Shape of the model input, with all fields joined; one frame for trajectories."""
+        """Return the shape of all input fields joined; for forecasting, of one time step."""
         if self.is_rollout:
             frame = next(iter(self.features.values())).shape[1:]
             return frame if len(frame) > self.frame_axes else (*frame, 1)

@@ -45,7 +45,7 @@ RECIPES = {
 
 
 def recipe_of(model: str) -> TrainingRecipe:
-    """Return the recipe of a model family; "resnet18" matches "resnet"."""
+    """Return the default hyperparameters of a model family; "resnet18" matches "resnet"."""
     return next(
         (recipe for name, recipe in RECIPES.items() if model.startswith(name)), RECIPES["mlp"]
     )
@@ -81,7 +81,8 @@ def divide(
         ranks = min(power_below(cores), max(1, batch // SAMPLES_A_RANK))
     elif power_below(2 * ranks - 1) > most:
         raise ConfigError(
-            f"{ranks} ranks for {samples} training sample(s): some would have none in a step",
+            f"{ranks} ranks are too many for {samples} training sample(s): some ranks would have "
+            "no sample in a step",
             option="--ranks",
             remedy=f"choose at most {most}",
         )

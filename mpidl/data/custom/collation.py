@@ -20,11 +20,11 @@ RaggedLayout = Literal["pad", "concatenate"]
 
 @dataclass(frozen=True)
 class FieldCollator:
-    """Makes a dict of tensors in the stored dtypes, or calls a user's collate function.
+    """Collates stored samples into a dict of tensors, or with a user's collate function.
 
     Attributes:
         name: The name of the dataset in error messages.
-        ragged: See `DataConfig.ragged`.
+        ragged: Whether the samples of variable-size fields are padded or concatenated.
         collate: The user's collate function. It receives a list with one dict of unpadded tensors
             per sample.
     """

@@ -37,7 +37,7 @@ _CONTAINERS = list, tuple, range, np.ndarray  # indexing them runs no user code
 
 
 def load_seeded(code: Code) -> Any:
-    """Load the object that `code` refers to, executing its file with the same seed on all ranks."""
+    """Execute a user's file with a fixed random seed, and return the object that `code` names."""
     with seeded_imports():
         return code.load(any_object=True)
 
@@ -55,7 +55,7 @@ def is_factory(target: Any) -> bool:
 
 
 class CustomDataset:
-    """Wraps a map-style dataset so that a sample does not depend on the order of reads.
+    """Wraps a map-style dataset and seeds each read, so the order of reads does not matter.
 
     Args:
         name: The name of the dataset in error messages.
@@ -65,8 +65,8 @@ class CustomDataset:
 
     Attributes:
         code: The file that defines the dataset; None if the dataset was passed as a Python object.
-        progress: Holds the index of the most recently read sample. A worker process shares this
-            value with the rank that started it.
+        progress: A one-element list or buffer with the index of the sample that was read last. A
+            worker process shares it with its rank, for crash reports.
 
     Raises:
         DataError: `samples` is not a map-style dataset.
@@ -98,9 +98,9 @@ class CustomDataset:
         """Construct a dataset from a class, function or object in a user's file.
 
         Args:
-            source: A string "data.py:Name" that the user has just typed, which counts as consent to
-                run that file. For a string from stored settings, pass instead the `Code` that
-                `find_code` returns for the stored checksum.
+            source: The code to run. A string "data.py:Name" must come directly from the user,
+                because it counts as consent to run that file. For a name from stored settings, pass
+                the `Code` that `find_code` returns for the stored checksum.
             arguments: Keyword arguments of the class or function.
             seed: Seeds the constructor, so that a random split is the same on all ranks.
 

@@ -1,4 +1,4 @@
-"""Recognizes custom datasets in settings: a code reference, a sample count or a Python object."""
+"""Recognizes settings that name a dataset defined in Python, or just a number of samples."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def name_object(value: Any) -> str:
 
 
 def is_object_name(text: str) -> bool:
-    """Return whether a string is a placeholder from `name_object`."""
+    """Return whether a setting's value is a placeholder, "<name>", for a Python object."""
     return text.startswith("<") and text.endswith(">")
 
 
 def is_custom_dataset(text: str) -> bool:
-    """Return whether a setting's value is a custom dataset rather than a dataset stored on disk."""
+    """Return whether a setting names Python code, an object or a sample count, not a folder."""
     return names_dataset(text) or is_length(text) or is_object_name(text)
 
 
@@ -77,8 +77,8 @@ def require_object(setting: str, name: str) -> Any:
     """
     if (value := find_object(setting)) is None:
         raise ConfigError(
-            f"{setting} is {name}, an object of the program that started this run, so it cannot be "
-            "loaded by name",
+            f"{setting} cannot be loaded: {name} was a Python object that existed only in the "
+            "program that started this run",
             setting=setting,
             remedy="call mpidl.fit with that object, the same output and resume=True; or name its "
             f'code: {setting} = "data.py:NAME"',

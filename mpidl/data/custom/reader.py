@@ -1,4 +1,4 @@
-"""A custom dataset with the interface of a `Reader`, read in this process or by workers."""
+"""Gives a user's map-style dataset the interface of a `Reader`, with optional worker processes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Stack = Callable[[list[Any], list[int]], Arrays]  # samples, indices -> "feature
 
 
 class ReadJob(NamedTuple):
-    """A request to read one batch per group of sample indices. Evaluation uses default seeds."""
+    """A request to read one batch for each group of sample indices, with a seed and an epoch."""
 
     groups: Sequence[Indices]
     seed: int = 0
@@ -36,8 +36,8 @@ class CustomReader(Reader):
     """Reads a custom dataset lazily. Its manifest lists no files, and no method is collective.
 
     Args:
-        identity: Describes the code and the arguments of the dataset, for `digest`, which
-            also covers the length of the dataset but not its samples.
+        identity: A string that identifies the dataset's code and arguments. `digest` is a hash of
+            this string and the dataset's length; it does not cover the samples.
         stack: Function that turns samples into the fields of a built-in task. If None, samples are
             collated for a user's `training_step`, and the manifest has no fields.
         workers: Number of worker processes, which the constructor forks.
@@ -68,7 +68,7 @@ class CustomReader(Reader):
 
     @property
     def place(self) -> str:
-        """Return the dataset's name and its setting, since two splits may share a name."""
+        """Return the dataset's name and the setting that names it, which tells the splits apart."""
         return f"{self.dataset.name} ({self.dataset.setting})"
 
     @property
@@ -108,7 +108,7 @@ class CustomReader(Reader):
         *,
         threads: int = 1,
     ) -> Arrays:
-        """Read ranges of samples as fields, with the random seeds that evaluation uses."""
+        """Read ranges of samples as arrays by field, always with seed 0 and epoch 0."""
         assert self.stack is not None and place is None
         indices = np.concatenate([np.arange(*piece) for piece in pieces or [(0, 0)]])
         jobs = (ReadJob([part]) for part in np.array_split(indices, max(len(self._pool), 1)))

@@ -31,7 +31,11 @@ def mix_seed(state: int, value: int) -> int:
 
 
 def stream_seed(stream: int, seed: int, epoch: int) -> int:
-    """Return an epoch's initial hash state, which `mix_seed` then combines with sample indices."""
+    """Return the base seed for one epoch, which `mix_seed` then combines with sample indices.
+
+    Args:
+        stream: What the seed is used for: `READ`, `COLLATE` or `CONSTRUCT`.
+    """
     return mix_seed(mix_seed(mix_seed(0, stream), seed), epoch)
 
 
@@ -72,7 +76,7 @@ def private_generators() -> Iterator[Reseed]:
 
 
 def is_reading() -> bool:
-    """Return whether a `with private_generators()` block is active."""
+    """Return whether a user's dataset code is running under `private_generators`."""
     return bool(_in_use)
 
 

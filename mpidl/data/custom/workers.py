@@ -67,7 +67,10 @@ def _rebuild_tensor(buffer: Any, dtype: Any, shape: Any, strides: tuple[int, ...
 
 
 def send_result(connection: socket.socket, result: Any) -> None:
-    """Write an object to a new file and send its descriptor, without waiting for the receiver."""
+    """Pickle an object into an anonymous file, and send the file descriptor over the socket.
+
+    The call does not wait for the receiver.
+    """
     buffers: list[pickle.PickleBuffer] = []
     stream = io.BytesIO()
     _TensorPickler(stream, 5, buffer_callback=buffers.append).dump(result)
@@ -248,7 +251,10 @@ def _file_offsets() -> dict[int, int]:
 
 
 def _detach(parent: int, offsets: dict[int, int]) -> None:
-    """Give a forked worker its own signal handlers and file offsets; it dies with its parent."""
+    """Set up a forked worker: give it its own signal handlers and file offsets.
+
+    The worker is also made to exit when its parent process does.
+    """
     gc.freeze()  # the rank's garbage may have destructors that call MPI or close its files
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -274,7 +280,7 @@ def _detach(parent: int, offsets: dict[int, int]) -> None:
 def _serve(
     function: Callable[..., Any], connection: socket.socket, dataset: CustomDataset
 ) -> NoReturn:
-    """Run jobs until the rank closes the connection, which raises EOFError."""
+    """Run the jobs that arrive from the parent rank, until closing the socket raises EOFError."""
     jobs = connection.makefile("rb")
     while True:
         arguments = pickle.load(jobs)

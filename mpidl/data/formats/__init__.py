@@ -190,7 +190,7 @@ def _choose_importer(
 
 
 def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:
-    """Return the format of a Parquet, Arrow or JSONL file that holds images or text, else None."""
+    """Return the format to use if a columnar file holds images or text; None for a plain table."""
     if importer not in (IMPORTERS["parquet"], IMPORTERS["huggingface"]):
         return None
     if "tokenizer" in roles.known.get("tokens", {}):
@@ -216,16 +216,22 @@ def _several_formats(
 
 
 def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Reject --axes if no array has that many axes; add a note if options name unknown arrays."""
+    """Check that the user's options in `said` apply to arrays of the source.
+
+    Raises a `DataError` if no array has as many axes as --axes names. If an option names an unknown
+    array, the returned source has a note about it.
+    """
     plan = source.plan or OPEN
     counts = {len(array.axes) for array in plan.arrays.values()}
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
     if said.axes and len(said.axes) not in counts:
         actual = (
-            f"arrays have {', '.join(map(str, sorted(counts)))}" if counts else "there are none"
+            f"arrays have {', '.join(map(str, sorted(counts)))}"
+            if counts
+            else "there are no arrays"
         )
         raise DataError(
-            f"--axes names {len(said.axes)} axes, and {actual}",
+            f"--axes names {len(said.axes)} axes, but {actual}",
             file=where,
             option="--axes",
             remedy="name every axis in file order, including the sample or time axis",
@@ -242,7 +248,10 @@ def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source
 
 
 def _user_roles(plan: ReadingPlan, role: Role) -> list[str]:
-    """Return the arrays that the user (not a trained model's plan) has given the role `role`."""
+    """Return the names of the arrays that the user has marked as `role`, such as "label".
+
+    Roles that are stored with a trained model do not count.
+    """
     return [name for name, array in plan.arrays.items() if array.role == role and not array.why]
 
 
@@ -263,7 +272,7 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
     if accepting:
         return accepting[0]
     raise DataError(
-        f"files {path.suffix} are in no known format",
+        f"the file suffix {path.suffix!r} belongs to no known format",
         file=path,
         option="--format",
         remedy=f"choose one of {', '.join(IMPORTERS)} with --format, or read the file with its "
@@ -272,7 +281,7 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
 
 
 def _reject_unsupported(path: Path) -> None:
-    """Reject a file that has a recipe, or that is a compressed archive."""
+    """Raise an error for a compressed archive, or a format that needs a custom dataset."""
     reject_recipe_format(path)
     if path.name.lower().endswith((".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")):
         remedy = "extract it with tar -xf; decompress a WebDataset archive to a .tar file"
@@ -342,7 +351,7 @@ def _with_roles(source: Source, roles: Roles, where: str) -> Source:
 
 
 def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
-    """Record `--missing-value` in the source's reading plan, so it also applies to new files."""
+    """Record `--missing-value` in the source, so that it also applies to files read later."""
     arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
     arrays = {name: array for name, array in arrays.items() if array.missing}
     if not arrays and not said.missing:
@@ -366,7 +375,7 @@ def _without_fields(source: Source, dropped: Collection[str]) -> Source:
 def _with_named(
     source: Source, labels: Sequence[str], features: Sequence[str], where: str
 ) -> Source:
-    """Assign the user's feature and label names that the importer has not already handled."""
+    """Give the fields that the user has named as features or labels those roles."""
     has_label = source.label is not None  # the importer has handled the first label
     named: dict[str, Role] = dict.fromkeys(features, "feature")
     named |= dict.fromkeys(labels[1:] if has_label else labels, "label")

@@ -90,7 +90,7 @@ class Hdf5Importer(Importer):
     @classmethod
     def _open_rows(cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options) -> Source:
         words = _find_string_labels(paths[0], roles.labels)
-        chosen = _choose(paths[0], roles, options.part)
+        chosen = _select_datasets(paths[0], roles, options.part)
         if chosen.whole:
             return _in_memory(paths, chosen.paths or roles.features, roles)
         numbers = [label for label in roles.labels if label not in words]
@@ -127,7 +127,9 @@ class Hdf5Importer(Importer):
 
 
 def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | None:
-    """Return what makes up a sample if samples must be read individually; None for dense rows.
+    """Return "row" or "file" if samples must be read one at a time, and are rows or whole files.
+
+    Returns None for the usual case, in which samples are fixed-size rows that are read in ranges.
 
     Args:
         rows: Whether the user has specified that samples are rows.
@@ -157,7 +159,10 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
 
 
 def _static_features(path: Path, roles: Roles) -> tuple[str, ...]:
-    """Return the named features that have no sample axis, if other features have one."""
+    """Return the user's features that have no sample axis, such as a terrain map.
+
+    The result is empty unless at least one other feature has a sample axis.
+    """
     if len(roles.features) < 2:
         return ()
     static = {
@@ -171,15 +176,15 @@ def _static_features(path: Path, roles: Roles) -> tuple[str, ...]:
 
 
 def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
-    """Add the static features in `roles`, repeating each file's value for all of its samples."""
+    """Add the constant features in `roles`, repeating each file's array for all its samples."""
     if not roles.features:
         return source
     files = Hdf5Samples(paths, "file", replace(roles, labels=roles.features[:1]), None)
     static, numbers = files.source(None), read_values(source, "file")
     if clashing := [*static.sizes, *static.fields.keys() & source.fields.keys()]:
         what = (
-            f"the static field {clashing[0]!r} must have one shape and a name of its own: its "
-            "shape varies between files, or another field has the same name"
+            f"the static field {clashing[0]!r} must have the same shape in all files, and a name "
+            "that no other field has"
         )
         raise DataError(what, file=paths[0], column=clashing[0], remedy="omit it, or rename it")
 
@@ -194,7 +199,10 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
 
 
 def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> bool | None:
-    """Return whether an HDF5 dataset is a single sample; None if neither axes nor model decide."""
+    """Return whether a whole HDF5 dataset is one sample, so that it has no sample axis.
+
+    Returns None if neither the axis names nor a trained model's input shape determine this.
+    """
     name, shape = path.rpartition("/")[2], variable.layout.shape
     plan = read_axes(name, len(shape), roles.plan, str(file)) or variable.plan
     if plan.axes:
@@ -204,7 +212,7 @@ def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> b
 
 
 def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
-    """Drop the attributes and axis names that an older release ignored in the training data."""
+    """Return the file without the attributes that an older release ignored during training."""
     if not training.unplanned:
         return file
     variables = {}
@@ -221,7 +229,7 @@ def _as_trained(file: ExaminedFile, training: TrainingData) -> ExaminedFile:
 
 
 def _note_ignored(file: ExaminedFile, training: TrainingData) -> list[str]:
-    """Return a note for each dataset whose declared missing values `_as_trained` ignores."""
+    """Return a note for each HDF5 dataset whose missing values an older model reads as data."""
     trained = _as_trained(file, training).variables
     return [
         note_ignored_marks(name, variable.packing.marks)
@@ -230,7 +238,7 @@ def _note_ignored(file: ExaminedFile, training: TrainingData) -> list[str]:
     ]
 
 
-class _Chosen(NamedTuple):
+class _Selection(NamedTuple):
     """The HDF5 datasets to read from a file.
 
     Attributes:
@@ -250,13 +258,13 @@ class _Chosen(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def _choose(path: Path, roles: Roles, part: str | None) -> _Chosen:
+def _select_datasets(path: Path, roles: Roles, part: str | None) -> _Selection:
     """Choose the HDF5 datasets and the split to read."""
     variables = list_variables(path)[0]
     usable = {name: variable for name, variable in variables.items() if not variable.coordinate}
     beside = frozenset(variables) - set(usable)
     if roles.features:
-        return _Chosen({}, whole=_has_inner_sample_axis(path, usable, roles), beside=beside)
+        return _Selection({}, whole=_has_inner_sample_axis(path, usable, roles), beside=beside)
     dropped = {name for name in usable if _array_plan(name, roles).kind == "drop"}
     usable = {name: var for name, var in usable.items() if name not in dropped}
     parts = divide_names(usable)
@@ -264,21 +272,21 @@ def _choose(path: Path, roles: Roles, part: str | None) -> _Chosen:
         part, note = choose_part(parts, part, roles.known, str(path))
         names = {name: field for field, name in parts[part].items()}
         others = frozenset(name for split in parts.values() for name in split.values()) - set(names)
-        return _Chosen(names, False, tuple(parts), others, beside, (note,) if note else ())
+        return _Selection(names, False, tuple(parts), others, beside, (note,) if note else ())
     maps = bool(usable) and all(variable.is_map for variable in usable.values())
     whole = maps or _has_inner_sample_axis(path, usable, roles)
     names = {name: "" for name in usable if dropped or whole}
-    return _Chosen(names, whole=whole, others=frozenset(dropped), beside=beside)
+    return _Selection(names, whole=whole, others=frozenset(dropped), beside=beside)
 
 
 def _array_plan(name: str, roles: Roles) -> ArrayPlan:
-    """Return the reading plan of an HDF5 dataset, looked up by full path or by base name."""
+    """Return the user's options for an HDF5 dataset, looked up by full path or by base name."""
     plan = roles.plan.array(name)
     return roles.plan.array(name.rpartition("/")[2]) if plan == ArrayPlan() else plan
 
 
 def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles: Roles) -> bool:
-    """Return whether the user's axes put the samples along another axis than the first."""
+    """Return whether the user's --axes put an array's samples on an axis other than the first."""
     plans = (
         read_axes(name.rpartition("/")[2], len(var.layout.shape), roles.plan, str(path))
         for name, var in usable.items()
@@ -287,7 +295,7 @@ def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles
 
 
 def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> Source:
-    """Load arrays entirely if they are single samples or their sample axis is not the first."""
+    """Load whole arrays into memory; needed if their first axis is not the sample axis."""
     parts, plans = [], {}
     for path in paths:
         usable, arrays = list_variables(path)[0], {}
@@ -306,7 +314,7 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
 
 
 def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
-    """Return the axes of the fields, as named by the user or the file."""
+    """Return a `ReadingPlan` with the axis names of each field, from the user or from the file."""
     plans = {}
     for name, variable in first.variables.items():
         said = read_axes(name, len(variable.layout.shape), roles.plan, str(first.path))
@@ -315,7 +323,7 @@ def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
 
 
 def _find_string_labels(path: Path, labels: Sequence[str]) -> dict[str, str]:
-    """Return the HDF5 path of each label that names exactly one HDF5 dataset of strings."""
+    """Return the HDF5 path of each of the `labels` that holds strings, by label name."""
     if not labels:
         return {}
     usable, left_out = list_variables(path)
@@ -336,7 +344,10 @@ def _field_name(path: str, others: Collection[str]) -> str:
 
 
 def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
-    """Return the HDF5 datasets with one value per sample, among top-level ones and `words`."""
+    """Return the paths of the HDF5 datasets that have a single value per sample.
+
+    The candidates are the top-level HDF5 datasets of the file, and the string labels in `words`.
+    """
     with reading(examined.path), open_file(examined.path) as file:
         links = {name: file.get(name, getlink=True) for name in file if isinstance(name, str)}
         items = {

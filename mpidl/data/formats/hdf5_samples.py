@@ -1,4 +1,4 @@
-"""HDF5 files with one sample per file, per group, or per row of variable length."""
+"""Reads HDF5 samples one at a time: each is a file, a group, or a row of variable length."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class Hdf5Samples:
             }
 
     def _position(self, index: int) -> tuple[int, int, str]:
-        """Return the file number, the position in that file, and the group of a sample."""
+        """Return a sample's file index, its index within that file, and its HDF5 group."""
         number = bisect_right(self._starts, index) - 1
         row = index - self._starts[number]
         return number, row, self._members[number][row] if self._members else ""
@@ -207,7 +207,11 @@ class Hdf5Samples:
         return decode(stored.reshape(-1)).reshape(stored.shape)
 
     def _find_groups(self, number: int) -> list[str]:
-        """Return the outermost groups that hold an HDF5 dataset or the first feature's path."""
+        """Return the HDF5 groups of a file that are one sample each.
+
+        A sample is an outermost group that directly contains an HDF5 dataset, or that contains the
+        path which the user has named as a feature.
+        """
         path = self.files[number]
         wanted = next((name.strip("/") for name in self._roles.features if "/" in name), "")
         groups, seen = [], set()
@@ -226,7 +230,9 @@ class Hdf5Samples:
                             waiting.append((f"{prefix}{name}/", group))
         if not groups:
             remedy = "if the file is one sample, use --sample-per file"
-            raise DataError("has no groups of datasets", file=path, remedy=remedy)
+            raise DataError(
+                "has no groups of datasets to read as samples", file=path, remedy=remedy
+            )
         return sorted(groups, key=_natural_key)
 
     def _choose_fields(self) -> None:
@@ -257,7 +263,7 @@ class Hdf5Samples:
             self.notes.append(f"cannot be fields: {list_names(omitted)}")
 
     def _list_members(self, number: int, group: str) -> set[str]:
-        """List the members of each HDF5 group in which a sample stores fields."""
+        """Return the paths of all objects in the HDF5 groups that hold one sample's fields."""
         parents = {path.rpartition("/")[0] for path in self.datasets.values()}
         file = self._file(number)
         return {f"{p}/{name}".strip("/") for p in parents for name in file[f"/{group}/{p}"]}
@@ -278,14 +284,14 @@ class Hdf5Samples:
         if len(set(rows.values())) > 1:
             lengths = list_names([f"{name} ({count:,})" for name, count in rows.items()])
             raise DataError(
-                f"its datasets must have equally many rows, but have {lengths}",
+                f"its HDF5 datasets must have equally many rows, but have {lengths}",
                 file=self.files[number],
                 remedy="name the fields with --feature and --label",
             )
         return max(rows.values(), default=0)
 
     def plan(self) -> ReadingPlan:
-        """Return the axes of the fields, as the user, the file or a trained model names them."""
+        """Return the axis names of each field, from the user, the file or a trained model."""
         plans = {}
         for name, variable in self.variables.items():
             count, stored = len(variable.layout.shape), self._roles.plan.array(name)
@@ -325,7 +331,7 @@ def is_variable_length(dataset: Any) -> bool:
 
 
 def _element(dataset: Any) -> np.dtype[Any]:
-    """Return the dtype of the numbers of a dataset, in native byte order; uint8 for strings."""
+    """Return the dtype of an HDF5 dataset's numbers in native byte order; uint8 for strings."""
     if kind_of(dataset.id) == "texts":
         return np.dtype(np.uint8)
     dtype: np.dtype[Any] = np.dtype(h5py.check_vlen_dtype(dataset.dtype) or dataset.dtype)
@@ -333,7 +339,7 @@ def _element(dataset: Any) -> np.dtype[Any]:
 
 
 def _children(group: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the members of a group that are stored in its file."""
+    """Yield the (name, object) members of an HDF5 group, skipping soft and external links."""
     for name in group:
         usable = isinstance(name, str) and plain_name(name)
         if usable and isinstance(group.get(name, getlink=True), h5py.HardLink):

@@ -217,7 +217,11 @@ class _Records:
         return features
 
     def _cells(self, name: str, start: int, stop: int) -> list[Any]:
-        """Return a column of `_names` in batches. Reading all of them keeps the file position."""
+        """Return the rows [start, stop) of a column as a list of Arrow arrays.
+
+        All used columns are read together, so that the next read can continue at the same file
+        position.
+        """
         return [batch.column(name) for batch in self._table.read(self._names, start, stop)]
 
     def _files(self, name: str, start: int, stop: int) -> list[tuple[Path, io.BytesIO]]:
@@ -273,7 +277,7 @@ class _Records:
         return np.unique(values.astype(str), return_inverse=True)[1] if is_text else values
 
     def _load_label(self) -> dict[str, FieldMetadata]:
-        """Load the label column and return its metadata; a trained model needs no valid label."""
+        """Load the label column and return its metadata; for inference, skip an invalid column."""
         if self.label in self._images and self._readers:
             self._masks = Masks(self._table.total, self._mask)
             return {"mask": {"role": "label"}}
@@ -301,7 +305,7 @@ class _Records:
         return self._labels[start:stop]
 
     def _keys(self) -> tuple[str, Sequence[str]]:
-        """Return the id column, and its cells if a trained model reads the file."""
+        """Return the name of the id column, and its values if the file is read for inference."""
         table, plan = self._table, self._roles.plan
         free = (n for n in table.names if n not in (*self._names, self.label))
         name = next((n for n in free if is_id(n, plan.column(n))), "")
@@ -311,7 +315,7 @@ class _Records:
         return name, ["" if cell is None else str(cell) for part in cells for cell in part]
 
     def source(self, sizes: dict[str, NDArray[np.int64]]) -> Source:
-        """Return the samples, given the byte lengths of the text fields."""
+        """Return the rows as a `Source`. `sizes` has each text field's length in bytes per row."""
         metadata = {field: FieldMetadata(role="feature") for field in self.columns}
         metadata |= {field: {"role": "feature", "encoded": "text"} for field in sizes}
         metadata |= self._load_label() if self.label else {}
@@ -358,7 +362,7 @@ def _text_bytes(cells: Any) -> Ragged:
 def _measure_texts(
     table: ArrowTable, name: str, where: str, context: Context | None
 ) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-    """Return each row's length in bytes, and whether it lacks a final newline. Collective.
+    """Return each string's length in bytes, and whether it lacks a final newline. Collective.
 
     Raises:
         DataError: The column does not hold a string in every row.
@@ -398,14 +402,14 @@ class ColumnStream:
 
     @classmethod
     def open(cls, paths: Sequence[Path], text: str | None, context: Context | None) -> ColumnStream:
-        """Open the column `text`; by default "text", or the only string column. Collective."""
+        """Open a text column: `text`, else the only string column, else "text". Collective."""
         where = name_files(paths)
         with together(context, f"opening {where}"):
             schema = ArrowTable(paths[:1], peek=True).schema
             strings = [column.name for column in schema if _is_string(column.type)]
             name = text or (strings[0] if len(strings) == 1 else TEXT_COLUMN)
             if name not in strings:
-                what = f"has no column {name!r} of strings, only {list_names(strings) or 'others'}"
+                what = f"has no column {name!r} of strings; it has {list_names(strings) or 'none'}"
                 remedy = "name one column of strings with --text"
                 raise DataError(what, file=where, column=name, option="--text", remedy=remedy)
             share = (0, 1) if context is None else (context.rank, context.size)

@@ -79,7 +79,7 @@ class ImagesImporter(Importer):
         folder = paths[0]
         if len(paths) > 1 or not folder.is_dir():
             raise DataError(
-                "is not one folder",
+                "expected the images in one folder",
                 file=", ".join(map(str, paths[:4])),
                 remedy="arrange images as folder/class/x.png",
             )
@@ -89,7 +89,7 @@ class ImagesImporter(Importer):
 
 
 def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
-    """Return the images in class folders; for a trained model, also unlabeled images."""
+    """Return the images in one subfolder per class. If `trained`, images may lack a class."""
     left_out = SkippedFiles()
     names: dict[str, list[Path]] = {}
     with reading(folder):
@@ -129,7 +129,7 @@ def _classified(folder: Path, reader: ImageReader, *, trained: bool) -> Source:
 
 
 def _name_files(folder: Path) -> str:
-    """Return a hint to pass the files themselves if a folder has only non-image files, else ""."""
+    """Return a remedy that names the files in a folder without images; "" if it has images."""
     suffixes = {path.suffix for path in folder.iterdir() if path.is_file() and path.suffix}
     if not suffixes or any(suffix.lower() in IMAGE_SUFFIXES for suffix in suffixes):
         return ""
@@ -148,8 +148,8 @@ def _check_classes(names: Sequence[str], folder: Path) -> None:
     else:
         return
     raise DataError(
-        f"its folders {', '.join(names)} are {what} by their names, not classes; expected one "
-        "folder per class",
+        f"expected one subfolder per class, but the names {', '.join(names)} suggest that the "
+        f"subfolders are {what}, not classes",
         file=folder,
         remedy=remedy,
     )
@@ -172,7 +172,7 @@ def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
     ]
     if candidates and not images:
         raise DataError(
-            "holds images and masks together",
+            "the mask folder holds the images too: images and masks must be separate",
             file=masks,
             option="--masks",
             remedy="move the masks into a folder of their own",
@@ -192,7 +192,7 @@ def _masked(folder: Path, masks: Path, reader: ImageReader) -> Source:
 
 
 def _stacked(paths: Sequence[Path], masks: str | None, reader: ImageReader) -> Source:
-    """Return the pages of TIFF stacks as samples. The stacks are held in memory."""
+    """Return a source in which each page of the multi-page TIFF files is a sample, in memory."""
     pages = [page for path in paths for page in _read_pages(path)]
     first = reader.from_raster(pages[0][1], pages[0][0])
     labels = _stacked_masks(Path(masks), pages, reader) if masks else None
@@ -223,7 +223,7 @@ def _read_pages(path: Path) -> list[tuple[Path, Raster]]:
 
 
 def _stacked_masks(path: Path, pages: Sequence[tuple[Path, Raster]], reader: ImageReader) -> Masks:
-    """Return the pages of the TIFF stack at `path` as the masks of `pages`."""
+    """Return the segmentation masks of `pages`, from the multi-page TIFF file at `path`."""
     masks = _read_pages(path) if path.is_file() else []
     wanted, actual = ([page.pixels.shape[-2:] for _, page in each] for each in (pages, masks))
     if actual != wanted:

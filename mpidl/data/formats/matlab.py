@@ -69,7 +69,7 @@ class MatlabImporter(Importer):
 
 
 def _usable(contents: _Contents, roles: Roles, path: Path) -> tuple[Arrays, list[str]]:
-    """Return the arrays that can hold samples, and a note for each kind of the other variables.
+    """Return the MATLAB arrays that can hold samples, and notes on the skipped variables.
 
     Raises:
         DataError: The user names a variable that cannot be read.
@@ -105,7 +105,7 @@ def _read_v73(path: Path) -> _Contents:
 
 
 def _read_variable(file: Any, name: str, path: Path) -> NDArray[Any] | str:
-    """Return a variable of a version 7.3 file, or its kind if it cannot be read."""
+    """Return a MATLAB 7.3 variable as an array, or a string that names its unusable type."""
     if not isinstance(file.get(name, getlink=True), h5py.HardLink):
         return _OBJECT
     item = file[name]
@@ -128,7 +128,7 @@ def _read_variable(file: Any, name: str, path: Path) -> NDArray[Any] | str:
 
 
 def _read_cells(file: Any, item: Any, path: Path) -> NDArray[Any] | str:
-    """Return a version 7.3 cell array of strings as a string array, else its kind."""
+    """Return a MATLAB 7.3 cell array of strings as an array, or a string that names its type."""
     is_stored = not item.external and not item.is_virtual and item.size <= path.stat().st_size
     if h5py.check_ref_dtype(item.dtype) is not h5py.Reference or not is_stored:
         return _CELL
@@ -168,7 +168,7 @@ def _read_v7(path: Path) -> _Contents:
 
 
 def _classify(value: Any) -> NDArray[Any] | str:
-    """Return a variable that SciPy has read as an array, or its kind if it is not usable."""
+    """Return a variable from SciPy as an array, or a string that names its unusable type."""
     if not isinstance(value, np.ndarray):
         return _SPARSE if hasattr(value, "toarray") else _OBJECT
     if type(value) is not np.ndarray:

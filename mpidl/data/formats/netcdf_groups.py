@@ -35,7 +35,10 @@ class GroupChoice(NamedTuple):
 def choose_in_groups(
     paths: Sequence[str], root: Any, roles: Roles, options: VariableOptions, file: Path
 ) -> GroupChoice:
-    """Choose the variables that are named, or all of them if the root group has no data.
+    """Choose the variables to read from the groups of a NetCDF-4 file.
+
+    These are the variables that the user names. By default, all variables in groups are chosen if
+    the root group has no data.
 
     Args:
         paths: The paths of all variables in groups, such as "PRODUCT/u".
@@ -92,7 +95,7 @@ def _base(path: str) -> str:
 
 
 def _match(name: str, paths: Sequence[str], root: Any) -> list[str]:
-    """Return the paths that a path, a dotted path, a group or a bare name refers to."""
+    """Return the variable paths that `name` selects. It may be "g/u", "g.u", "u" or a group "g"."""
     name = name.strip("/")
     if name in root.variables:
         return []
@@ -124,10 +127,11 @@ def _ambiguous(paths: Sequence[str], file: Path) -> DataError:
 
 
 def merge_groups(root: Any, names: Mapping[str, str], open_group: Callable[[str], Any]) -> Any:
-    """Return the root group with the variables of `GroupChoice.names` and their coordinates.
+    """Return the root xarray dataset with the variables `names` of other groups added to it.
 
-    A dimension whose size or coordinate differs from an earlier one of the same name is renamed
-    to its dotted path. Variables that a file lacks are left for the caller to report.
+    Their coordinates are added too. If two groups have different dimensions of the same name, the
+    later one is renamed to "GROUP.NAME". Variables that the file lacks are skipped; the caller
+    reports them.
     """
     merged, opened = root, cache(open_group)
     for group in dict.fromkeys(path.rpartition("/")[0] for path in names):

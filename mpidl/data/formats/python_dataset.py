@@ -1,4 +1,4 @@
-"""Any map-style dataset of a user's Python code as a source for `mpidl shard`."""
+"""Reads a user's map-style Python dataset as the input of `mpidl shard`."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _leaves(value: Any, path: str, dropped: Collection[str]) -> Iterator[tuple[s
 
 
 def _members(value: Any, *, is_sample: bool) -> Mapping[Any, Any] | None:
-    """Return a container's members by name, or None if the value is a leaf, stored as one field."""
+    """Return the members of a dict, tuple or dataclass by name; None for an array or scalar."""
     if isinstance(value, Mapping):
         return value
     if dataclasses.is_dataclass(value):
@@ -112,7 +112,7 @@ def open_python_dataset(
     plan: ReadingPlan = OPEN,
     missing: bool = False,
 ) -> Source:
-    """Return the samples of "data.py:Name" in their own dtypes and layout. Collective.
+    """Open the dataset "data.py:Name" as a `Source`, keeping dtypes and axis order. Collective.
 
     Args:
         arguments: Keyword arguments of the dataset's class or function. For the other arguments

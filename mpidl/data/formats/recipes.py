@@ -1,4 +1,4 @@
-"""Recognizes the formats that are read by a recipe in the manual instead of an importer."""
+"""Recognizes file formats that have no importer, but example code (a recipe) in the manual."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _EXAMINED = 100  # entries of a folder that are examined
 
 
 class FormatRecipe(NamedTuple):
-    """A format whose usual library reads it in a custom dataset.
+    """A file format that users read with its usual library, following an example in the manual.
 
     Attributes:
         name: Name of the format, and the heading of its recipe.
@@ -45,7 +45,7 @@ RECIPES = (
 
 
 def find_recipe(path: Path) -> FormatRecipe | None:
-    """Return the recipe for a file, by its suffix or else by its signature."""
+    """Return the manual's example for reading a file's format, by suffix or by magic bytes."""
     name, head = path.name.lower(), b""
     for packed in (".gz", ".bz2", ".xz", ".fz"):
         name = name.removesuffix(packed)
@@ -57,7 +57,10 @@ def find_recipe(path: Path) -> FormatRecipe | None:
 
 
 def reject_recipe_format(path: Path) -> None:
-    """Raise a `DataError` that names the recipe for a file, or for the first files of a folder."""
+    """Raise a `DataError` if a file's format has example code in the manual but no importer.
+
+    The error points to the example. For a folder, the first files in it are checked.
+    """
     files = islice(path.rglob("*"), _EXAMINED) if path.is_dir() else [path]
     for file in filter(Path.is_file, files):
         if recipe := find_recipe(file):

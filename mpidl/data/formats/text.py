@@ -1,4 +1,4 @@
-"""Imports text as a stream of bytes or tokens, cut into windows for language modeling."""
+"""Imports text as bytes or tokens, cut into fixed-length sequences for language modeling."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def encode_texts(
         tokens: list[NDArray[Any]] = [np.empty(0, dtype)]
         ends: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
         with together(context, "tokenizing text"):
-            cut: Any = _pieces if isinstance(paths, Sequence) else _column_pieces
+            cut: Any = _file_chunks if isinstance(paths, Sequence) else _column_chunks
             for path, at, first, raw in cut(paths, rank, size):
                 ids, stops = _encode(tokenizer, _decode(raw, at, path))
                 tokens.append(ids.astype(dtype))
@@ -147,8 +147,10 @@ def _join(node: MPITypes.Intracomm | None, local: NDArray[Any]) -> NDArray[Any]:
     return whole
 
 
-def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path, int, int, bytes]]:
-    """Yield this rank's chunks of about `PIECE` bytes. Their bounds are independent of `size`.
+def _file_chunks(
+    paths: Sequence[Path], rank: int, size: int
+) -> Iterator[tuple[Path, int, int, bytes]]:
+    """Yield the chunks of text that this rank tokenizes; they do not depend on the rank count.
 
     Yields:
         The file, the chunk's offset in it, its offset in the concatenated files, and its bytes.
@@ -173,10 +175,10 @@ def _pieces(paths: Sequence[Path], rank: int, size: int) -> Iterator[tuple[Path,
         before += nbytes
 
 
-def _column_pieces(
+def _column_chunks(
     stream: ColumnStream, rank: int, size: int
 ) -> Iterator[tuple[Path, int, int, bytes]]:
-    """Yield this rank's chunks of whole rows, like `_pieces`."""
+    """Yield the chunks of a text column that this rank tokenizes, like `_file_chunks`."""
     rows = np.searchsorted(stream.offsets, np.arange(0, len(stream), PIECE))
     chunks = list(pairwise(np.unique([*stream.offsets[rows], len(stream)]).tolist()))
     for low, high in chunks[len(chunks) * rank // size : len(chunks) * (rank + 1) // size]:
@@ -184,7 +186,7 @@ def _column_pieces(
 
 
 def _find_cut(file: BinaryIO, place: int) -> int:
-    """Return the offset after the first line that ends at or after `place`."""
+    """Return the offset of the first line that starts after byte `place`; 0 if `place` is 0."""
     file.seek(place)
     if place:
         file.readline()
@@ -262,7 +264,7 @@ class TextImporter(Importer):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        """Accept columnar files too; `detect_format` prefers a table unless options need text."""
+        """Accept .txt files, and columnar files, although those are usually read as tables."""
         return super().accepts(path) or ParquetImporter.accepts(path)
 
     @classmethod
@@ -351,7 +353,7 @@ def _windows(
     vocabulary: int,
     where: str,
 ) -> Source:
-    """Return a source of windows over a stream of `count` tokens.
+    """Return a source whose samples are fixed-length sequences from a stream of `count` tokens.
 
     Args:
         tokens: Returns the tokens of a range.
@@ -361,7 +363,7 @@ def _windows(
     samples = max(0, count - 1) // window
     if not samples:
         raise DataError(
-            f"the text has {count} token(s), and one window takes {window + 1} (the sequence "
+            f"the text has only {count} token(s), but one window takes {window + 1} (the sequence "
             "length plus one target token)",
             file=where,
             option="--window",

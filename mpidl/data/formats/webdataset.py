@@ -53,7 +53,7 @@ class WebDatasetImporter(Importer):
                 array = _array(sample, images)
                 if array.shape != first.shape or array.dtype != first.dtype:
                     raise sample.error(
-                        f"is {array.dtype}{list(array.shape)}, the first sample is "
+                        f"is {array.dtype}{list(array.shape)}, but the first sample is "
                         f"{first.dtype}{list(first.shape)}",
                         "convert the arrays",
                     )
@@ -125,9 +125,9 @@ def _index(path: Path) -> list[_Sample]:
                 if info.isdir():
                     continue
                 if not info.isreg() or info.issparse():
-                    raise ValueError(f"member {info.name!r} is a link or no regular file")
+                    raise ValueError(f"member {info.name!r} is a link or another special file")
                 if info.size > MAX_MEMBER or info.offset_data + info.size > path.stat().st_size:
-                    raise ValueError(f"member {info.name!r} claims {info.size:,} bytes")
+                    raise ValueError(f"member {info.name!r} claims {info.size:,} bytes, too many")
                 folder, _, name = info.name.rpartition("/")
                 if name.startswith("."):  # macOS packs a file ._key.png beside key.png
                     continue
@@ -136,8 +136,7 @@ def _index(path: Path) -> list[_Sample]:
                 kind = "data" if f".{suffix}".lower() in _DATA else f".{suffix}".lower()
                 if kind in files:
                     raise ValueError(
-                        f"member {info.name!r} is the second of its sample with the same kind of "
-                        "content"
+                        f"member {info.name!r} is the second file of its kind in one sample"
                     )
                 files[kind] = _Member(info.name, info.offset_data, info.size)
     except (*MALFORMED, tarfile.TarError) as error:
@@ -182,7 +181,9 @@ class _Labels:
             return np.array([str(value) for value in classes], object)
         for sample, value in zip(samples, classes, strict=True):
             if isinstance(value, str):
-                raise sample.error(f"has the class {value[:40]!r}, the first sample a number")
+                raise sample.error(
+                    f"has the class {value[:40]!r}, but the first sample has a number"
+                )
         return np.array(classes, np.int64)
 
 

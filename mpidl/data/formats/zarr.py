@@ -46,7 +46,8 @@ class ZarrImporter(Importer):
             return _labeled(paths, groups, roles, options)
         if len(paths) > 1 or options.dim or options.variables:
             raise DataError(
-                "has arrays without names of their dimensions",
+                "has arrays with unnamed dimensions, so it cannot be read with --dim, --variables "
+                "or other inputs",
                 file=paths[-1],
                 remedy="write it with xarray; or shard each group on its own, without --dim and "
                 "--variables",
@@ -67,8 +68,8 @@ def _open(path: Path) -> Group:
         size = math.prod(array.chunks) * np.dtype(array.dtype).itemsize
         if size > MAX_CHUNK:
             raise DataError(
-                f"array {name!r} has chunks of {size:,} bytes, each of which is read whole; the "
-                "chunks are too large",
+                f"array {name!r} has chunks of {size:,} bytes, which are too large to be read into "
+                "memory",
                 file=path,
                 column=name,
                 remedy=f"write it again with chunks of at most {MAX_CHUNK:,} bytes",

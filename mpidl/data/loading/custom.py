@@ -22,7 +22,7 @@ from mpidl.errors import DataError
 
 @dataclass(frozen=True)
 class CollatedBatch(Batch):
-    """A batch of collated objects for a user's `training_step`. Its `arrays` are not used.
+    """A batch for a user's `training_step`. It holds collated objects; `arrays` stays empty.
 
     Attributes:
         micro_batches: The collated object of each micro-batch; None for an empty micro-batch.
@@ -37,14 +37,15 @@ class _Planned(NamedTuple):
 
 
 class CustomLoader(Loader):
-    """Iterates over a custom dataset in the order of a sampler.
+    """Iterates over a user's map-style dataset in the order of a sampler.
 
-    One stream of reads runs through all epochs, so that workers prefetch the next epoch during
-    evaluation. It starts again if the caller jumps to another position or changes the sampler.
+    The reads of all epochs form one stream, so that the worker processes can prefetch the next
+    epoch during evaluation. The stream restarts if the caller jumps to another step or changes the
+    sampler.
 
     Args:
-        micro_batches: Micro-batches of a step over all ranks; each is collated separately.
-        on_close: Stops the workers of all splits.
+        micro_batches: Number of micro-batches per step over all ranks; each is collated separately.
+        on_close: Function that stops the worker processes of the training and held-out datasets.
     """
 
     reader: CustomReader

@@ -1,14 +1,16 @@
-"""Computes which samples are drawn, as a stateless function of (seed, epoch, lane, step).
+"""Computes which samples each training step draws, as a function of the seed, epoch and step.
 
-A lane is one position in the global batch, followed through all steps of an epoch. A stratum is a
-set of samples with its own sampling weight: a dataset or a class.
+Two terms are used throughout. A *lane* is one position in the global batch, followed through all
+steps of an epoch. A *stratum* is a set of samples with its own sampling weight, such as one dataset
+or one class.
 
-An epoch has E slots, one per draw. A stratum with n samples fills C slots, and its occurrences
-0..C-1 are spread evenly over the epoch. With global batch size B, lane l owns the slots [l E / B,
-(l + 1) E / B), and thus some occurrences a..b of each stratum. These occurrences draw from the
-samples [a n / C, b n / C) of the stratum, called the lane's part, so that each rank reads only its
-own shards. A lane cycles through its part across epochs: every sample is drawn once before any is
-repeated. Finally, the draws are shuffled within each lane and each window of consecutive steps.
+1. An epoch makes E draws. The C draws from each stratum are spread evenly among them.
+2. With a global batch size of B, lane l makes the draws [l E / B, (l + 1) E / B). These include a
+consecutive range [a, b) of each stratum's C draws.
+3. If the stratum has n samples, the lane draws only from its samples [a n / C, b n / C). Each rank
+therefore reads only its own shards.
+4. Over the epochs, a lane draws every sample of that range once before it repeats any.
+5. The draws of a lane are shuffled among the steps whose samples are in memory together.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ _GRID = 1 << 30  # positions in an epoch are integers on this grid, so all machi
 
 @dataclass(frozen=True)
 class Strata:
-    """Disjoint sets of samples, and how often an epoch draws from each set.
+    """Disjoint sets of samples (strata), such as classes, and how often an epoch draws from each.
 
     Attributes:
         draws: Number of draws per epoch from each stratum.
@@ -48,7 +50,7 @@ class Strata:
 
     @cached_property
     def starts(self) -> Indices:
-        """Return the offset of each stratum in `members`."""
+        """Return the position in `members` at which each sample set (stratum) begins."""
         return np.asarray(np.cumsum(self.sizes) - self.sizes)
 
     @cached_property
@@ -57,14 +59,18 @@ class Strata:
 
     @property
     def is_plain(self) -> bool:
-        """Return whether an epoch draws each sample exactly once, from a single stratum."""
+        """Return whether sampling is unweighted: an epoch draws each sample exactly once."""
         return self.members is None and len(self.sizes) == 1 and self.draws[0] == self.sizes[0]
 
     def before(self, slots: Indices) -> Indices:
-        """Count the draws from each stratum among an epoch's first slots[i] draws, for each i.
+        """Count how many of an epoch's first draws come from each sample set (stratum).
 
-        The result has shape (n, strata). Row i sums to slots[i], and each column is non-decreasing
-        in slots[i].
+        Args:
+            slots: The n numbers of draws for which to count.
+
+        Returns:
+            Counts of shape (n, strata). Row i covers the first slots[i] draws, and sums to
+            slots[i]. No count decreases as slots[i] grows.
         """
         if len(self.draws) == 1:
             return np.asarray(slots[:, None])
@@ -80,7 +86,12 @@ class Strata:
         return np.asarray(certain + np.clip(rest - earlier, 0, tied))
 
     def slots(self, start: int, stop: int) -> tuple[Indices, Indices]:
-        """Return the stratum of each draw in [start, stop), and its index within that stratum."""
+        """List the sample set (stratum) that each of an epoch's draws [start, stop) comes from.
+
+        Returns:
+            The stratum of each draw, and the number of earlier draws from that stratum in the
+            epoch.
+        """
         first, last = self.before(np.array([start, stop]))
         counts = last - first
         stratum = np.repeat(np.arange(len(counts)), counts)
@@ -90,14 +101,18 @@ class Strata:
         return stratum[order], number[order]
 
     def _placed(self, place: Indices) -> Indices:
-        """Return the occurrences (n, strata) at or before each grid position."""
+        """Count the draws from each sample set (stratum) up to each of n points of an epoch.
+
+        Args:
+            place: The points, on a scale from 0 (start of the epoch) to `_GRID` (its end).
+        """
         wide = 2 * self.draws[None, :]
         counts = ((place[:, None] + 1) * wide + _GRID - 1) // (2 * _GRID)
         return np.asarray(np.clip(counts, 0, self.draws[None, :]))
 
 
 def single_stratum(samples: int) -> Strata:
-    """Return the strata that draw each of `samples` samples once."""
+    """Return the `Strata` of unweighted sampling, in which each sample is drawn once per epoch."""
     return Strata(np.array([samples]), np.array([samples]))
 
 
@@ -113,13 +128,13 @@ def apportion(total: int, weights: Sequence[float] | NDArray[np.float64]) -> Ind
 
 @dataclass(frozen=True)
 class LaneDraws:
-    """The draws that each lane (position in the global batch) takes from each stratum.
+    """How often each position in the global batch (lane) draws from each sample set (stratum).
 
-    The arrays have one entry per (lane, stratum) pair with at least one draw, sorted by lane and
-    stratum.
+    The arrays have one entry for each (lane, stratum) pair with at least one draw, sorted by lane
+    and then by stratum.
 
     Attributes:
-        lane: Position of the lane among the requested lanes.
+        lane: Index of the lane among the requested lanes.
         stratum: Index of the stratum.
         first: Index of the lane's first draw among the epoch's draws from this stratum.
         count: Number of consecutive draws that the lane takes from this stratum.
@@ -132,11 +147,15 @@ class LaneDraws:
 
 
 class SlotAllocation:
-    """Determines the stratum (dataset or class) of each of an epoch's draws [start, stop).
+    """Determines which dataset or class (stratum) each of an epoch's draws comes from.
 
-    The draws, also called slots, are split among `lanes` positions of the global batch. If a table
-    of counts of shape (lanes, strata) would have more entries than there are slots, the slots are
-    enumerated individually instead.
+    It normally counts the draws per batch position and stratum. If that table would have more
+    entries than there are draws, it lists the individual draws instead.
+
+    Args:
+        start: Index of the first draw to cover.
+        stop: End of the draws to cover (exclusive).
+        lanes: Number of positions in the global batch that share these draws.
     """
 
     def __init__(self, strata: Strata, start: int, stop: int, lanes: int) -> None:
@@ -146,7 +165,7 @@ class SlotAllocation:
         self._listed = strata.slots(start, stop) if wide else None
 
     def between(self, low: Indices, high: Indices) -> LaneDraws:
-        """Return the draws per stratum that lane i takes in the epoch's slots [low[i], high[i])."""
+        """Count the draws from each dataset or class among the draws [low[i], high[i])."""
         if self._listed is None:
             before = self.strata.before(low)
             counts = self.strata.before(high) - before
@@ -169,14 +188,14 @@ _WINDOWS, _BLOCKS = 1, 2  # hashed into the shuffle keys to keep the two shuffle
 
 
 class DrawnLanes(Protocol):
-    """The result of `LaneSampler.draw_lanes`; implemented by `Drawing`."""
+    """The samples that a range of positions in the global batch (lanes) draws in one epoch."""
 
     @property
     def is_whole(self) -> bool:
-        """Return whether each lane (batch position) draws each sample of its range once."""
+        """Return whether the epoch draws each of these batch positions' samples exactly once."""
 
     def owned(self) -> Indices:
-        """Return the sorted samples that these lanes (batch positions) draw in any epoch."""
+        """Return the sorted indices of all samples that these batch positions can draw."""
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
         """Return the samples of the steps [low, high); see `Drawing.window`."""
@@ -186,8 +205,8 @@ class Drawing:
     """The samples that consecutive `lanes` (positions in the global batch) draw in one epoch.
 
     Attributes:
-        is_whole: Whether each sample is drawn once and the whole epoch is loaded and shuffled at
-            once.
+        is_whole: Whether sampling is unweighted and all samples fit into memory, so that the epoch
+            is shuffled as a whole.
     """
 
     def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
@@ -213,10 +232,10 @@ class Drawing:
         self._prepare_blocks()
 
     def _prepare_blocks(self) -> None:
-        """Shuffle the order in which each lane visits its blocks of consecutive samples.
+        """Shuffle the order in which blocks of consecutive samples are read.
 
-        A lane draws from its own sample range of each stratum, and gets a new block order for each
-        cycle through that range in this epoch.
+        Each position in the global batch draws from its own range of samples, one block at a time.
+        Each pass through that range gets a new block order.
         """
         window, steps = self.order.window, -(-self.order.samples // self.order.global_batch)
         entries, drawn = self._draws, self._draws.count
@@ -240,11 +259,12 @@ class Drawing:
         native.shuffle_rows(self._table, starts, keys)
 
     def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
-        """Return the samples of the steps [low, high).
+        """Return the samples that the steps [low, high) draw.
 
         Returns:
-            (samples, starts, order). Lane r draws samples[order[starts[r] : starts[r + 1]]], in
-            step order. With a single stratum, `samples` is mostly ascending.
+            (samples, starts, order). The r-th batch position draws the samples
+            samples[order[starts[r] : starts[r + 1]]], one per step. Without sampling weights,
+            `samples` is mostly ascending.
         """
         if self.is_whole:
             samples = np.arange(self._slots[0], self._stops[-1])
@@ -261,7 +281,12 @@ class Drawing:
         return self._samples(owner, position), *self._shuffled(stops - starts, low)
 
     def _shuffled(self, lengths: Indices, low: int) -> tuple[Indices, Indices]:
-        """Return the offsets of lanes with these lengths, and a permutation within each lane."""
+        """Return the offsets of segments with these lengths, and a permutation within each segment.
+
+        Args:
+            lengths: Number of samples that each position in the global batch draws.
+            low: The first step that draws them; part of the shuffle key.
+        """
         starts = np.r_[0, np.cumsum(lengths)]
         order = np.arange(starts[-1])
         if self.order.shuffle:
@@ -270,7 +295,12 @@ class Drawing:
         return starts, order
 
     def _samples(self, owner: Indices, position: Indices) -> Indices:
-        """Return the samples drawn at `position` (over all epochs) from the ranges `owner`."""
+        """Return the dataset index of the sample that each of the given draws selects.
+
+        Args:
+            owner: For each draw, the index of the sample range that it draws from.
+            position: For each draw, the number of earlier draws from that range, over all epochs.
+        """
         size, block, blocks = self._size[owner], self._block[owner], self._blocks[owner]
         number, place = np.divmod(position, size)
         number -= self._pass[owner]
@@ -284,7 +314,7 @@ class Drawing:
         return np.ascontiguousarray(indices if members is None else members[indices], np.int64)
 
     def member_ranges(self) -> tuple[Indices, Indices]:
-        """Return the starts and stops of the lanes' ranges in `Strata.members`."""
+        """Return the starts and stops of the ranges of `Strata.members` that are drawn from."""
         low = self._low + self.strata.starts[self._draws.stratum]
         return low, low + self._size
 

@@ -1,6 +1,6 @@
-"""The sample order of mpidl 0.1.0, which runs started by that release keep until they end.
+"""The sample order of mpidl 0.1.0, kept for resuming runs that were started by that release.
 
-Switching order in mid-epoch would repeat some samples and skip others.
+Switching to the current order within an epoch would repeat some samples and skip others.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ class FormerSampler(LaneSampler):
         Args:
             sampler: A sampler that draws each sample once per epoch.
             sample_bytes: Size of one sample over all fields.
-            window_bytes: The setting `data.window_bytes`. In 0.1.0 it was the memory budget of each
-                loaded window of samples separately.
+            window_bytes: The setting `data.window_bytes`. In 0.1.0 it limited each group of samples
+                that was loaded at once, not all groups in memory together.
         """
         known = {field.name: getattr(sampler, field.name) for field in fields(sampler)}
         if sampler.window is not None:
@@ -37,7 +37,7 @@ class FormerSampler(LaneSampler):
 
 
 class _Drawn:
-    """The `DrawnLanes` of a `FormerSampler`."""
+    """The samples that some positions in the global batch draw in one epoch, in 0.1.0's order."""
 
     is_whole = True  # nothing is mixed, and what a window reads follows from its samples
 
@@ -54,7 +54,7 @@ class _Drawn:
 
 
 def _shuffle(order: FormerSampler, epoch: int, lane: int) -> Indices:
-    """Return the samples of one lane (batch position) in the order in which an epoch draws them."""
+    """Return the samples that position `lane` of the global batch draws in an epoch, in order."""
     start, stop = order.lane(lane)
     length, window = stop - start, order.window
     if not order.shuffle:

@@ -66,11 +66,11 @@ class Batch:
 
 @dataclass(frozen=True)
 class _LoadedWindow:
-    """The samples of consecutive steps (an `EpochWindow`), loaded into memory.
+    """The samples of several consecutive training steps, loaded into memory together.
 
     Attributes:
-        place: For each sample of the window's concatenated ranges, its row in `arrays`; None if the
-            order is unchanged.
+        place: The row in `arrays` of each sample, listed in dataset order; None if `arrays` is in
+            dataset order.
         in_order: Whether `arrays` contains the batches consecutively.
     """
 
@@ -187,7 +187,11 @@ class Loader:
             self._recycle(ahead)
 
     def _batch(self, loaded: _LoadedWindow, epoch: int, step: int, first: int) -> Batch:
-        """Return the batch of `step`, which starts at sample `first` of its window."""
+        """Return the batch of `step` from samples that are in memory.
+
+        Args:
+            first: The number of this rank's samples in the earlier steps of `loaded`.
+        """
         window, count = loaded.window, self.sampler.count(step)
         index = step - window.first_step
         partner = None
@@ -222,7 +226,7 @@ class Loader:
             self._noted = True
 
     def _fetch(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> _Pending:
-        """Start loading the next window. The future's result is None after the last window."""
+        """Start loading the next few steps' samples. The result is None at the epoch's end."""
         future: _Pending = Future()
         waiting.append(future)
         if self._pool is not None:
@@ -232,7 +236,7 @@ class Loader:
         return future
 
     def _load(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> None:
-        """Load the next window of samples as the result of the oldest pending future."""
+        """Load the samples of the next few steps, and set them as the oldest future's result."""
         with self._lock:  # windows in order, whichever thread comes first
             future = waiting.popleft()
             try:
@@ -263,7 +267,7 @@ class Loader:
         return loaded
 
     def _recycle(self, ahead: Iterable[_Pending]) -> None:
-        """Reclaim the memory of prefetched windows when an epoch ends early."""
+        """Keep the memory of prefetched samples for reuse when an epoch ends early."""
         if self._closed.is_set():
             return  # canceled reads never complete their futures
         if COLLECTOR.is_collecting:
@@ -275,7 +279,7 @@ class Loader:
                 self._spare.append(loaded.arrays)
 
     def _gather(self, loaded: _LoadedWindow, rows: Indices, buffers: Arrays) -> Arrays:
-        """Copy rows of the window into `buffers`."""
+        """Copy rows of the loaded samples into `buffers`, and return the filled arrays."""
         if loaded.place is not None:
             rows = loaded.place[rows]
         batch: Arrays = {}
@@ -304,10 +308,10 @@ def _buffer(buffers: Arrays, name: str, array: NDArray[Any], count: int) -> NDAr
 
 
 def _batch_order(window: EpochWindow) -> Indices | None:
-    """Return the position of each loaded sample when the window's batches are laid out in order.
+    """Return the destination row of each sample to load, such that each batch is a slice.
 
-    Samples that are in no batch (after resuming in mid-epoch) come last. Returns None if a sample
-    is in several batches.
+    Samples that are in no batch, as after resuming within an epoch, come last. Returns None if a
+    sample is in several batches.
     """
     total = sum(stop - start for start, stop in window.pieces)
     wanted = np.concatenate([np.empty(0, np.int64), *window.rows])

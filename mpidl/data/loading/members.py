@@ -1,8 +1,8 @@
-"""The list of samples sorted by class, distributed over the ranks for class balancing.
+"""The list of all samples sorted by class, distributed over the ranks for class balancing.
 
 Each rank reads and sorts the labels of an equal share of the dataset, and then stores an equal
-block of the sorted list. A rank fetches only the parts of the list that its sampler draws from.
-Each exchange takes log P messages on each of P ranks (Bruck et al., 1997).
+share of the sorted list. A rank fetches from the others only the ranges of the list that its
+sampler draws from. With P ranks, each exchange takes log P messages per rank (Bruck et al., 1997).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TAG = 78
 
 
 class _Parcel(NamedTuple):
-    """Values for rank `dest` that belong at position `start` of the list."""
+    """A message for rank `dest`, with values that start at position `start` of the sample list."""
 
     dest: int
     start: int
@@ -30,16 +30,17 @@ class _Parcel(NamedTuple):
 
 
 class DistributedMembers:
-    """The sample indices of all strata, as in `Strata.members`. Construction is collective.
+    """The indices of all samples sorted by class, stored across the ranks.
 
-    The training thread calls `fetch`. Any thread may index the object.
+    It replaces the array `Strata.members`; a stratum is a class. Construction is collective. Only
+    the training thread calls `fetch`, but any thread may index the object.
 
     Args:
-        members: This rank's samples, grouped by stratum. Lower ranks have lower indices.
-        counts: Number of this rank's samples in each stratum.
+        members: This rank's sample indices, grouped by class. Lower ranks have lower indices.
+        counts: Number of this rank's samples in each class.
 
     Attributes:
-        counts: Number of samples in each stratum, over all ranks.
+        counts: Number of samples in each class, over all ranks.
     """
 
     def __init__(self, context: Context, members: NDArray[Any], counts: Indices) -> None:
@@ -66,7 +67,10 @@ class DistributedMembers:
         self._fetched = np.zeros(1, np.int64), np.zeros(2, np.int64), self._block[:0]
 
     def fetch(self, starts: Indices, stops: Indices) -> None:
-        """Make the positions [starts[i], stops[i]) available, and drop all others. Collective."""
+        """Fetch the ranges [starts[i], stops[i]) of the sample list to this rank. Collective.
+
+        They replace the ranges that were fetched earlier.
+        """
         order = np.argsort(starts, kind="stable")
         starts, stops = starts[order], np.maximum.accumulate(stops[order])
         gaps = np.flatnonzero(starts[1:] > stops[:-1])
@@ -88,7 +92,7 @@ class DistributedMembers:
         )
 
     def __getitem__(self, positions: Indices) -> NDArray[Any]:
-        """Return the samples at positions of the list, which must have been fetched."""
+        """Return the sample indices at these positions of the list. Call `fetch` for them first."""
         starts, offsets, values = self._fetched
         ranges = np.searchsorted(starts, positions, "right") - 1
         rows = positions - starts[ranges] + offsets[ranges]
@@ -97,7 +101,7 @@ class DistributedMembers:
         return np.asarray(values[rows])
 
     def _split(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
-        """Yield (rank, start, stop) for the part of a range that each rank stores."""
+        """Split a range of the sample list among its owners; yield (rank, start, stop)."""
         while start < stop:
             rank = start // self._block_size
             end = min(stop, (rank + 1) * self._block_size)
@@ -108,7 +112,7 @@ class DistributedMembers:
         return [1 << bit for bit in range((self._context.size - 1).bit_length())]
 
     def _deliver(self, parcels: list[_Parcel]) -> list[_Parcel]:
-        """Route parcels to their ranks, and return those for this rank. Collective."""
+        """Send each message to its destination rank; return this rank's messages. Collective."""
         rank, size = self._context.rank, self._context.size
         for distance in self._distances():
             leaving = [parcel for parcel in parcels if (parcel.dest - rank) % size & distance]
@@ -117,7 +121,7 @@ class DistributedMembers:
         return parcels
 
     def _shift(self, value: Any, kind: Any, distance: int) -> Any:
-        """Send `value` to the rank `distance` above, and return that of the rank as far below."""
+        """Send `value` to rank + distance and receive from rank - distance, wrapping around."""
         comm: Any = self._context.comm
         dest, source = (
             (self._context.rank + d) % self._context.size for d in (distance, -distance)

@@ -47,7 +47,7 @@ class PoissonSampler(LaneSampler):
         return positions
 
     def windows(self, epoch: int, first_step: int = 0) -> Iterator[EpochWindow]:
-        """Yield groups of steps to load together; one if this rank's samples fit in memory."""
+        """Yield the groups of steps whose samples are loaded into memory together."""
         low, high = self.owned_range
         for start in range(first_step // self.depth * self.depth, self.steps, self.depth):
             steps = range(max(start, first_step), min(start + self.depth, self.steps))

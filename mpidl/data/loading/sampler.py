@@ -40,11 +40,11 @@ class EpochWindow:
     Attributes:
         last_step: End of the step range (exclusive).
         pieces: Ascending (start, stop) ranges of samples to read.
-        rows: rows[s] selects this rank's batch at step first_step + s, as positions in the
+        rows: This rank's batch for each step from `first_step` on, as positions in the
             concatenation of `pieces`.
-        partners: Position of each sample's mixup partner in the concatenation of `pieces`. The
-            partner is the sample at the same batch position (lane) in the next step, wrapping
-            around within the window. Empty unless the sampler pairs samples.
+        partners: Like `rows`, the samples to mix with for mixup or CutMix; empty without them. A
+            sample's partner is at the same batch position in the next step. The last step in memory
+            uses the first step in memory.
     """
 
     first_step: int
@@ -82,7 +82,8 @@ class LaneSampler:
             whole epoch.
         strata: Weighted or class-balanced sampling; None draws each sample once.
         pairs: Whether each sample gets a partner for mixup or CutMix.
-        borders: First lane of each rank, followed by the number of lanes; None for equal shares.
+        borders: For unequal batch shares: the first lane of each rank, followed by the total number
+            of lanes. None gives all ranks equal shares.
 
     Raises:
         DataError: `global_batch` exceeds `samples` or is less than `size`, or `pairs` is set with a
@@ -113,7 +114,7 @@ class LaneSampler:
         if self.global_batch < self.size:
             raise DataError(
                 f"a global batch of {self.global_batch} is too small for {self.size} ranks: "
-                "some would never have a sample",
+                "some ranks would never have a sample",
                 where="",
                 setting="train.global_batch",
                 remedy=MessageText(
@@ -160,10 +161,10 @@ class LaneSampler:
         return self.lane(self.lanes.start)[0], self.lane(self.lanes.stop - 1)[1]
 
     def cuts(self, step: int, parts: int, epoch: int = 0) -> list[int]:
-        """Return the parts // size + 1 offsets that split this rank's batch into micro-batches.
+        """Return the offsets that split this rank's batch into micro-batches, including both ends.
 
-        With equal shares, the boundaries fall between the same lanes for any number of ranks that
-        divides `parts`.
+        If all ranks have equal shares of the batch, the micro-batches contain the same samples for
+        every number of ranks that divides `parts`.
 
         Args:
             step: Step within the epoch.
@@ -177,7 +178,7 @@ class LaneSampler:
         return [bisect_left(present, border) for border in borders]
 
     def _borders(self, parts: int) -> list[int]:
-        """Return the global batch positions where this rank's micro-batches begin, and the end."""
+        """Return the boundaries of this rank's micro-batches as positions in the global batch."""
         if parts % self.size:
             return [self.lanes.start, self.lanes.stop]
         local, lanes = parts // self.size, self.lanes
@@ -197,13 +198,14 @@ class LaneSampler:
         return epochs * self.samples + rest * self.global_batch
 
     def draw_lanes(self, epoch: int, lanes: Indices) -> DrawnLanes:
-        """Return the samples that consecutive `lanes` (batch positions) draw in one epoch."""
+        """Return the samples that consecutive positions in the global batch draw in one epoch."""
         return Drawing(self, epoch, lanes)
 
     def fetch_members(self) -> None:
         """Fetch the sample indices that this rank draws from, if other ranks store them.
 
-        Collective with class balancing. Call it again after the rank's lanes have changed.
+        Collective if classes are balanced. Call it again after this rank's share of the global
+        batch has changed.
         """
         members = None if self.strata is None else self.strata.members
         if members is not None and not isinstance(members, np.ndarray):
@@ -244,7 +246,14 @@ class LaneSampler:
     def _pieces(
         self, samples: Indices, kept: Indices | None
     ) -> tuple[tuple[tuple[int, int], ...], Indices | None]:
-        """Return the ranges to read and each sample's row in them (None for 0, 1, 2, ...)."""
+        """Return the (start, stop) ranges of samples to read, and each sample's row in the result.
+
+        The rows are None if the samples are read in exactly the given order.
+
+        Args:
+            kept: All samples to read, sorted, if they are cached in memory; None reads only
+                `samples`.
+        """
         if kept is None and (np.diff(samples) > 0).all():
             wanted, rows = samples, None
         else:
@@ -256,9 +265,11 @@ class LaneSampler:
 
     @staticmethod
     def _by_step(rows: Indices, starts: Indices, steps: range, ahead: int = 0) -> Iterator[Indices]:
-        """Yield the rows of each step of a window; lane r has rows[starts[r] : starts[r + 1]].
+        """Regroup rows that are listed by batch position, and yield the rows of each step.
 
-        With `ahead`, yield the rows that many steps later in the same lane, wrapping around.
+        Args:
+            rows: Batch position r draws rows[starts[r] : starts[r + 1]], one per step.
+            ahead: Yield the rows of this many steps later instead, wrapping around.
         """
         lengths = np.diff(starts)
         whole = min(int(lengths.min()) - ahead, steps.stop)
@@ -283,10 +294,11 @@ def window_steps(
 
 
 def grown_steps(samples: int, global_batch: int, sample_bytes: int, read_bytes: int) -> int:
-    """Return the steps per window with which each lane reads `read_bytes` at once, within limits.
+    """Return how many steps' samples to load at once for each read to have `read_bytes` bytes.
 
-    A lane (position in the global batch) reads one range of samples per window, with one sample
-    for each step. The result does not depend on the number of ranks, as it determines the order.
+    Each position in the global batch is loaded with one read, which holds one sample per step. The
+    result is capped to bound memory use. It does not depend on the number of ranks, because it
+    determines the sample order.
     """
     most = min(MAX_GROWN_STEPS, samples // (MAX_GROWN_FRACTION * WINDOWS_HELD * global_batch))
     return min(-(-read_bytes // sample_bytes), most)

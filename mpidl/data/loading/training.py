@@ -42,10 +42,10 @@ class ClassMembers:
     """Sample indices grouped by class.
 
     Attributes:
-        counts: Sample counts of shape (parts, classes). There is one part per dataset if the
-            datasets are grouped separately, and otherwise a single part.
-        members: Sample indices, sorted by part, then class, then index. None in a check on a login
-            node, which only needs the counts.
+        counts: Sample counts of shape (datasets, classes) if each dataset is grouped separately,
+            otherwise of shape (1, classes).
+        members: Sample indices, sorted by row of `counts`, then class, then index. None during the
+            checks on a login node, which need only the counts.
     """
 
     counts: Counts
@@ -86,7 +86,7 @@ def sort_by_class(
         parts = list(pairwise(borders.tolist()))
         counts = np.stack([_count(labels, part, classes) for part in parts])
         for part, part_counts in zip(parts, counts, strict=True):
-            _place(labels, members, part, part_counts)
+            _sort_range(labels, members, part, part_counts)
         members += low
     if context is None or size == 1:
         return ClassMembers(counts, members)
@@ -97,7 +97,7 @@ def sort_by_class(
 
 
 def count_class_samples(readers: Sequence[Reader], label: str, classes: int = 0) -> Counts:
-    """Return the number of samples of each class over all datasets, for at least `classes`."""
+    """Count the samples of each class in all datasets; return at least `classes` counts."""
     classes = max(classes, _count_classes(readers, label))
     counts = np.zeros(classes, np.int64)
     for _, block in _read_labels(readers, label, classes, (0, sum(map(len, readers)))):
@@ -117,8 +117,8 @@ def _count(labels: NDArray[Any], part: Range, classes: int) -> Counts:
     return counts
 
 
-def _place(labels: NDArray[Any], members: NDArray[Any], part: Range, counts: Counts) -> None:
-    """Counting-sort a range of samples by class into `members`, `BLOCK` samples at a time."""
+def _sort_range(labels: NDArray[Any], members: NDArray[Any], part: Range, counts: Counts) -> None:
+    """Write the indices of the sample range `part` into `members`, sorted by class."""
     following = part[0] + np.cumsum(counts) - counts  # the next place of each class
     for low, high in _blocks(*part):
         order = np.argsort(labels[low:high], kind="stable")
@@ -150,7 +150,11 @@ def _count_classes(readers: Sequence[Reader], label: str) -> int:
 def _read_labels(
     readers: Sequence[Reader], label: str, classes: int, share: Range
 ) -> Iterator[tuple[int, NDArray[Any]]]:
-    """Read the labels of the sample range `share` in chunks; yield (first index, valid labels)."""
+    """Read and validate the labels of the (start, stop) sample range `share`, in chunks.
+
+    Yields:
+        The index of a chunk's first sample, and the chunk's labels.
+    """
     starts = [0, *accumulate(map(len, readers))]
     for index, low, high in overlaps(starts, *share):
         with readers[index].reopen([label]) as reader:
@@ -198,7 +202,7 @@ def open_training(
             complete_labels(reader, names, context)
     if len(readers) == 1:
         return readers[0]
-    with context.fail_together("mixing the data sets"):
+    with context.fail_together("mixing the datasets"):
         return Mixture(readers)
 
 
@@ -209,7 +213,7 @@ def _lacks_statistics(field: Field) -> bool:
 
 @dataclass(frozen=True)
 class Draw:
-    """The sampling weights and length of an epoch.
+    """How the samples of an epoch are drawn: dataset weights, class balancing and epoch length.
 
     Attributes:
         weights: Sampling weight of each dataset; None weights them by size.
@@ -244,8 +248,8 @@ class Draw:
         total = self.epoch_samples or samples
         if total > max(MOST_TIMES * samples, MANY):
             raise ConfigError(
-                f"data.epoch_samples is {total:,}, and the data have {samples:,} samples: the "
-                "epoch is too long for this dataset",
+                f"data.epoch_samples is {total:,}, which is far too long an epoch for a dataset "
+                f"of {samples:,} samples",
                 setting="data.epoch_samples",
                 remedy=MessageText("lower it, and raise ", SettingName("train.epochs"), " instead"),
                 agreed=True,
@@ -266,7 +270,7 @@ class Draw:
         return Strata(np.concatenate(draws), members.counts.reshape(-1), members.members)
 
     def _draws(self, share: int, counts: Counts, reader: Reader) -> Indices:
-        """Split `share` draws among the classes of one dataset, or of all datasets together."""
+        """Split `share` draws among the classes, given each class's sample count in `counts`."""
         if share and not counts.all():
             names = reader.manifest.fields[str(self.label)].class_names or ()
             missing = int(np.argmin(counts))
@@ -279,7 +283,7 @@ class Draw:
 
 def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:
     return DataError(
-        f"{what}: it cannot be drawn from when training batches are sampled",
+        f"{what}, so no training samples can be drawn from it",
         where=str(reader.folder),
         setting=setting,
         file=reader.folder,
@@ -292,7 +296,8 @@ class WindowSize(NamedTuple):
 
     Attributes:
         window_bytes: Approximate memory budget, summed over all ranks.
-        read_bytes: Wanted size of each read, for which windows may exceed the budget; 0 for none.
+        read_bytes: Target size of each read from a file. More than `window_bytes` may be loaded to
+            reach it. 0 disables this.
     """
 
     window_bytes: int
@@ -301,7 +306,7 @@ class WindowSize(NamedTuple):
     def steps(
         self, reader: Reader | Mixture, epoch_samples: int, global_batch: int, *, pairs: bool
     ) -> int | None:
-        """Return the number of steps per window, or None if the dataset fits into the budget."""
+        """Return how many steps' samples are loaded at once; None if the whole dataset fits."""
         size = reader.manifest.sample_bytes or INDEX_BYTES
         if window_steps(len(reader), global_batch, size, self.window_bytes) is None:
             return None
@@ -313,7 +318,7 @@ class WindowSize(NamedTuple):
 
 
 def has_grown(sampler: LaneSampler, reader: Reader | Mixture, window_bytes: int) -> bool:
-    """Return whether the sampler's windows are larger than `window_bytes` alone would make them."""
+    """Return whether the sampler loads more steps at once than the budget `window_bytes` allows."""
     fixed = WindowSize(window_bytes)
     return sampler.window != fixed.steps(reader, sampler.samples, sampler.global_batch, pairs=False)
 
@@ -334,12 +339,12 @@ def read_memory_limit(root: Path = Path("/")) -> int:
 
 
 def check_window_memory(sampler: LaneSampler, sample_bytes: int, local_ranks: int) -> None:
-    """Raise a `ConfigError` if the windows of a node's ranks exceed half of its memory."""
+    """Raise a `ConfigError` if the samples that a node's ranks load exceed half of its memory."""
     needed = WINDOWS_HELD * sampler.depth * len(sampler.lanes) * sample_bytes * local_ranks
     limit = read_memory_limit()
     if needed > limit // 2:
         raise ConfigError(
-            f"large reads need {needed / 2**30:.1f} GiB for the samples of {sampler.depth} steps, "
+            f"reading the samples of {sampler.depth} steps at once needs {needed / 2**30:.1f} GiB, "
             f"more than half of the job's {limit / 2**30:.1f} GiB of memory on this node",
             setting="data.read_bytes",
             remedy="set data.read_bytes = 0 to stay within data.window_bytes, or use more nodes",
@@ -361,7 +366,8 @@ def build_sampler(
 
     Args:
         ranks: This rank and the number of participating ranks.
-        window_bytes: The size of the windows. A number is a fixed memory budget in bytes.
+        window_bytes: Limits how many steps' samples are loaded at once. An integer is a memory
+            budget in bytes.
     """
     samples = strata.epoch_samples
     size = WindowSize(window_bytes) if isinstance(window_bytes, int) else window_bytes
@@ -378,10 +384,10 @@ def build_sampler(
 
 
 def complete_labels(reader: Reader, names: list[str], context: Context) -> None:
-    """Compute the statistics of continuous labels, which manifests of 0.1.0 lack. Collective.
+    """Compute the statistics of the continuous labels `names`, for a dataset of 0.1.0. Collective.
 
-    Regression needs the statistics to normalize its targets. Rank 0 computes them, so that they do
-    not depend on the number of ranks.
+    That release did not store them, but regression needs them to normalize its targets. Rank 0
+    computes the statistics, so that they do not depend on the number of ranks.
     """
     computed = context.on_root(
         lambda: _label_statistics(reader, names),

@@ -1,4 +1,4 @@
-"""Presents (x, y) samples as the fields of a built-in task, and scans them for statistics."""
+"""Converts the (x, y) samples of a user's dataset to fields, and scans them for statistics."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def scan_fields(reader: CustomReader, context: Context) -> dict[str, Field]:
 
 
 def _as_tokens(field: Field) -> Field:
-    """Treat unlabeled sequences of integers as the tokens of a language model."""
+    """Return an integer sequence field as a field of token ids; other fields are unchanged."""
     if len(field.shape) != 1 or np.dtype(field.dtype).kind == "f" or field.extent is None:
         return field
     classes = max(int(field.extent[1]), 0) + 1

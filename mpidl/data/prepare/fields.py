@@ -71,13 +71,13 @@ class Tally:
                 self.values.update(np.unique(array)[: MANY + 1].tolist())
 
     def finish_segment(self, number: int) -> None:
-        """Store the moments of the samples that were added since the previous call."""
+        """Store the moments accumulated so far under the index `number`, and start new moments."""
         if self.moments is not None:
             self.segments[number] = self.moments
             self.moments = Moments.empty(len(self.moments.mean))
 
     def _widen(self, array: NDArray[Any]) -> None:
-        """Extend `extent` by the non-sentinel values of `array`."""
+        """Update the minimum and maximum in `extent`, ignoring sentinel values such as -999."""
         assert self.moments is not None
         bounds = np.array([self.moments.smallest.min(), self.moments.largest.max()])
         if are_marks(bounds).any():
@@ -90,13 +90,15 @@ class Tally:
 
 
 def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, tuple[int, int]]:
-    """Split the samples into ranges that do not depend on the rank count; return one rank's ranges.
+    """Split the samples into segments, and return the segments that one rank reads.
+
+    The segment boundaries do not depend on the number of ranks.
 
     Args:
-        step: Samples that are read at a time. Segments are at least about this long.
+        step: Number of samples that are read at a time. Segments are at least about this long.
 
     Returns:
-        Segment number -> its samples [start, stop).
+        The (start, stop) sample range of each segment, by segment index.
     """
     count = min(-(-samples // step), MAX_SEGMENTS)
     numbers = range(count * rank // ranks, count * (rank + 1) // ranks)
@@ -131,7 +133,7 @@ def infer_fields(source: Source) -> dict[str, Field]:
             continue
         if not plain_name(name):
             raise DataError(
-                f"field {name!r} cannot have this name",
+                f"{name!r} is not a valid field name",
                 column=name,
                 remedy="choose a name without slashes",
             )
@@ -161,15 +163,16 @@ def complete_fields(
     candidates: Sequence[str] = (),
     optional: Collection[str] = (),
 ) -> dict[str, Field]:
-    """Return the fields with the class counts and statistics from the tallies.
+    """Return the fields with class counts and statistics, merged from the scans of all ranks.
 
     Args:
         fields: The result of `infer_fields`.
-        parts: The tallies of all ranks.
-        samples: Total number of samples in the tallies.
+        parts: The running statistics (`Tally`) of each field, from each rank.
+        samples: Total number of samples that were scanned.
         missing: Features may lack values, see `Source.missing`.
         candidates: Names to suggest if no field is a label.
-        optional: Labels that were inferred from their names, and need not be valid classes.
+        optional: Labels that were guessed from their names. If one does not hold valid classes, it
+            gets the role "other" instead of causing an error.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
@@ -246,7 +249,7 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
     statistics = statistics_of(moments, field.shape)
     if not statistics.is_finite:
         raise DataError(
-            f"the standard deviation of {name!r} is beyond float64: computing it overflows",
+            f"computing the standard deviation of {name!r} overflows: it is beyond float64",
             column=name,
             remedy="scale the field, or repair its largest values",
         )
@@ -270,7 +273,7 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
 
 
 def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
-    """Report an undeclared sentinel such as -999. Table columns are checked separately."""
+    """Warn if a field's minimum or maximum looks like an undeclared sentinel, such as -999."""
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
     marks = [end for end in field.extent or () if are_marks(np.array([end])).all()]
@@ -282,7 +285,7 @@ def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
 
 
 def _report_empty(name: str, field: Field, elements: Any) -> None:
-    """Reject a field or column whose values are all missing; for an array channel, only warn."""
+    """Raise an error if a field or table column has only missing values; allow empty channels."""
     place = int(np.argmin(elements))
     which = f"column {field.columns[place]!r} of " if field.columns else f"channel {place} of "
     what = f"{which if np.size(elements) > 1 else ''}{name!r} has no values in any sample"
@@ -317,7 +320,7 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
 def absent_classes(
     field: Field, name: str, parts: Sequence[Mapping[str, Tally]]
 ) -> tuple[int, ...]:
-    """Return the classes of a label that have no samples in the tallies of all ranks."""
+    """Return the classes of a label that no rank has seen in any sample."""
     values: set[int] = set().union(*(part[name].values for part in parts))
     if field.role != "label" or not field.classes or not 0 < len(values) <= MANY:
         return ()
@@ -352,8 +355,8 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
         some = f"{len(values):,} different values" if counted else "values"
         rest = f", of which {classes - len(values):,} have no sample" if counted else ""
         raise DataError(
-            f"label {name!r} has {some} from {min(values):,} to {highest:,}: as classes numbered "
-            f"from 0 they would be {classes:,}{rest}",
+            f"label {name!r} has {some} from {min(values):,} to {highest:,}: read as class "
+            f"indices, they would imply {classes:,} classes{rest}",
             column=name,
             remedy=MessageText(
                 "number the classes from 0 without gaps: numpy.unique(y, "

@@ -67,10 +67,10 @@ class IndexOptions:
         statistics: Compute the mean and standard deviation of the features.
         sample: Fraction of the samples from which the statistics are estimated.
         missing: Allow missing feature values, to be imputed by the mean.
-        plan: Additional missing values from the user.
+        plan: Holds the values that the user has declared as missing.
         overwrite: Replace an existing dataset.
-        sample_per: What makes up one sample. None means a row, and gives the user a note if files
-            or groups might be the samples instead.
+        sample_per: What makes up one sample: a row, a file or a group. None means a row, with a
+            note to the user if files or groups might be the samples instead.
     """
 
     features: Sequence[str] = ()
@@ -138,7 +138,7 @@ def index_files(
 
         context.on_root(lambda: save(plan.manifest), f"writing {unfinished}")
         with route_notes(note):
-            indexed = _Pass(unfinished, plan, options, context, progress).run()
+            indexed = _Scan(unfinished, plan, options, context, progress).run()
         context.on_root(lambda: save(indexed.manifest), f"writing {folder}")
         context.on_root(
             lambda: finish_folder(unfinished, folder, overwrite=replaces), f"publishing {folder}"
@@ -152,7 +152,7 @@ def index_files(
 
 @dataclass
 class _Plan:
-    """The result of examining the files without reading their data.
+    """What `mpidl index` learns from the metadata of the files, before it reads their data.
 
     Attributes:
         manifest: The manifest without classes, statistics and checksums.
@@ -184,7 +184,7 @@ def _check_options(options: IndexOptions) -> None:
 
 
 def _check_format(path: Path) -> None:
-    """Point to `mpidl shard` for a format that it reads, but that cannot be read in place."""
+    """Raise an error that recommends `mpidl shard` if a file's format cannot be read in place."""
     try:
         name = "NetCDF-3" if is_classic(path) else detect_format(path)
     except MpidlError:
@@ -270,8 +270,8 @@ def _roles(first: ExaminedFile, options: IndexOptions, notes: list[str]) -> dict
     chosen = {name: spec for name, spec in fields.items() if name not in others}
     if not chosen:
         raise DataError(
-            "the features cannot be chosen automatically, because no dataset is a feature by its "
-            f"shape: {', '.join(others)}",
+            "the features cannot be chosen automatically, because each HDF5 dataset holds only one "
+            f"integer per sample: {', '.join(others)}",
             file=first.path,
             option="--feature",
             remedy="name one with --feature",
@@ -280,7 +280,7 @@ def _roles(first: ExaminedFile, options: IndexOptions, notes: list[str]) -> dict
 
 
 def _describe_axes(first: ExaminedFile, fields: Mapping[str, Field]) -> ReadingPlan:
-    """Return a reading plan that names the fields' axes and keeps their stored order."""
+    """Return a `ReadingPlan` with the axis names of each field, such that no axis is moved."""
     arrays = {}
     for name, known in fields.items():
         plan = first.variables[name].plan
@@ -305,7 +305,7 @@ def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tu
     selected = list(overlaps([0, *accumulate(counts)], start, stop))
     if not selected:
         raise DataError(
-            f"the files hold {sum(counts):,} samples, none of them in the rows {rows}",
+            f"the files hold {sum(counts):,} samples, but --rows selects none of them: {rows}",
             where="",
             option="--rows",
             remedy="choose other --rows",
@@ -314,7 +314,7 @@ def _select_rows(counts: Sequence[int], rows: tuple[int, int | None]) -> list[tu
 
 
 def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
-    """Return `IndexResult.slow` for the files."""
+    """Return the read costs and the h5repack command for each file with a slow chunk layout."""
     slow = {}
     for file in files:
         layouts = {file.paths[name]: var.layout for name, var in file.variables.items()}
@@ -328,7 +328,14 @@ def _slow_files(files: Sequence[ExaminedFile]) -> dict[str, dict[str, Any]]:
 
 
 def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> list[tuple[int, int]]:
-    """Pick `rows` evenly spaced samples, and return picks [start, stop) as sample ranges."""
+    """Return part of an evenly spaced subsample, as (start, stop) ranges of samples.
+
+    Args:
+        start: Position in the subsample of the first sample to return.
+        stop: Position in the subsample at which to stop.
+        rows: Size of the subsample.
+        samples: Size of the dataset.
+    """
     if rows == samples:
         return [(start, stop)]
     chosen = [index * samples // rows for index in range(start, stop)]
@@ -336,8 +343,8 @@ def _evenly_spaced(start: int, stop: int, rows: int, samples: int) -> list[tuple
 
 
 @dataclass
-class _Pass:
-    """One distributed pass over an unfinished dataset, for statistics and checksums."""
+class _Scan:
+    """Computes the statistics and checksums of a dataset by reading its files on all ranks."""
 
     folder: Path
     plan: _Plan
@@ -371,9 +378,7 @@ class _Pass:
     def _read(
         self, names: Sequence[str], rows: int, tallies: dict[str, Tally]
     ) -> dict[str, MissingValues]:
-        """Accumulate statistics of the fields `names` over `rows` evenly spaced samples.
-        Collective.
-        """
+        """Add `rows` evenly spaced samples of some fields to their statistics. Collective."""
         local = {name: MissingValues() for name in names}
         reader = Reader(self.folder, context=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:
@@ -388,7 +393,7 @@ class _Pass:
                     for name, array in memory.items():
                         fill, role = reader.fields[name].fill, reader.fields[name].role
                         good = local[name].add(array, fill, numbers)
-                        gaps = self._may_lack(name)
+                        gaps = self._allows_missing(name)
                         tallies[name].add(with_nan(array, fill) if gaps else good, role)
                     self.progress(len(numbers), self.total)
                 for name in names:
@@ -399,7 +404,7 @@ class _Pass:
             for name in names
         }
 
-    def _may_lack(self, name: str) -> bool:
+    def _allows_missing(self, name: str) -> bool:
         """Return whether missing values of a field get imputed or masked."""
         return self.options.missing and has_statistics(self.plan.manifest.fields[name])
 
@@ -408,7 +413,7 @@ class _Pass:
     ) -> dict[str, Field]:
         """Add classes and statistics to the fields that have valid samples. Collective."""
         fields = self.plan.manifest.fields
-        gaps = {name for name in fields if self._may_lack(name)}
+        gaps = {name for name in fields if self._allows_missing(name)}
         empty = [
             name
             for name in fields

@@ -49,9 +49,9 @@ class FieldGroup:
         layouts: Description of each field's storage layout, if known.
         slow: For each badly chunked field, the cost of a read.
         files: Number of samples in each file.
-        total: Number of samples in the files if the group is a subsample, otherwise None.
-        plan: The reading plan, if the files have columns or named axes.
-        about: Role to display instead of the field's, such as "coordinate".
+        total: Number of samples in the files if only a subsample was opened, otherwise None.
+        plan: How the columns or axes are interpreted, if the files have columns or named axes.
+        about: For some fields, a word to display instead of their role, such as "coordinate".
     """
 
     samples: int
@@ -125,7 +125,7 @@ class FieldValues:
 
 
 def choose(samples: int, wanted: int) -> list[tuple[int, int]]:
-    """Return evenly spaced ranges with about `wanted` samples in total; all samples for 0."""
+    """Return evenly spaced sample ranges that hold about `wanted` samples, or all if it is 0."""
     if not 0 < wanted < samples:
         return [(0, samples)] if samples else []
     blocks = min(wanted, BLOCKS)
@@ -285,7 +285,7 @@ def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
     if not variables:
         shown = "; ".join(reasons[:SHOWN_REASONS]) or "none at all"
         raise DataError(
-            f"it has no datasets of numbers that can be read: {shown}",
+            f"has no numeric HDF5 datasets that can be read: {shown}",
             file=path,
             remedy="see it with h5dump -H",
         )
@@ -314,7 +314,7 @@ def _is_single_sample(variable: Hdf5Variable) -> bool:
 def _hdf5_part(
     path: Path, samples: int, variables: dict[str, Hdf5Variable], labels: Sequence[str]
 ) -> FieldGroup:
-    """Return the group of HDF5 datasets that have `samples` samples."""
+    """Return a `FieldGroup` for HDF5 datasets that all have `samples` samples."""
     shapes = {
         name: variable.layout.shape if _is_single_sample(variable) else variable.layout.shape[1:]
         for name, variable in variables.items()
@@ -357,7 +357,7 @@ def _hdf5_part(
 
 
 def _plan(variables: dict[str, Hdf5Variable], roles: dict[str, Role]) -> ReadingPlan | None:
-    """Return a reading plan with the axes of the HDF5 datasets, if the file names any axes."""
+    """Return a `ReadingPlan` with the HDF5 datasets' axis names; None if they have none."""
     arrays = {
         name: msgspec.structs.replace(variable.plan, role=roles[name], unit=variable.units)
         for name, variable in variables.items()

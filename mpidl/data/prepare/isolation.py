@@ -35,7 +35,7 @@ def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, A
     if os.WIFSIGNALED(status):
         raise _killed(os.WTERMSIG(status), where)
     if not raw:
-        raise DataError("the process that read it has failed", file=where)
+        raise DataError("the child process that read this file has failed", file=where)
     answer: dict[str, Any] = json.loads(raw)
     if "error" in answer:
         raise msgspec.convert(answer["error"], ErrorRecord).error()
@@ -64,12 +64,12 @@ def _answer(function: Callable[[], dict[str, Any]], sender: int) -> None:
 def _killed(number: int, where: str) -> DataError:
     if number == signal.SIGKILL:
         return DataError(
-            "the process that read it was killed",
+            "the child process that read this file was killed",
             file=where,
             remedy="look at fewer samples: the process may have run out of memory",
         )
     return DataError(
-        f"HDF5 crashed in reading it ({signal.Signals(number).name}): it is damaged or forged",
+        f"HDF5 crashed while reading it ({signal.Signals(number).name}): it is damaged or forged",
         file=where,
         remedy="copy the file again from where it was made, or create it again",
     )

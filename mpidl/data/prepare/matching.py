@@ -23,7 +23,12 @@ def load_earlier(folder: Path) -> Manifest:
 
 
 def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:
-    """Return `open_source` options that read new files like the dataset `earlier`; `given` wins."""
+    """Return the arguments of `open_source` that read new files like an existing dataset.
+
+    Args:
+        earlier: The manifest of the existing dataset.
+        given: Arguments from the user, which take precedence.
+    """
     features, labels = (
         {name: field for name, field in earlier.fields.items() if field.role == role}
         for role in ("feature", "label")
@@ -66,15 +71,13 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
 
 
 def _numbers(words: Sequence[str], before: Sequence[str], where: str) -> NDArray[np.int64]:
-    """Return the index of each class name in `before`."""
+    """Return the index that each class name in `words` has in the list of class names `before`."""
     if new := [word for word in words if word not in before]:
         raise DataError(
-            f"the class {new[0]!r} is not in the earlier dataset, which has "
+            f"the class {new[0]!r} is not in the earlier dataset (--like), which has "
             f"{', '.join(before[:20])}",
             file=where,
             remedy="correct the class name; for a new class, shard the files of both datasets "
-            "together, and "
-            "start "
-            "a new run",
+            "together, and start a new run",
         )
     return np.array([before.index(word) for word in words], np.int64)

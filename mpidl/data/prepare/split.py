@@ -50,7 +50,7 @@ def parse_split(text: str, names: str) -> dict[str, float]:
 
 
 def counts(samples: int, fractions: Sequence[float], owed: list[float] | None = None) -> list[int]:
-    """Round `samples` * `fractions` to integers that sum to `samples`, by largest remainder.
+    """Return the size of each split, rounding `samples` * `fractions` by largest remainder.
 
     Args:
         owed: Accumulated rounding error of each split from earlier calls; updated in place. Without
@@ -91,8 +91,8 @@ def divide(groups: Sequence[Indices], fractions: dict[str, float], seed: int) ->
     for name, part in parts.items():
         if not len(part):
             raise DataError(
-                f"the part {name!r} is {fractions[name]:g} of {sum(map(len, groups))} samples, "
-                "which leaves it empty",
+                f"the split {name!r} would be empty: its fraction is {fractions[name]:g} of "
+                f"only {sum(map(len, groups))} samples",
                 option="--split",
                 remedy="choose a larger fraction in --split, or give more samples",
             )
@@ -119,8 +119,8 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
     for name, part in splits.items():
         if not len(part):
             raise DataError(
-                f"the part {name!r} is empty: all its samples overlap the previous part of the "
-                "split in time",
+                f"the split {name!r} is empty: all its samples were dropped, because they "
+                "overlap the previous split in time",
                 option="--split",
                 remedy="choose a larger fraction, or smaller --frames",
             )
@@ -128,7 +128,11 @@ def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) ->
 
 
 def read_groups(source: Source, name: str) -> Indices:
-    """Return each sample's group index, grouping by the column or field `name`, or by "file"."""
+    """Return a group index for each sample; samples with the same value of `name` share a group.
+
+    Args:
+        name: A column or field, or "file" to group the samples by their file.
+    """
     try:
         return np.unique(read_values(source, name), return_inverse=True)[1]
     except KeyError:
@@ -150,10 +154,10 @@ def divide_groups(groups: Indices, fractions: Mapping[str, float], seed: int) ->
     _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     if len(sizes) < len(fractions):
         raise DataError(
-            f"there are {len(sizes)} group(s) for {len(fractions)} parts, but each part of the "
-            "split needs at least one group",
+            f"each of the {len(fractions)} splits needs at least one group of samples, but there "
+            f"are only {len(sizes)} group(s)",
             option="--group",
-            remedy="name a column with more different values, or choose fewer parts",
+            remedy="name a column with more different values, or choose fewer splits",
         )
     shares = np.array(list(fractions.values()))
     part_of = np.empty(len(sizes), np.int64)
@@ -178,8 +182,8 @@ def read_classes(source: Source, start: int, stop: int) -> Indices:
     labels = source.labels
     if len(labels) != 1 or np.dtype(next(iter(labels.values())).dtype).kind not in "iu":
         raise DataError(
-            f"cannot be stratified: {', '.join(labels) or 'no field'} is not a single label of "
-            "classes",
+            "the split cannot be stratified: that needs exactly one label with class indices, but "
+            f"the labels are: {', '.join(labels) or 'none'}",
             option="--stratify",
             remedy=MessageText(
                 "name the class label with ", Option("--label"), ", or remove --stratify"
@@ -188,7 +192,7 @@ def read_classes(source: Source, start: int, stop: int) -> Indices:
     ((name, label),) = labels.items()
     if math.prod(label.shape) > 1:
         raise DataError(
-            f"cannot be stratified: {name!r} has several labels for each sample",
+            f"the split cannot be stratified: {name!r} has several labels for each sample",
             column=name,
             option="--stratify",
             remedy="remove --stratify",

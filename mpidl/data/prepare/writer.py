@@ -1,4 +1,4 @@
-"""Writes a sharded dataset: separate shards on each rank, or one shared file on all ranks."""
+"""Writes a dataset: each rank writes separate shard files, or all ranks write one shared file."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class WriteOptions:
         overwrite: Replace an existing dataset.
         seal_for: Recipients to encrypt for, see `choose_protection`.
         inputs: The raw files, which must not be inside a dataset that is replaced.
-        amend: Modifies each manifest before it is written.
+        amend: Function that modifies each manifest before it is written.
     """
 
     shards: int
@@ -105,9 +105,10 @@ def write_parts(
     *,
     note: Writer = lambda text: None,
 ) -> dict[str, Manifest]:
-    """Shard splits into subfolders of `folder` atomically; return their manifests. Collective.
+    """Write several splits of a dataset atomically, and return their manifests. Collective.
 
-    Classes are counted over all splits, and statistics per split. See also `write_dataset`.
+    Each split gets a subfolder of `folder`. Classes are counted over all splits, and statistics are
+    computed per split. For the other arguments see `write_dataset`.
 
     Args:
         parts: The source of each subfolder; the name "" means `folder` itself.
@@ -116,7 +117,7 @@ def write_parts(
     with context.fail_together("sealing for the recipients"):
         if protection and options.shared:
             raise DataError(
-                "a shared file cannot be sealed while several ranks write it",
+                "a shared file cannot be sealed (encrypted) while several ranks write it",
                 where="",
                 option="--shared",
                 remedy="remove --shared, or seal it afterwards: mpidl seal",
@@ -197,7 +198,7 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
     if size > free and not options.compression:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise DataError(
-            f"the dataset needs {size / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free",
+            f"the dataset needs {size / 1e9:.3g} GB, but only {free / 1e9:.3g} GB are free",
             file=folder,
             remedy="choose a folder on another disk, fewer samples (--stride), or --compress",
         )
@@ -208,7 +209,7 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
 
 @dataclass
 class _Writer:
-    """Writes this rank's share of one split; for the arguments see `write_dataset`."""
+    """Writes this rank's share of the files of one dataset split, such as the training set."""
 
     source: Source
     folder: Path
@@ -234,8 +235,10 @@ class _Writer:
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
     def describe(self, writers: Mapping[str, _Writer]) -> Manifest:
-        """Return this split's manifest, with classes counted over all finished `writers`.
-        Collective.
+        """Return this split's manifest. Collective.
+
+        Args:
+            writers: The finished writers of all splits, over which the classes are counted.
         """
         others = [
             {name: replace(tally, segments={}) for name, tally in part.items()}
@@ -263,7 +266,7 @@ class _Writer:
     def _with_absent(
         self, name: str, field: Field, together: Sequence[Mapping[str, Tally]]
     ) -> Field:
-        """Record the classes that this split lacks, with a note if other splits have them."""
+        """Record in `field` the classes that this split lacks; warn if other splits have them."""
         absent = absent_classes(field, name, self.everywhere)
         nowhere = set(absent_classes(field, name, together))
         if here := [str(number) for number in absent if number not in nowhere]:
@@ -275,9 +278,11 @@ class _Writer:
 
     def _write_shards(self) -> list[tuple[int, Shard]]:
         with self.context.fail_together(f"writing {self.folder}"):
-            return [(index, self._write_shard(index, *span)) for index, span in self._own_shards()]
+            return [
+                (index, self._write_shard(index, *span)) for index, span in self._local_shards()
+            ]
 
-    def _own_shards(self) -> list[tuple[int, tuple[int, int]]]:
+    def _local_shards(self) -> list[tuple[int, tuple[int, int]]]:
         """Return (shard index, sample range) for each shard that this rank writes."""
         rank, count = self.context.rank, self.options.shards
         if bounds := self.source.bounds:
@@ -329,7 +334,7 @@ class _Writer:
             reserve(path, path.stat().st_size)
 
     def _create(self, file: Any, start: int, stop: int) -> None:
-        """Create the datasets for the samples [start, stop), and write their offsets."""
+        """Create the HDF5 datasets for the samples [start, stop); write ragged fields' offsets."""
         file.attrs["mpidl"] = mpidl.__version__
         for name, field in self.fields.items():
             if not field.ragged:
@@ -342,7 +347,7 @@ class _Writer:
                 file[f"{name}/sizes"] = self.source.sizes[name][start:stop]
 
     def _create_rows(self, file: Any, path: str, rows: int, field: Field) -> None:
-        """Create a dataset in chunks of whole rows."""
+        """Create an HDF5 dataset with `rows` rows, chunked so that no row spans two chunks."""
         compression = self.options.compression
         options: dict[str, Any] = (
             {"compression": compression, "shuffle": True}
@@ -357,7 +362,8 @@ class _Writer:
         """Copy samples [start, stop) of the source into a file whose row 0 is sample `first`.
 
         Args:
-            segment: Position of these samples among all ranges that are written, see `Tally`.
+            segment: Index under which the statistics of these samples are stored. It fixes the
+                order in which statistics are merged.
         """
         start, stop = samples
         for low in range(start, stop, self._step):
@@ -382,7 +388,7 @@ class _Writer:
         return max(1, READ_BYTES // max(1, largest))
 
     def _read(self, low: int, high: int) -> Arrays:
-        """Read, validate and tally the samples [low, high)."""
+        """Read and validate the samples [low, high), and add them to the running statistics."""
         raw = self.source.read(low, high)
         arrays = {name: to_storable(raw[name]) for name in self.fields}
         for name, field in self.fields.items():
@@ -401,7 +407,11 @@ class _Writer:
         return arrays
 
     def _checked(self, name: str, array: NDArray[Any], low: int) -> NDArray[Any]:
-        """Validate a field of the samples from `low`, and return it with NaN for missing values."""
+        """Validate one field of consecutive samples, and return it with NaN for missing values.
+
+        Args:
+            low: Index of the first sample, for error messages.
+        """
         field = self.fields[name]
         described = has_statistics(field)
         missing = self.source.missing and described

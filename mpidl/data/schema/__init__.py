@@ -1,1 +1,1 @@
-"""Descriptions of datasets: manifest, fields, units, statistics and reading plans."""
+"""Descriptions of datasets: manifest, fields, units, statistics, and how raw files are parsed."""

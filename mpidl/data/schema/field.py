@@ -1,8 +1,9 @@
-"""Defines `Field`, the description of one named array of each sample, and compares fields.
+"""Defines `Field`, which describes one named array of each sample, and compares fields.
 
-What a field's values mean is given by CF attributes (units, packing, calendar, coordinate system)
-or by table column names. An attribute that only one of two datasets has is not a mismatch, except
-that absent packing attributes mean "unpacked".
+The meaning of a field's values is given by its attributes under the CF (Climate and Forecast)
+conventions, such as units, scale, offset and calendar, or by the names of its table columns. If
+only one of two datasets has an attribute, the fields still match. The exceptions are scale and
+offset, which count as 1 and 0 if they are absent.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def is_cut(field: FieldMeaning) -> bool:
 
 
 def brief(reference: Reference) -> dict[str, float | str]:
-    """Shorten long strings, such as a CRS definition, to a prefix and a digest."""
+    """Return the attributes with each long string shortened to a prefix and a digest."""
     return {name[:LONGEST]: _brief(value) for name, value in reference.items()}
 
 
@@ -80,17 +81,18 @@ def _brief(value: float | str) -> float | str:
 def refuse_other(
     name: str, here: FieldMeaning, there: FieldMeaning, where: str, origin: str
 ) -> None:
-    """Raise a `DataError` if a field's units, reference or columns differ between two datasets.
+    """Raise a `DataError` if a field's units, metadata or columns differ between two datasets.
 
     Args:
-        here: The field in the dataset at `where`.
-        there: The field in the dataset named `origin`.
+        here: The field in the dataset to check, whose path is `where`.
+        there: The same field in the dataset to compare with, whose name is `origin`.
     """
     ours, theirs = _attributes(here), _attributes(there)
     for key in (ours.keys() & theirs.keys()) - {"tiff"}:  # "tiff" only selects the decoder
         if ours[key] != theirs[key]:
             raise DataError(
-                f"{key} of {name!r}: {ours[key]!r} here, but {theirs[key]!r} in {origin}",
+                f"the attribute {key} of {name!r} must match, but is {ours[key]!r} here and "
+                f"{theirs[key]!r} in {origin}",
                 file=where,
                 column=name,
                 remedy=REMEDIES.get(key, CONVERT),
@@ -162,7 +164,7 @@ class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Counts of the samples in which a field has missing values, for files indexed in place.
+    """Counts of the samples in which a field has missing values; recorded by `mpidl index`.
 
     Attributes:
         samples: Number of samples that contain NaN or infinities.
@@ -183,9 +185,10 @@ class RaggedAxes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         axes: Positions of the variable-length axes in a sample, ascending. `Field.shape` holds the
             maximum length of each.
-        mean_rows: Peak moving average, over consecutive samples, of the number of rows per sample,
-            rounded up. A sample's number of rows is the product of its variable lengths. The loader
-            uses this value to estimate how many samples fit into memory.
+        mean_rows: An upper estimate of the typical sample size in rows, where a sample's number of
+            rows is the product of its variable lengths. It is the highest moving average over
+            consecutive samples, rounded up. The loader uses it to estimate how many samples fit
+            into memory.
     """
 
     axes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=16)]
@@ -203,14 +206,14 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         class_names: Class names in index order.
         statistics: Mean and standard deviation of a non-token feature or a continuous label.
         units: Physical unit of the values, as named by the source.
-        reference: CF scale and offset, calendar and coordinate reference system of the values; None
-            if unknown.
+        reference: Attributes that define the meaning of the values: scale, offset, calendar and
+            coordinate reference system; None if unknown.
         extent: Minimum and maximum value, if the field has statistics.
         absent: Indices of the classes that have no samples.
         gaps: Counts of samples with missing values; None if there are none.
         columns: Names of the table columns that make up the field, if any.
-        missing: Values imputed for missing elements, one in total or one per channel; empty if
-            missing values are rejected.
+        missing: The values that replace missing elements: a single value, or one per channel. Empty
+            if missing values are an error.
         fill: Sentinel values that mark missing elements in the files, besides NaN.
         present: Fraction of label values that are not missing. Losses and metrics skip the rest.
         ragged: Variable-length axes, if any; readers then return a `Ragged`.
@@ -238,12 +241,12 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def instead(self) -> tuple[float, ...]:
-        """Return the values that replace missing elements: `missing`, or NaN for a label."""
+        """Return the values that replace missing elements: the means, or NaN for a label."""
         return self.missing if self.present == 1 else (math.nan,)
 
     @property
     def sample_bytes(self) -> int:
-        """Return the bytes of one sample; for a ragged field, an estimate from `mean_rows`."""
+        """Return the size of one sample in bytes; an estimate if the samples vary in size."""
         row_bytes = np.dtype(self.dtype).itemsize * math.prod(self.row_shape)
         if self.ragged is UNSET:
             return row_bytes
@@ -280,7 +283,11 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return all(n <= most if axis in self.axes else n == most for axis, (n, most) in sizes)
 
     def with_sizes(self, axes: tuple[int, ...], sizes: Integers) -> Field:
-        """Return this field as a ragged one, given the lengths (n, len(axes)) of all samples."""
+        """Return a copy of this field in which `axes` have variable length.
+
+        Args:
+            sizes: The lengths of these axes in each of the n samples, of shape (n, len(axes)).
+        """
         longest = dict(zip(axes, sizes.max(axis=0, initial=1).tolist(), strict=True))
         shape = tuple(longest.get(axis, size) for axis, size in enumerate(self.shape))
         ragged = RaggedAxes(axes, peak_mean_rows(sizes))
@@ -309,7 +316,7 @@ class FieldMetadata(TypedDict, total=False):
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:
-    """Return the `Field` that describes an array, without the attributes that need a full scan.
+    """Return the `Field` of an array, without statistics or other results of a full scan.
 
     Args:
         array: Samples of shape (n, *shape); n may be 0.
@@ -333,7 +340,7 @@ def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Fie
 
 
 def to_storable(array: Any) -> Any:
-    """Convert an array or `Ragged` for storage: native byte order, no bool or long double."""
+    """Convert an array to a storable dtype: native byte order, no bool or long double."""
     if isinstance(array, Ragged):
         return Ragged(to_storable(array.values), array.sizes, array.axes)
     if array.dtype.kind == "b":
@@ -344,9 +351,9 @@ def to_storable(array: Any) -> Any:
 
 
 def plain_name(name: str) -> bool:
-    """Return whether `name` is a valid field name.
+    """Return whether `name` is a valid field name: not empty or ".", and without "/" or NUL.
 
-    HDF5 interprets the invalid names as paths, which can lead into other files.
+    HDF5 would interpret the other names as paths, which can lead into other files.
     """
     return name not in ("", ".") and "/" not in name and "\0" not in name
 

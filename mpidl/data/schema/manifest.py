@@ -1,7 +1,7 @@
 """Reads, validates and writes `manifest.json`, which describes a dataset's fields and files.
 
-A time series may be stored once, as time steps. `StoredWindows` then defines the overlapping
-samples, which are cut out when they are read.
+The samples of a time series are overlapping sliding windows. To store each time step only once, the
+files may hold the time steps, and `StoredWindows` defines the windows that readers cut from them.
 """
 
 from __future__ import annotations
@@ -34,14 +34,15 @@ Some = Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
 class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The positions of the samples, which are sliding windows, within a stored time series.
+    """The sliding windows over a stored time series that make up a dataset's samples.
 
     Attributes:
         frames: Number of steps in a feature window.
         ahead: Forecast horizon: labels come from this many steps after the window's last step.
         runs: (first step, number of samples, stride) of each run of evenly spaced samples.
-        features: Fields that get a time axis. Other fields contribute one step per sample.
-        labels: Fields that are taken `ahead` steps later.
+        features: Fields of which a sample gets the whole window. Of every other field it gets a
+            single time step.
+        labels: Fields whose value is taken `ahead` steps after the end of the window.
     """
 
     frames: Some
@@ -52,7 +53,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def span(self) -> int:
-        """Return the number of steps that one sample covers."""
+        """Return the number of time steps that one sample covers, including its label."""
         return self.frames + self.ahead
 
     @property
@@ -61,12 +62,12 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def steps(self) -> int:
-        """Return the minimum number of stored steps that the windows need."""
+        """Return how many time steps the files must hold for all sliding windows to fit."""
         last = (first + (samples - 1) * stride for first, samples, stride in self.runs)
         return max(last, default=0) + self.span
 
     def first_steps(self) -> Indices:
-        """Return the first step of each sample."""
+        """Return the time step at which each sample's sliding window begins."""
         return np.concatenate(
             [
                 np.arange(first, first + samples * stride, stride)
@@ -76,7 +77,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
-    """Run-length encode the ascending start steps of sliding windows, for `StoredWindows.runs`."""
+    """Encode the ascending start steps of sliding windows as (first step, count, stride) runs."""
     steps = np.diff(firsts)
     changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
     runs, start = [], 0
@@ -92,7 +93,7 @@ def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
 def cut_windows(
     array: NDArray[Any], firsts: Indices, frames: int, ahead: int | None = None
 ) -> NDArray[Any]:
-    """Return the feature windows (n, frames, ...) or the labels (n, ...) of samples.
+    """Cut samples from a time series: feature windows (n, frames, ...) or labels (n, ...).
 
     Args:
         array: Time steps, of shape (steps, ...).
@@ -116,11 +117,12 @@ class WindowCutter:
         self.firsts = windows.first_steps()
 
     def cover(self, pieces: Ranges) -> tuple[list[tuple[int, int]], Indices]:
-        """Return the step ranges to read for (start, stop) ranges of samples.
+        """Return the ranges of time steps to read for the (start, stop) sample ranges `pieces`.
 
         Returns:
-            Ascending, disjoint (start, stop) step ranges, and each sample's first step within the
-            concatenation of these ranges.
+            A pair. The first item lists the (start, stop) ranges of time steps, ascending and
+            disjoint. The second gives the position at which each sample begins after these ranges
+            are concatenated.
         """
         none = [np.empty(0, np.int64)]
         firsts = np.concatenate(none + [self.firsts[start:stop] for start, stop in pieces])
@@ -175,8 +177,9 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         mtime_ns: Modification time in nanoseconds since 1970; only for files used in place.
         first: Row of the first sample; only for files used in place.
         datasets: HDF5 path of each field; None if the paths are the field names.
-        groups: HDF5 group of each sample ("" is the whole file), to which `datasets` are relative;
-            only for files used in place. By default, samples are rows.
+        groups: The HDF5 group of each sample, if each sample is a group; "" stands for the whole
+            file. The paths in `datasets` are then relative to the group. Only for files used in
+            place.
     """
 
     file: str
@@ -189,7 +192,11 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     groups: tuple[str, ...] | UnsetType = UNSET
 
     def dataset(self, field: str, sample: int = 0) -> str:
-        """Return the path of a field in the file; with `groups`, for one of the file's samples."""
+        """Return the HDF5 path of a field within this file.
+
+        Args:
+            sample: Index of a sample in the file; matters only if each sample is an HDF5 group.
+        """
         path = field if self.datasets is None else self.datasets[field]
         return f"{self.groups[sample]}/{path}" if self.groups else path
 
@@ -206,7 +213,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         fields: The fields of each sample by name.
         shards: The files in sample order.
         sampled: Number of samples from which the statistics were estimated; None if all were used.
-        plan: Reading plan of the source files; None for datasets of releases that stored none.
+        plan: How the columns and arrays of the raw files were interpreted; None if an older release
+            did not store it.
         release: The mpidl release that wrote the dataset.
         windows: Sliding windows that define the samples if the files store time steps; otherwise
             None.
@@ -239,7 +247,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return sum(shard.samples for shard in self.shards)
 
     def locate(self, sample: int) -> tuple[int, int]:
-        """Return the file index and the row in that file of a sample (or of a time step)."""
+        """Return which file holds a sample or time step, and its row in that file."""
         starts = [0, *accumulate(shard.samples for shard in self.shards)]
         index = min(bisect_right(starts, sample) - 1, len(self.shards) - 1)
         return index, sample - starts[index] + self.shards[index].first
@@ -247,10 +255,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def field_with_role(
         self, role: Literal["feature", "label"], wanted: str | None, where: str
     ) -> str:
-        """Return the name of the only field with this role.
+        """Return the name of the field to use as the feature or as the label.
 
         Args:
-            wanted: Field name from the configuration, if it specifies one.
+            wanted: The field that the configuration names; None selects the only field with this
+                role.
 
         Raises:
             DataError: There is not exactly one such field, or it is ragged.
@@ -267,7 +276,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         elif names:
             what = f"has several fields that could be the {role}: {', '.join(names)}"
         else:
-            what = f"has no field that is a {role}; its fields are {known}"
+            what = f"has no field with the role {role!r}; its fields are {known}"
             if role == "label":
                 remedy = MessageText(
                     Phrase("shard_again", "shard the data again"),
@@ -311,7 +320,7 @@ def new_manifest(
     shards: tuple[Shard, ...],
     plan: ReadingPlan | None = None,
 ) -> Manifest:
-    """Return a manifest of the oldest format version that can describe these fields and shards."""
+    """Return a new manifest, in the oldest format version that supports its contents."""
     samples = sum(shard.samples for shard in shards)
     extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
     extended = extended or (plan is not None and plan.lines is not None)
@@ -414,7 +423,7 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
 
 
 def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[str]:
-    """Yield a problem if the sliding windows do not match the stored time steps or the fields."""
+    """Yield a message if the sliding windows do not match the stored time steps or the fields."""
     if manifest.samples != windows.samples or windows.steps > manifest.rows:
         yield (
             f"it claims {manifest.samples} samples in {manifest.rows} time steps, but its sliding "
@@ -487,8 +496,8 @@ def _statistics_problems(
         yield f"mean or std of field {name!r} is not finite"
     if not statistics.is_intact:
         raise DataError(
-            f"mean {statistics.mean} or std {statistics.std} of field {name!r}, or of its "
-            "channels, was changed: the checksum does not match",
+            f"the statistics of field {name!r} (mean {statistics.mean}, std {statistics.std}, and "
+            "those of its channels) do not match their checksum: the manifest was changed",
             file=path,
             column=name,
             remedy=MessageText(

@@ -1,6 +1,7 @@
-"""Streaming mean and variance in float64: two passes per block, then a pairwise merge.
+"""Computes mean and variance in float64 over data that arrive in chunks.
 
-NaN elements count as missing and are skipped.
+The moments of each chunk are computed in two passes and then merged into the running moments. NaN
+elements count as missing and are skipped.
 """
 
 from __future__ import annotations
@@ -20,10 +21,13 @@ Exact = NDArray[np.float64]
 
 
 def channels_of(shape: tuple[int, ...], *, named: bool = False) -> int:
-    """Return the number of channels (last axis) that get separate statistics, or 0.
+    """Return for how many channels (the last axis) a field gets separate statistics; 0 for none.
 
-    A 2-D field may be a grayscale image or a (time, channels) series, so it gets both overall and
-    per-column statistics unless it is very wide. The `named` columns of a table have no limit.
+    A 2-D sample may be a grayscale image or a (time, channels) series. It therefore gets both
+    overall and per-column statistics, unless it is very wide.
+
+    Args:
+        named: Whether the channels are the named columns of a table, whose number is not limited.
     """
     most = MAX_COLUMNS if len(shape) == 2 else MAX_CHANNELS
     return shape[-1] if 0 < len(shape) <= 16 and (named or shape[-1] <= most) else 0
@@ -56,7 +60,7 @@ class Moments:
     @classmethod
     @np.errstate(over="ignore")  # the caller rejects infinities and names the field
     def of(cls, block: NDArray[Any]) -> Moments:
-        """Return the moments of a non-empty (n, c) block."""
+        """Return the moments of a non-empty array of shape (n, channels)."""
         exact = np.array(block.T, np.float64, order="C")  # rows are summed pairwise, and faster
         if np.isnan(exact).any():
             return cls._of_incomplete(exact)
@@ -72,7 +76,7 @@ class Moments:
 
     @classmethod
     def _of_incomplete(cls, exact: Exact) -> Moments:
-        """Return the moments of a (c, n) block that contains NaN."""
+        """Return the moments of an array of shape (channels, n) that contains NaN."""
         moments = cls.empty(len(exact))
         for channel, row in enumerate(exact):
             if len(values := row[~np.isnan(row)]):
@@ -82,7 +86,7 @@ class Moments:
         return moments
 
     def add(self, array: NDArray[Any]) -> None:
-        """Add elements of shape (n, ..., c), or of any shape if there is one channel."""
+        """Update the moments with an array (n, ..., channels); any shape suits a single channel."""
         rows = array.reshape(-1, len(self.mean))
         step = max(1, BLOCK // len(self.mean))
         for start in range(0, len(rows), step):

@@ -95,7 +95,7 @@ def find_fill(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
 
 
 def note_ignored_marks(name: str, marks: Marks) -> str:
-    """Return a note that missing-value attributes are ignored, to match an older trained model."""
+    """Return a note that declared missing values are read as data, as an older model expects."""
     return (
         f"{name!r} declares missing values ({marks}), but the model has no reading plan: they are "
         "treated as in the release that trained it, which read some of them as data"
@@ -108,8 +108,8 @@ class Packing:
 
     Attributes:
         stored: Dtype in the file.
-        meant: `stored` with the signedness that `_Unsigned` specifies.
-        marks: Missing values, in the dtype `meant`.
+        meant: The dtype `stored`, made signed or unsigned as the attribute `_Unsigned` specifies.
+        marks: The values that count as missing, in the dtype `meant`.
         scale: The `scale_factor` attribute.
         offset: The `add_offset` attribute.
         unpacked: Dtype after unpacking; None if the variable is not packed.
@@ -173,7 +173,7 @@ class Packing:
 
     @property
     def fill(self) -> Fill | None:
-        """Return the missing-value markers for the manifest; a single one is a plain number."""
+        """Return the sentinel values for the manifest: None, a single number, or `Marks`."""
         marks = self.marks
         if marks == NO_MARKS:
             return None
@@ -181,7 +181,7 @@ class Packing:
         return marks.values[0] if alone else marks
 
     def lacking(self, missing: Iterable[str]) -> Packing:
-        """Return a copy with additional missing values from the user."""
+        """Return a copy that also treats the user's values in `missing` as missing."""
         values = [self._pack(_parse(text)) for text in missing]
         if not values:
             return self
@@ -189,11 +189,11 @@ class Packing:
         return replace(self, marks=msgspec.structs.replace(self.marks, values=known), named=True)
 
     def kept(self, packed: bool) -> Packing:
-        """Return a copy that skips scale and offset if `packed` is true, else `self`."""
+        """Return a copy that does not apply scale and offset, or `self` if `packed` is false."""
         return replace(self, unpacked=None) if packed else self
 
     def stays_whole(self, *, label: bool) -> bool:
-        """Return whether `decode` leaves stored integers, including sentinels, unchanged."""
+        """Return whether `decode` returns the stored integers, without converting to floats."""
         plain = self.unpacked is None and self.meant.kind != "f"
         return plain and (label or not self.named)
 
@@ -206,9 +206,9 @@ class Packing:
 
         Args:
             array: Stored values in native byte order.
-            whole: Leave integers that have no scale or offset unchanged, including their sentinel
-                values, as class labels require. Such integers are always left unchanged if no
-                missing values are declared.
+            whole: Return integers that have no scale or offset as they are stored, instead of
+                converting them to floats with NaN. Class labels need this. It is implied if the
+                variable declares no missing values.
         """
         numbers = self.signed(array)
         if self.unpacked is not None:
@@ -229,7 +229,7 @@ class Packing:
         return values
 
     def _stored_number(self, number: Number) -> Number:
-        """Apply `_Unsigned` to the value of an attribute."""
+        """Reinterpret an attribute's integer as signed or unsigned, as `_Unsigned` specifies."""
         if self.meant != self.stored and float(number).is_integer():
             try:
                 scalar = np.array(int(number)).astype(self.stored, casting="unsafe")
@@ -239,7 +239,10 @@ class Packing:
         return number
 
     def _unwritten(self, unwritten: Any) -> list[Number]:
-        """Return NetCDF's default fill value if the file uses it, which is assumed for floats."""
+        """Return a list with NetCDF's default fill value if the variable uses it, else [].
+
+        A float variable whose fill value is unknown is assumed to use the default.
+        """
         default = UNWRITTEN.get(self.stored.str[1:])
         if default is None:
             return []
@@ -310,7 +313,11 @@ def _parse(text: str) -> Number:
 def _unpacked_dtype(
     stored: np.dtype[Any], scale: NDArray[Any], offset: NDArray[Any]
 ) -> np.dtype[np.floating[Any]]:
-    """Return the float dtype shared by `scale` and `offset`, else one exact for `stored`."""
+    """Return the dtype of a variable after scale and offset are applied: float32 or float64.
+
+    If scale and offset have the same float dtype, the result follows it. Otherwise the result is
+    float64 only if there is an offset. Stored values that float32 cannot hold always give float64.
+    """
     wide = stored.itemsize > (2 if stored.kind in "iu" else 4)
     if scale.size and offset.size and scale.dtype == offset.dtype and scale.dtype.kind == "f":
         return np.dtype(np.float64 if wide or scale.dtype.itemsize > 4 else np.float32)
@@ -332,5 +339,5 @@ def _as_type(value: Number, dtype: np.dtype[Any]) -> Any:
 
 
 def _round_limit(value: Number, dtype: np.dtype[Any]) -> Any:
-    """Round a limit to the array's precision, so that an element equal to it stays valid."""
+    """Round a valid minimum or maximum to a float `dtype`, so that equal elements stay valid."""
     return dtype.type(value) if dtype.kind == "f" else value

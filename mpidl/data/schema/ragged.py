@@ -22,8 +22,8 @@ class Ragged:
     original layout, a slice returns a view, and an array of integers returns a copy.
 
     Args:
-        values: (rows, *fixed axes). The variable axes of each sample are moved to the front and
-            merged, and the samples follow each other.
+        values: The concatenated samples, of shape (rows, *fixed axes). The variable axes of each
+            sample are moved to the front and flattened into rows.
         sizes: (n, len(axes)), the lengths of the variable axes of each sample; may be 0.
         axes: Positions of the variable axes in a sample, ascending.
 
@@ -71,7 +71,7 @@ class Ragged:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Return the shape of `padded()`."""
+        """Return the shape of the samples as one dense array, padded to the longest lengths."""
         shape = list(self.values.shape[1:])
         for axis, longest in zip(self.axes, self.sizes.max(axis=0, initial=0), strict=True):
             shape.insert(axis, int(longest))
@@ -142,20 +142,24 @@ def values_of(samples: Any) -> NDArray[Any]:
 
 
 def offsets_of(sizes: Integers) -> Integers:
-    """Return the offsets (n + 1,) of samples whose variable axes have the lengths (n, k)."""
+    """Return the row at which each ragged sample starts, followed by the total number of rows.
+
+    Args:
+        sizes: The lengths of the k variable axes of each of the n samples, of shape (n, k).
+    """
     offsets = np.zeros(len(sizes) + 1, np.int64)
     np.cumsum(sizes.prod(axis=1), out=offsets[1:])
     return offsets
 
 
 def peak_mean_rows(sizes: Integers) -> int:
-    """Return the peak moving average of rows per sample over `RUN` samples, rounded up."""
+    """Return the highest mean row count of any `RUN` consecutive ragged samples, rounded up."""
     offsets, run = offsets_of(sizes), max(1, min(RUN, len(sizes)))
     return -(-int((offsets[run:] - offsets[:-run]).max(initial=0)) // run)
 
 
 def join_samples(parts: Sequence[Any]) -> Any:
-    """Concatenate at least one dense array or `Ragged` along the sample axis."""
+    """Concatenate a non-empty list of dense arrays or `Ragged` objects along the sample axis."""
     if not isinstance(parts[0], Ragged):
         return np.concatenate(parts)
     if len(parts) == 1:

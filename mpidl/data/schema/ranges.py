@@ -13,9 +13,13 @@ Ranges = Sequence[tuple[int, int]]  # (start, stop) pairs
 
 
 def overlaps(starts: Sequence[int], low: int, high: int) -> Iterator[tuple[int, int, int]]:
-    """Yield (part, start, stop) for each part of a concatenation that [low, high) overlaps.
+    """Find the parts of a concatenation that the index range [low, high) overlaps.
 
-    `starts` has the offset of each part, then the total length. Results are relative to the part.
+    Args:
+        starts: The offset of each part, followed by the total length.
+
+    Yields:
+        The index of a part, and the start and stop of the overlap relative to that part.
     """
     for part in range(max(bisect_right(starts, low) - 1, 0), len(starts) - 1):
         if starts[part] >= high:

@@ -1,4 +1,4 @@
-"""Builds a source from the named arrays of one file, including splits such as x_train."""
+"""Builds a source from the named arrays of one file; names such as x_train define splits."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def divide_names(names: Iterable[str]) -> dict[str, dict[str, str]]:
     """
     splits: dict[str, dict[str, str]] = {}
     for name in names:
-        part, field = _read_name(name)
+        part, field = _parse_name(name)
         if part:
             splits.setdefault(part, {})[field] = name
     fields = {frozenset(members) for members in splits.values()}
@@ -54,12 +54,12 @@ def divide_names(names: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def plain_field(name: str) -> str:
-    """Return a field name without its split, such as "y" for "y_train"."""
-    return _read_name(name)[1]
+    """Return an array's name without the name of the split, such as "y" for "y_train"."""
+    return _parse_name(name)[1]
 
 
-def _read_name(name: str) -> tuple[str, str]:
-    """Return the split in an array's name ("" if none), and the name without it."""
+def _parse_name(name: str) -> tuple[str, str]:
+    """Split an array name such as "y_train" into ("train", "y"); the split is "" if it has none."""
     words, part = [], ""
     for word in re.findall(r"[^\W_]+", re.sub(r"([a-z])([A-Z])", r"\1_\2", name)):
         stem, low = _split_word(word.lower())
@@ -88,8 +88,8 @@ def choose_part(
     Args:
         splits: The result of `divide_names`.
         wanted: The value of --part.
-        known: Input fields of a trained model. If there are any, --part is required, so that a
-            model is not evaluated on its training data by accident.
+        known: The input fields of a trained model, if one will read the data. `wanted` is then
+            required, so that the model is not evaluated on its training data by accident.
 
     Raises:
         DataError: The split does not exist, or --part is required.
@@ -133,7 +133,7 @@ def source_of_arrays(
 
     Args:
         part: "train", "validation" or "test", if the file has several splits.
-        turn: Moves the sample axis of the split's arrays to the front.
+        turn: Function that moves the sample axis of each selected array to the front.
 
     Raises:
         DataError: The arrays have no common length, or --part is required.
@@ -149,14 +149,14 @@ def source_of_arrays(
     names, before = _take_names(kept)
     turned = turn(before)
     kept, plans = _samples_first(turned, roles, where)
-    samples, left = _divide(kept)
+    samples, left = _select_per_sample(kept)
     left += [name for name in before if name not in turned]
     if left:
         notes.append(f"skipped arrays without a value for each sample: {list_names(left)}")
     source = source_from_arrays(samples or kept, where)
     fields = {name: plans[name] for name in samples if name in plans}
     source = replace(source, notes=tuple(notes), parts=tuple(parts))
-    return _named(source, names, ReadingPlan(arrays=fields))
+    return _attach_names(source, names, ReadingPlan(arrays=fields))
 
 
 def _take_names(arrays: Arrays) -> tuple[dict[str, tuple[str, ...]], Arrays]:
@@ -189,7 +189,7 @@ def _samples_first(arrays: Arrays, roles: Roles, where: str) -> tuple[Arrays, di
     return moved, plans
 
 
-def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
+def _select_per_sample(arrays: Arrays) -> tuple[Arrays, list[str]]:
     """Return the arrays that have one entry per sample, and the names of the others."""
     lengths = Counter(
         len(array) for array in arrays.values() if array.ndim and array.dtype.kind in "biuf"
@@ -202,7 +202,7 @@ def _divide(arrays: Arrays) -> tuple[Arrays, list[str]]:
     return fitting, [name for name in arrays if name not in fitting]
 
 
-def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan) -> Source:
+def _attach_names(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan) -> Source:
     """Attach feature and class names to the fields, if it is clear which field they belong to."""
     known: dict[str, FieldMetadata] = {}
     columns = tuple(names.get("features", ()))
@@ -223,7 +223,14 @@ def _named(source: Source, names: Mapping[str, Sequence[str]], plan: ReadingPlan
 
 
 def refuse_objects(names: Sequence[str], others: int, path: str, remedy: str) -> tuple[str, ...]:
-    """Return a note on skipped object arrays; raise `DataError` if there are no other arrays."""
+    """Return a note on the arrays `names`, which hold Python objects and are skipped.
+
+    Args:
+        others: Number of usable arrays in the file.
+
+    Raises:
+        DataError: There are no usable arrays.
+    """
     if names and not others:
         raise DataError(
             f"cannot be read: {names[0]!r} holds Python objects",

@@ -135,11 +135,11 @@ def recognize(dimension: Dimension) -> tuple[Axis, str] | None:
 
 
 def find_dimension(name: str, variables: Described) -> Dimension:
-    """Return the dimension `name` with the attributes that describe it best.
+    """Return the dimension `name` with the attributes from which its meaning can be recognized.
 
-    The attributes come from the dimension's coordinate variable. If there is no such variable and
-    the name is not recognized, they come from an auxiliary time or height coordinate along the
-    dimension, or from 2-D latitudes and longitudes.
+    The attributes normally come from the dimension's coordinate variable. If it has none and its
+    name is not a known one, they come from another variable along this dimension: a time or height
+    coordinate, or a 2-D array of latitudes or longitudes.
     """
     coordinate = variables.get(name)
     if coordinate is not None and coordinate[0] == (name,):
@@ -179,10 +179,10 @@ def auxiliary(variables: Described) -> set[str]:
 
 
 def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
-    """Return a plan with the meaning of each axis of an array; unrecognized axes are "other".
+    """Infer what each axis of an array means: sample, time, channel, y, x or "other".
 
-    A vertical axis becomes the channel axis of a full horizontal grid. In a cross section,
-    such as latitude by depth, the vertical axis stays in place.
+    A vertical axis counts as the channel axis if the array has a full horizontal grid. In a cross
+    section, such as latitude by depth, it is "other" and is not moved.
     """
     names = [entry.name.lower() for entry in dimensions]
     recognized = [recognize(entry) for entry in dimensions]
@@ -206,9 +206,11 @@ def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
 
 
 def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan | None:
-    """Return the axes that the user named for an array with `axes` dimensions, or None.
+    """Return the axis names that the user has given for an array, or None if there are none.
 
-    Entries of `said` that have a `why` come from a trained model, not from the user.
+    Args:
+        axes: Number of axes of the array.
+        said: Axis names by array. Entries with a `why` come from a trained model and are ignored.
 
     Raises:
         DataError: The user named the wrong number of axes.
@@ -217,7 +219,8 @@ def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan 
     if plan.axes and not plan.why:
         if len(plan.axes) != axes:
             raise DataError(
-                f"{name!r} has {axes} axes, and {len(plan.axes)} are named: {', '.join(plan.axes)}",
+                f"{name!r} has {axes} axes, but --axes names {len(plan.axes)}: "
+                f"{', '.join(plan.axes)}",
                 file=where,
                 column=name,
                 option="--axes",
@@ -228,9 +231,10 @@ def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan 
 
 
 def sample_axis(axes: Sequence[Axis]) -> int | None:
-    """Return the position of the sample axis: "sample", else "time", else a leading "other".
+    """Return the index of the axis along which an array's samples lie, given the axis names.
 
-    Returns None if the array is a single sample, such as a map without time.
+    That is the axis named "sample", else the axis named "time", else the first axis if it is named
+    "other". Returns None if the array is a single sample, such as a map without time.
     """
     for axis in ("sample", "time"):
         if axis in axes:
@@ -249,8 +253,9 @@ def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, .
 
     Args:
         axes: The axes of one sample, in file order.
-        like: The sample axes of a trained model's data, in file order. If they match `axes`
-            ("other" matches any), the result reproduces the model's order.
+        like: The axis names of one sample of a model's training data, in file order. If they match
+            `axes` in any order, the result gives the order that the model was trained on. "other"
+            matches any name.
     """
     usual = tuple(sorted(range(len(axes)), key=lambda place: axes[place] == "channel"))
     if not like or len(like) != len(axes):
@@ -271,7 +276,7 @@ def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, .
 
 
 def seems_first(shape: Sequence[int]) -> bool:
-    """Return whether a 3-D sample shape seems to start with channels, time steps or levels."""
+    """Return whether a 3-D sample shape looks like (channels or time steps, height, width)."""
     first, *plane = shape
     if first in (1, 3, 4):
         return min(plane) > 4

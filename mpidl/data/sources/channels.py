@@ -44,9 +44,10 @@ def channels_last(
     Args:
         channels: "first" if images are (c, h, w); "last" if they are (h, w, c), which also keeps
             levels and bands in place; None to infer the order.
-        said: The plan from the user or a trained model. Samples get the model's axis order.
-        training: The sample shapes of a trained model. They determine the axis order if no reading
-            plan specifies it.
+        said: Axis names from the user or stored with a trained model. In the latter case, samples
+            get the axis order of the model's training data.
+        training: The sample shapes of a model's training data. They determine the axis order of
+            arrays whose axes have no names.
 
     Raises:
         DataError: The channel order is ambiguous, or there are no images to transpose.
@@ -59,7 +60,7 @@ def channels_last(
     if channels == "first" and not any("channel" in entry.axes[:-1] for entry in plans.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
         raise DataError(
-            f"has no images (c, h, w) to transpose, only {shapes}",
+            f"has no images of shape (c, h, w) to transpose; its sample shapes are {shapes}",
             file=where,
             option="--channels-first",
             remedy="remove --channels-first",
@@ -83,10 +84,10 @@ def channels_last(
 def _with_trained_axes(
     source: Source, first: Arrays, said: ReadingPlan, training: TrainingData
 ) -> Source:
-    """Choose the order of unspecified axes so that samples get a trained model's input shape.
+    """Name the unnamed axes of each array such that its samples fit a trained model's input.
 
-    Arrays that the model does not use keep their axis order, so that an ambiguous order in such an
-    array causes no error.
+    Arrays that the model does not use keep their axis order, so an ambiguous order in them causes
+    no error.
     """
     has_features = training.features.keys() <= first.keys()
     plans = {}
@@ -113,7 +114,7 @@ def _with_trained_axes(
 def _find_axes(
     source: Source, first: Arrays, channels: Channels | None, where: str, said: ReadingPlan
 ) -> dict[str, ArrayPlan]:
-    """Return the axes of each array. Table fields are skipped unless their cells are images."""
+    """Return the axis names of each array. For a table, only columns of images are included."""
     known = source.plan or OPEN
     tabular = any(field.columns for field in source.fields.values())
     plans = {}
@@ -127,8 +128,7 @@ def _find_axes(
             if plan.axes and sample_axis(plan.axes) != 0:
                 raise DataError(
                     f"samples of {name!r} must be along its first axis in this format, but the "
-                    "axes are "
-                    f"{', '.join(plan.axes)}",
+                    f"axes are {', '.join(plan.axes)}",
                     file=where,
                     column=name,
                     option="--axes",
@@ -143,7 +143,13 @@ def _find_axes(
 
 
 def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
-    """Return a trained model's plan for an array, ignoring `name` if the model has one array."""
+    """Return the axis names that a trained model has stored for the array `name`, if any.
+
+    If the model has stored them for a single array, they apply to an array of any name.
+
+    Args:
+        axes: The required number of axes; 0 accepts any number.
+    """
     plan = said.array(name)
     if not plan.axes and len(said.arrays) == 1:
         (plan,) = said.arrays.values()
@@ -151,7 +157,7 @@ def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
 
 
 def _trained_axes(name: str, plan: ArrayPlan, said: ReadingPlan) -> Axes:
-    """Return the sample axes that a model was trained on, unless the user named the axes."""
+    """Return the axis names of a model's training samples; () if the user has named the axes."""
     return () if plan.why == SAID else of_samples(_trained_plan(name, 0, said).axes)
 
 

@@ -38,13 +38,13 @@ def read_attribute(item: Any, name: str) -> float | str | None:
 
 
 def packing_attributes(dataset: Any) -> dict[str, Any]:
-    """Return the CF scale, offset and missing-value attributes of an HDF5 dataset, with dtypes."""
+    """Return an HDF5 dataset's scale, offset and missing-value attributes, in their dtypes."""
     values = {name: _read(dataset, name, MOST_NUMBERS) for name in PACKING}
     return {name: value for name, value in values.items() if value is not None}
 
 
 def _read(item: Any, name: str, most: int) -> NDArray[Any] | str | None:
-    """Return an attribute if it is a string or at most `most` numbers, otherwise None."""
+    """Return an attribute if it is a string or an array of at most `most` numbers, else None."""
     if name not in item.attrs:
         return None
     attribute = h5py.h5a.open(item.id, name.encode())
@@ -79,7 +79,7 @@ def is_placeholder(dataset: Any) -> bool:
 
 
 def dimension_names(dataset: Any) -> Iterable[str]:
-    """Yield the name of each axis from its dimension scale or label, or ""."""
+    """Yield each axis's name, from its HDF5 dimension scale or label; "" if it has none."""
     for axis in range(dataset.ndim):
         name = ""
         with suppress(*DAMAGED):
@@ -93,7 +93,7 @@ def dimension_names(dataset: Any) -> Iterable[str]:
 
 
 def reference_system(dataset: Any) -> dict[str, float | str]:
-    """Return the CRS attributes of the file and of the `grid_mapping` variable (CF 5.6)."""
+    """Return the attributes that define an HDF5 dataset's coordinate reference system (CF 5.6)."""
     whole = read_attributes(dataset.file["/"], OF_FILE)
     reference = {f"{name} of the file": value for name, value in whole.items()}
     mapping = str(read_attribute(dataset, "grid_mapping") or "").partition(":")[0]

@@ -47,13 +47,14 @@ REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of it
 
 @dataclass(frozen=True)
 class Hdf5Variable:
-    """One HDF5 dataset of a file.
+    """The metadata of one HDF5 dataset: dtype, storage layout, encoding and axes.
 
     Attributes:
         dtype: NumPy name of the dtype that it is read as.
-        plan: Its axes, if the file names them.
+        plan: The meaning of each axis, if the file names the axes.
         coordinate: Whether it only describes other variables, as coordinates and bounds do.
-        meaning: Its `MEANING` attributes and coordinate reference system.
+        meaning: The attributes that define what the values mean, such as units and coordinate
+            reference system.
     """
 
     dtype: str
@@ -103,7 +104,7 @@ class Hdf5Variable:
 
 @dataclass(frozen=True)
 class ExaminedFile:
-    """The fields of one file.
+    """The HDF5 datasets of one file that can be used as fields, found without reading the data.
 
     Attributes:
         path: Absolute path.
@@ -145,7 +146,7 @@ class ExaminedFile:
         )
 
     def lacking(self, said: ReadingPlan) -> ExaminedFile:
-        """Return a copy with the user's additional missing values."""
+        """Return a copy that also treats the values that the user lists in `said` as missing."""
         variables = {
             name: dataclasses.replace(var, packing=var.packing.lacking(said.missing_in(name)))
             for name, var in self.variables.items()
@@ -233,7 +234,8 @@ def _check_lengths(
     whole = [name for name in chosen or maps if name in maps]
     if whole and len(whole) == len(chosen or maps):
         raise DataError(
-            f"{whole[0]!r} has no axis of time or samples in front: {maps[whole[0]].plan.why}",
+            f"the first axis of {whole[0]!r} must be time or samples, but its axes are "
+            f"{maps[whole[0]].plan.why}",
             file=path,
             column=whole[0],
             remedy="if each file is one sample, add --sample-per file; or copy it with 'mpidl "
@@ -241,7 +243,7 @@ def _check_lengths(
         )
     if not chosen:
         raise DataError(
-            "it has no datasets of numbers that could be fields",
+            "has no numeric HDF5 datasets that could be fields",
             file=path,
             remedy="check the path; see what it holds with h5dump -H; tables of named columns are "
             "copied by 'mpidl shard'",
@@ -250,7 +252,7 @@ def _check_lengths(
     if len(set(lengths.values())) > 1:
         shown = list_names([f"{name} ({count:,})" for name, count in lengths.items()])
         raise DataError(
-            "its datasets have different lengths along the first axis, that of the samples: "
+            "its datasets have different lengths along the first axis, which counts the samples: "
             f"{shown}",
             file=path,
             remedy="name those to use with " + _NAME_FIELDS,
@@ -306,7 +308,7 @@ def _describe(
 
     Args:
         described: All HDF5 datasets of its group.
-        beside: The auxiliary variables of its group.
+        beside: Names of the variables in its group that only describe others, such as coordinates.
     """
     if not dataset.shape:
         return SCALAR
@@ -433,7 +435,8 @@ def _check_meaning(
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
         if here != there:
             raise DataError(
-                f"{key} of {name!r} is {here!r:.80} here, but {there!r:.80} in {paths[0]}",
+                f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
+                f"{paths[0]}",
                 file=paths[1],
                 column=name,
                 remedy="convert the files to the same units, grid and packing, or index each "
@@ -442,7 +445,7 @@ def _check_meaning(
 
 
 def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
-    """Return a note if rows are taken as samples although each file or group might be a sample."""
+    """Return a note if each file or group, and not each row, looks like it is one sample."""
     first = files[0]
     variables = first.variables
     named = (var.plan.axes or plan.array(name).axes for name, var in variables.items())
@@ -473,11 +476,11 @@ def note_packed(variables: Mapping[str, Hdf5Variable]) -> list[str]:
 
 
 def remarks(file: ExaminedFile, used: Collection[str] = (), *, unpacked: bool = False) -> list[str]:
-    """Return notes for the user on a file's unusable HDF5 datasets and those with scale or offset.
+    """Return notes for the user on HDF5 datasets that are skipped or have a scale or offset.
 
     Args:
-        used: Entries of `left_out` that are used anyway.
-        unpacked: Whether packed values get unpacked.
+        used: HDF5 datasets that are not reported as skipped.
+        unpacked: Whether scale and offset are applied when reading, so that they need no note.
     """
     notes = [] if unpacked else note_packed(file.variables)
     left = [f"{name} ({why})" for name, why in file.left_out.items() if name not in used]

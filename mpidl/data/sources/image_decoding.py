@@ -53,11 +53,12 @@ class ImageOptions(Section, frozen=True):
 
 
 class ImageReader:
-    """Reads images as (height, width) or (height, width, channels) arrays, all like the first.
+    """Decodes image files into arrays that all have the shape and dtype of the first image.
 
-    Pillow decodes images as uint8, except for deeper gray images. tifffile decodes the TIFF files
-    that Pillow would narrow; their bands and pages become channels. The orientation tag is applied.
-    Once RGB is chosen, gray images are converted to it.
+    The shape is (height, width) or (height, width, channels), after the orientation tag is applied.
+    Pillow decodes most files, as uint8 except for gray images with more than 8 bits. tifffile
+    decodes the TIFF files from which Pillow would lose bits, bands or pages; their bands and pages
+    become channels. If the first image is RGB, later gray images are converted to RGB.
 
     Args:
         known: The `reference` of a trained model's images; supplies defaults for `options`.
@@ -79,7 +80,7 @@ class ImageReader:
 
     @classmethod
     def for_roles(cls, options: ImageOptions, roles: Roles, name: str = "image") -> ImageReader:
-        """Return a reader that reads the field `name` like a model's training data, if any."""
+        """Return a reader for the field `name` that matches a trained model, if any."""
         return cls(options, roles.known.get(name), legacy=roles.training.unplanned)
 
     @cached_property
@@ -92,7 +93,7 @@ class ImageReader:
 
     @property
     def reference(self) -> Reference:
-        """Return the colors, dtype and size of the images so far, to pass as `known` later."""
+        """Return the color mode, dtype and size, for reading later images the same way."""
         if self._first is None:
             return {}
         settings = {
@@ -105,9 +106,10 @@ class ImageReader:
         return {name: str(value) for name, value in settings.items() if value}
 
     def describe(self, source: Source, name: str = "image") -> Source:
-        """Add the reference, axes and notes of the images so far to the field `name` of a source.
+        """Return the source with what was learned from the images so far, for its field `name`.
 
-        Notes on images that are read later are logged.
+        This adds the color mode, dtype, size and axes, and the notes for the user. Notes on images
+        that are read later are logged instead.
         """
         self._described = True
         if self._has_bands:  # their number could be mistaken for a width
@@ -150,7 +152,7 @@ class ImageReader:
         return _check_like_first(array, self._first, path)
 
     def needs_tifffile(self, path: Path, file: BinaryIO | None = None) -> bool:
-        """Return whether a file is a TIFF that Pillow cannot open, or would narrow."""
+        """Return whether a file is a TIFF that Pillow cannot decode without losing data."""
         if not _is_tiff(path, file):
             return False
         try:
@@ -178,7 +180,7 @@ class ImageReader:
         return self._like_first(self._resized(pixels), path)
 
     def _to_colors(self, raster: tiff.Raster, path: Path) -> NDArray[Any]:
-        """Reduce the bands of a color TIFF to RGB or gray, in its own dtype."""
+        """Convert the bands of a color TIFF to RGB or gray, keeping the dtype."""
         pixels = raster.channels_last()
         if not raster.is_rgb or raster.axes != "S":
             raise DataError(
@@ -281,7 +283,13 @@ class ImageReader:
     def check_mask(
         self, mask: NDArray[Any], where: Path, image: Path, file: BinaryIO | None = None
     ) -> None:
-        """Check that the mask from `where` has the size of its upright, unresized image."""
+        """Check that a segmentation mask has the same height and width as its image.
+
+        The image is measured after its orientation tag is applied, and before it is resized.
+
+        Args:
+            where: Path of the mask, for the error message.
+        """
         transposed = False
         if self.needs_tifffile(image, file):
             size = tiff.read_tiff(image, file).pixels.shape[:-3:-1]
@@ -293,7 +301,7 @@ class ImageReader:
                 size = photo.size[::-1] if transposed else photo.size
         if mask.shape[1::-1] != size:
             remedy = _TURN if transposed and mask.shape[:2] == size else _SCALE
-            raise _error(where, f"has {mask.shape[1::-1]} pixels, its image {size}", remedy)
+            raise _error(where, f"has {mask.shape[1::-1]} pixels, but its image has {size}", remedy)
 
     def fit(self, image: Any, *, between: bool = True) -> Any:
         """Resize and center-crop a Pillow image: bilinear if `between`, else nearest neighbor."""
@@ -312,7 +320,7 @@ def _is_tiff(path: Path, file: BinaryIO | None) -> bool:
 
 
 def _note_losses(image: Any) -> list[str]:
-    """Return notes on what is lost of an opened Pillow image, before it is decoded."""
+    """Return notes on the data, such as transparency, that decoding a Pillow image will lose."""
     if image.format == "TIFF":
         nodata = image.tag_v2.get(tiff.NODATA)
         if not tiff.is_plain_tiff(image):
@@ -416,7 +424,7 @@ def _parse_size(text: str) -> tuple[int, int] | None:
     size = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not all(0 < length <= _LARGEST for length in size):
         raise ConfigError(
-            f"is {text!r}, not a height and width from 1 to {_LARGEST:,}",
+            f"expected a height and width from 1 to {_LARGEST:,}, got {text!r}",
             option="--size",
             remedy="write --size 224, or --size 480x640 for a height of 480",
         )
@@ -437,7 +445,8 @@ def _check_like_first(image: NDArray[Any], first: NDArray[Any], path: Path) -> N
     else:
         return image
     raise DataError(
-        f"is {image.dtype}{list(image.shape)}, the first image is {first.dtype}{list(first.shape)}",
+        f"is {image.dtype}{list(image.shape)}, but the first image is "
+        f"{first.dtype}{list(first.shape)}",
         file=path,
         remedy=remedy,
     )
@@ -503,14 +512,14 @@ class Masks:
         if not self._white and mask.max() > np.iinfo(self._dtype).max:
             raise _error(
                 path,
-                f"has the value {mask.max()}, others have 8 bits, and all masks must have the "
+                f"has the value {mask.max()}, but other masks have 8 bits; all masks must have the "
                 "same bit depth",
             )
         if not self._white:
             return mask
         if other := set(np.unique(mask).tolist()) - {0, self._white}:
             known = f"0 and {self._white}"
-            raise _error(path, f"has the value {min(other)}, but other masks only {known}")
+            raise _error(path, f"has the value {min(other)}, but other masks have only {known}")
         white: NDArray[Any] = mask == self._white
         return white.astype(np.uint8)
 

@@ -1,4 +1,4 @@
-"""Normalizes labels: (n, 1) columns, one-hot vectors, strings, -1/1 and integer targets."""
+"""Converts labels to class indices or floats, from one-hot vectors, strings and other forms."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
 
     Args:
         source: A source that is not a table.
-        said: The plan from the user or a trained model.
+        said: How to interpret the labels, as specified by the user or stored with a trained model.
         trained: Whether the samples are read for a trained model. If so, one-hot labels are not
             detected automatically.
     """
@@ -62,7 +62,7 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
 
 
 def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
-    """Record a label's original axes in its plan, since converting it may drop the last axis."""
+    """Return `plan` with the label's original axes, since converting it may drop the last axis."""
     shape = source.fields[name].shape
     if not shape or (source.plan or OPEN).array(name).axes:
         return plan
@@ -80,8 +80,9 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
     words = [name for name, entry in labels.items() if entry.class_names is not None]
     if said.labels == "number" and (words or not labels):
         raise DataError(
-            f"{f'the label {words[0]!r} holds words' if words else 'has no label'}, which cannot "
-            "become real numbers",
+            f"the label {words[0]!r} holds words, which cannot be converted to real numbers"
+            if words
+            else "has no label to convert to real numbers",
             file=where,
             column=words[0] if words else "",
             option="--real-labels",
@@ -128,7 +129,12 @@ def _with_changes(
     plans: Mapping[str, ArrayPlan] | None = None,
     notes: Sequence[str] = (),
 ) -> Source:
-    """Return the source with transformed fields and the matching plan entries and notes."""
+    """Return a source that applies a function in `changes` to each field that has one.
+
+    Args:
+        plans: Records how these fields are read, to be stored with the dataset.
+        notes: Notes for the user.
+    """
     if not changes:
         return source
     if plans:
@@ -152,7 +158,7 @@ def _is_one_hot(source: Source, name: str, kind: Kind | None, *, trained: bool) 
 
 
 def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
-    """Yield blocks of one field that are evenly spread over the source."""
+    """Yield a field's values for a few ranges of samples that are spread over the source."""
     rows = ROWS
     if source.separate:
         rows = min(ROWS, 1 + _PIECE // source.fields[name].sample_bytes)
@@ -180,7 +186,7 @@ def _from_signs(name: str, where: str, labels: NDArray[Any], start: int) -> NDAr
     labels = labels.reshape(len(labels))
     if not (np.abs(labels) == 1).all():
         row = int((np.abs(labels) != 1).argmax())
-        what = f"sample {start + row} has {name!r} = {labels[row]}, where others have -1 or 1"
+        what = f"sample {start + row} has {name!r} = {labels[row]}, but other samples have -1 or 1"
         raise _no_class(name, where, what, "number the classes from 0; for a continuous target,")
     return np.asarray((labels + 1) // 2, np.int64)
 
@@ -190,7 +196,7 @@ def _from_one_hot(name: str, where: str, labels: NDArray[Any], start: int) -> ND
     fitting = _one_hot_rows(labels)
     if not fitting.all():
         row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
-        what = f"sample {row} does not have exactly one class in {name!r}, as the others have"
+        what = f"{name!r} is read as one-hot, but sample {row} does not have exactly one class"
         raise _no_class(name, where, what, "for multi-label or soft targets,")
     return np.asarray(labels.argmax(axis=-1), np.int64)
 

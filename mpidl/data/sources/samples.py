@@ -21,7 +21,7 @@ TEXT = "string"
 
 
 class ValueType(NamedTuple):
-    """The type of one field of one sample.
+    """The dtype and shape of one field of one sample.
 
     Attributes:
         dtype: A NumPy name, or `TEXT` for the UTF-8 bytes of a string.
@@ -34,7 +34,7 @@ class ValueType(NamedTuple):
 
 
 class SampleStore(Protocol):
-    """Samples by index. Not thread-safe."""
+    """Random access to samples that are read one at a time. Not thread-safe."""
 
     def __len__(self) -> int: ...
 
@@ -49,10 +49,11 @@ class SampleStore(Protocol):
 
 
 class _FieldSurvey(msgspec.Struct):
-    """The types of one field in the samples of one rank.
+    """A summary of the dtypes and shapes that one field has in the samples of one rank.
 
     Attributes:
-        kinds: (dtype, meaning) of the nonempty samples, each with the first sample that has it.
+        kinds: Each distinct (dtype, attributes) pair, with the index of the first non-empty sample
+            that has it.
         lowest: The shortest length of each axis.
         highest: The longest length of each axis.
     """
@@ -63,8 +64,14 @@ class _FieldSurvey(msgspec.Struct):
 
 
 @dataclass(frozen=True)
-class _Column:
-    """One field of all samples; `sizes` (n, len(axes)) has the lengths of its variable axes."""
+class _FieldLayout:
+    """The dtype and shape of one field in all samples.
+
+    Attributes:
+        first: The field's dtype, and its shape in the first sample.
+        axes: The axes whose length varies between samples.
+        sizes: The lengths of these axes in each sample, of shape (n, len(axes)).
+    """
 
     first: ValueType
     axes: tuple[int, ...]
@@ -108,7 +115,7 @@ def source_of_samples(store: SampleStore, where: str, context: Context | None) -
         if axes:
             local = shapes.pop(name)[:, list(axes)].reshape(-1)
             sizes = np.concatenate(gather_ranks(context, local, np.ndarray)).reshape(-1, len(axes))
-        columns[name] = _Column(kind, axes, sizes)
+        columns[name] = _FieldLayout(kind, axes, sizes)
     encoded: dict[str, FieldMetadata] = {
         TEXT: {"encoded": "text"},
         "bool": {"encoded": "bool"},
@@ -126,7 +133,7 @@ def source_of_samples(store: SampleStore, where: str, context: Context | None) -
 def _survey(
     store: SampleStore, first: Mapping[str, ValueType], indices: range
 ) -> tuple[dict[str, Integers], dict[str, _FieldSurvey]]:
-    """Scan some samples; return each field's shapes (n, axes) and a summary of its types."""
+    """Scan the samples `indices`; return their shapes and a summary of dtypes, both by field."""
     shapes = {n: np.empty((len(indices), len(kind.shape)), np.int64) for n, kind in first.items()}
     kinds: dict[str, dict[tuple[str, str], int]] = {name: {} for name in first}
     for row, index in enumerate(indices):
@@ -154,7 +161,7 @@ def _survey(
 def _merge(
     store: SampleStore, name: str, first: ValueType, ranks: Sequence[Mapping[str, _FieldSurvey]]
 ) -> tuple[ValueType, tuple[int, ...]]:
-    """Return the type of a field in all samples, and its variable axes."""
+    """Combine the scans of all ranks; return a field's type and the axes that vary in length."""
     surveys = [rank[name] for rank in ranks]
     kinds = [kind for survey in surveys for kind in survey.kinds]
     dtype, meaning, index = kinds[0] if kinds else (first.dtype, "", 0)
@@ -177,7 +184,7 @@ def _unequal(store: SampleStore, indices: tuple[int, int], name: str, what: str)
     )
 
 
-def _read(store: SampleStore, columns: Mapping[str, _Column], start: int, stop: int) -> Arrays:
+def _read(store: SampleStore, columns: Mapping[str, _FieldLayout], start: int, stop: int) -> Arrays:
     arrays = {name: column.allocate(start, stop) for name, column in columns.items()}
     views = {name: iter(array) for name, array in arrays.items() if columns[name].axes}
     for index in range(start, min(stop, len(store))):
@@ -223,7 +230,7 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
 
 
 def with_variable_axes(source: Source, axes: Mapping[str, tuple[int, ...]]) -> Source:
-    """Declare more axes as variable-length, although their lengths are equal in all samples."""
+    """Return a source that treats `axes` of some fields as variable-length, even if constant."""
     fields, sizes = source.fields, dict(source.sizes)
     axes = {
         name: wanted

@@ -18,7 +18,7 @@ HELD_BYTES = 2 << 30  # largest source that is reordered in memory
 
 
 def subset(source: Source, numbers: Indices) -> Source:
-    """Return a source of the samples with the ascending indices `numbers`, read in long ranges."""
+    """Return a source of only the samples with the ascending indices `numbers`."""
 
     def read(start: int, stop: int) -> Arrays:
         return _gather(source, numbers[start:stop])
@@ -38,7 +38,7 @@ def subset(source: Source, numbers: Indices) -> Source:
 
 
 def reordered(source: Source, rows: Indices) -> Source:
-    """Return the samples permuted by `rows`; cached in memory if they fit `HELD_BYTES`."""
+    """Return a source whose sample i is sample rows[i]. A small source is cached in memory."""
     first = source.read(0, min(1, source.samples))
     size = sum(array.nbytes for array in first.values())
     if size * source.samples <= HELD_BYTES:
@@ -91,7 +91,7 @@ def _gather(source: Source, wanted: Indices) -> Arrays:
 
 
 def order_columns(source: Source, wanted: Mapping[str, tuple[str, ...]]) -> Source:
-    """Reorder each field's columns as in `wanted`, if the field has all of those columns."""
+    """Reorder the columns of table fields to match `wanted`, where all wanted columns exist."""
     fields = source.fields
     orders = {
         name: _order(fields[name].columns, columns)

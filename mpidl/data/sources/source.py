@@ -1,4 +1,4 @@
-"""Defines `Source`, which every format returns, and `Importer`, the base class of formats."""
+"""Defines `Source`, a uniform view of raw data, and `Importer`, the base class of file formats."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def _convert(source: Source, legacy: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _levels(dimensions: int) -> ArrayPlan:
-    """Return the axes of a field whose samples are (..., levels, latitude, longitude)."""
+    """Return the axis names of a field whose samples are (..., levels, latitude, longitude)."""
     other: Axis = "other"
     leading = [other] * (dimensions - 3)
     return ArrayPlan(("sample", *leading, "channel", "y", "x"), why="the importer names its levels")
@@ -135,17 +135,17 @@ MALFORMED = (
 
 @dataclass(frozen=True)
 class Roles:
-    """What the user or a trained model specifies about the fields or columns to read.
+    """Which fields or columns to read and how, as specified by the user or a trained model.
 
     Attributes:
         features: Feature names. If there are any, nothing else is a feature.
         labels: Label names. If there are none, `LABEL_NAMES` are recognized.
         missing: Read missing feature values as NaN instead of rejecting them.
-        known: A trained model's input columns or fields, with their `Field.reference`. They are the
-            default features of a table that has all of them.
-        plan: The reading plan from the user or a trained model.
+        known: The input columns or fields of a trained model, each with its `Field.reference`. If a
+            table has all of these columns, they are its default features.
+        plan: The types and axes of columns and arrays, from the user or a trained model.
         apart: Whether the labels are supplied separately, so that no column is a label.
-        few: Approximate number of samples that suffices; 0 if all are needed.
+        few: If not 0, the importer may read a subsample of about this many samples.
         training: Shapes and label kind of the training data, if a model is to read the samples.
     """
 
@@ -164,7 +164,10 @@ class Roles:
         return self.labels[0] if self.labels else None
 
     def left_out(self) -> list[str]:
-        """Return the model's input columns that the user drops; each is filled with its mean."""
+        """Return the columns that a trained model expects, but that the user has dropped.
+
+        Each of these columns is filled with its mean.
+        """
         known = {name for entry in self.known for name in (entry, entry.partition("=")[0])}
         dropped = [name for name, entry in self.plan.columns.items() if entry.kind == "drop"]
         return [name for name in dropped if self.missing and name in known]
@@ -191,14 +194,14 @@ class Source:
         numbers: Index in the files of each sample, if the source is a subset.
         total: Number of samples in the files, if the source is an evenly spaced subsample.
         keys: Name of each sample in the files, if the format has names.
-        plan: The complete reading plan; None if the format has none.
+        plan: How all columns and arrays were interpreted; None if the format leaves no choices.
         parts: Names of the splits in the files, if there are several.
-        values: Function that returns one number per sample for a column or coordinate, which need
-            not be a field. Dates are seconds since 1970, strings are codes, and the name "file"
-            gives the file index.
+        values: Function that takes the name of any column or coordinate, and returns one number per
+            sample. Dates become seconds since 1970, and strings become integer codes. The name
+            "file" gives the index of each sample's file.
         spans: Start and end time (n, 2) of each window, labels included, in seconds or steps; None
             unless the samples are windows of a time series.
-        cut: The windows and their time steps; None unless the samples are windows.
+        cut: The sliding windows and their time steps, if the samples are windows of a time series.
         sizes: The `Ragged.sizes` of all samples for each ragged field.
         separate: Whether samples are read one at a time, so that long ranges have no advantage.
     """
@@ -236,7 +239,7 @@ class Source:
 
     @property
     def label(self) -> str | None:
-        """Return the first field that is declared a label, not just named like one."""
+        """Return the first field that is declared a label; guessed labels do not count."""
         known = (
             name for name, metadata in self.metadata.items() if metadata.get("role") == "label"
         )
@@ -249,7 +252,7 @@ class Source:
 
     @property
     def optional_labels(self) -> list[str]:
-        """Return the labels that were guessed from field names, if `separate` is true."""
+        """Return the labels guessed from field names, if samples are read one at a time."""
         return [n for n in self.labels if self.separate and "role" not in self.metadata.get(n, {})]
 
     @property
@@ -263,7 +266,8 @@ class Source:
         """Return a copy with more field metadata.
 
         Args:
-            more: Overrides for `metadata`. These fields move to its end, which orders the labels.
+            more: New metadata by field. These fields move to the end of `metadata`, whose order
+                determines which label is the first.
             changes: New values of other attributes.
         """
         known = {name: metadata for name, metadata in self.metadata.items() if name not in more}
@@ -299,7 +303,7 @@ class Source:
         return known.get("role") or infer_role(name, array, self.label)
 
     def number(self, index: int) -> int:
-        """Return the index in the files of sample `index`."""
+        """Return the index that sample `index` of this subset has in the original files."""
         return index if self.numbers is None else int(self.numbers[index])
 
 
@@ -374,10 +378,10 @@ def concatenated(parts: Sequence[Source]) -> Source:
 
 
 def read_values(part: Source, name: str) -> NDArray[Any]:
-    """Return `Source.values` for a column, or else the scalar or string field of that name.
+    """Return one value per sample from the column or field `name`, such as a patient id.
 
     Raises:
-        KeyError: There is no such column.
+        KeyError: There is no such column, or the field has several values per sample.
     """
     if part.values is not None:
         return part.values(name)
@@ -394,7 +398,9 @@ def source_from_files(
     remedy: str,
     join: Callable[[Arrays, str], Source] = source_from_arrays,
 ) -> Source:
-    """Return a source over files of one array each: features, labels, then other fields.
+    """Return a source over files that hold one array each.
+
+    The first file holds the features, the second the labels, and any further files other fields.
 
     Args:
         load: Reads one file.
@@ -417,7 +423,7 @@ def source_from_files(
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a table cell spells a missing value."""
+    """Return whether a table cell stands for a missing value, such as "NA" or ""."""
     return cell.strip().lower() in MISSING
 
 
@@ -484,5 +490,8 @@ def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
 
 
 def together(context: Context | None, activity: str) -> AbstractContextManager[None]:
-    """Return `context.fail_together(activity)`, or a no-op block without a context. Collective."""
+    """Return a context manager that raises any rank's error on all ranks. Collective.
+
+    If `context` is None, the context manager does nothing.
+    """
     return nullcontext() if context is None else context.fail_together(activity)

@@ -50,11 +50,11 @@ class Raster(NamedTuple):
 
     @property
     def pages(self) -> int:
-        """Return the length of the first axis if it holds pages, and not bands; else 0."""
+        """Return the number of pages in a TIFF stack, or 0 if the file holds a single image."""
         return len(self.pixels) if self.axes[:1] not in ("", "S", "C") else 0
 
     def page(self, index: int) -> Raster:
-        """Return one of the `pages`."""
+        """Return page `index` of a TIFF stack as a raster of its own."""
         return self._replace(pixels=self.pixels[index], axes=self.axes[1:])
 
     def channels_last(self) -> NDArray[Any]:
@@ -69,7 +69,7 @@ class Raster(NamedTuple):
 
 
 def is_plain_tiff(image: Any) -> bool:
-    """Return whether Pillow decodes a TIFF image that it has opened without losing anything."""
+    """Return whether Pillow can decode this opened TIFF image without losing any data."""
     tags = image.tag_v2
     description = str(tags.get(_DESCRIPTION, ""))
     # ImageJ and tifffile can store a whole stack under the tags of its first page.
@@ -89,7 +89,7 @@ def is_plain_tiff(image: Any) -> bool:
 
 
 def note_nodata(value: str) -> str:
-    """Return the note for a GDAL nodata value that stays in the pixels."""
+    """Return a note that a GeoTIFF's nodata value is kept as an ordinary pixel value."""
     value = value.strip("\0 ")
     return (
         f"the nodata value {value} is kept as a number; to impute it, shard with "
@@ -144,7 +144,7 @@ def _strict_logging() -> Iterator[None]:
 
 
 def _decode(tiff: Any, path: Path) -> Raster:
-    """Decode the largest image series, stacked with all other series of its shape and dtype."""
+    """Decode the largest images of a TIFF file, stacking all that have this shape and dtype."""
     if not tiff.pages[-1].shape:
         raise ValueError("its last page has no tags")
     main = max(tiff.series, key=lambda series: series.keyframe.size)

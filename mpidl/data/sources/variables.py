@@ -94,10 +94,11 @@ class ChosenVariables:
     Attributes:
         dim: The sample dimension; None if each dataset is one sample.
         plans: The axes of each variable.
-        whole: Variables whose integers are not converted to floats: labels and `packed` variables.
+        whole: Variables whose integers stay integers even if values are missing: labels, and the
+            variables in `packed`.
         notes: Notes for the user.
-        said: The plan from the user or a trained model.
-        packed: Variables that a trained model expects without unpacking.
+        said: How to read the variables, as specified by the user or stored with a trained model.
+        packed: Variables that a trained model expects as stored, without scale and offset applied.
         ranges: Whether values outside `valid_range`, `valid_min` and `valid_max` are missing.
         static: Features without the dimension `dim`, which are repeated for each sample.
     """
@@ -153,7 +154,7 @@ def choose_variables(
     inputs = (*roles.features, *roles.known) if fitting and dim is not None else ()
     static = tuple(name for name in usual if name in inputs and name not in fitting)
     names = tuple(wanted or [name for name in usual if name in (*fitting, *static)])
-    plans = {name: _along(plans[name], dataset[name].dims, dim) for name in names}
+    plans = {name: _with_sample_axis(plans[name], dataset[name].dims, dim) for name in names}
     plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
     packed = frozenset(name for name, known in roles.known.items() if "scale_factor" in known)
     whole = packed | {name for name in names if _is_label(name, roles)}
@@ -161,7 +162,7 @@ def choose_variables(
     if static and not roles.known:
         notes += (f"repeated for each sample, without the dimension {dim!r}: {', '.join(static)}",)
     if not options.dim and not roles.known:
-        notes += _doubtful_samples(dataset, plans, dim)
+        notes += _note_sample_dimension(dataset, plans, dim)
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
     return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges, static)
@@ -175,7 +176,7 @@ def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Roles) -> str | None:
-    """Return the sample dimension if the file has the axis order of a model's training data."""
+    """Return the sample dimension that matches a model's training data, or None if none does."""
     for name, shape in roles.training.features.items():
         if name not in plans or plans[name].why == SAID or not dataset[name].dims:
             continue
@@ -184,7 +185,7 @@ def _trained_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], roles: Role
         if roles.training.unplanned and sorted(dataset[name].shape[1:]) == sorted(shape):
             return str(dims[0])
         place = sample_axis(stored) if len(stored) == len(dims) else None
-        if place is not None and _along(plans[name], dims, dims[place]).axes == stored:
+        if place is not None and _with_sample_axis(plans[name], dims, dims[place]).axes == stored:
             return str(dims[place])
     return None
 
@@ -211,8 +212,8 @@ def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) 
     return dimensions[candidates[0][0]][candidates[0][1]] if candidates else None
 
 
-def _along(plan: ArrayPlan, dims: Sequence[Any], dim: str | None) -> ArrayPlan:
-    """Return the plan with `dim` as its sample axis."""
+def _with_sample_axis(plan: ArrayPlan, dims: Sequence[Any], dim: str | None) -> ArrayPlan:
+    """Return the axis names in `plan`, with the dimension `dim` marked as the sample axis."""
     if dim not in dims or sample_axis(plan.axes) == list(dims).index(dim):
         return plan
     axes: list[Axis] = ["other" if axis == "sample" else axis for axis in plan.axes]
@@ -236,7 +237,7 @@ def _skipped_notes(
     return (f"{what} (--feature keeps a static field)",) if others else ()
 
 
-def _doubtful_samples(
+def _note_sample_dimension(
     dataset: Any, plans: Mapping[str, ArrayPlan], dim: str | None
 ) -> tuple[str, ...]:
     """Return a note if the sample dimension is a guess, or if time steps could be the samples."""
@@ -286,8 +287,8 @@ def check_variables(
         for key in sorted({*wanted, *actual}):
             if wanted.get(key) != actual.get(key):
                 raise DataError(
-                    f"variable {name!r} has the {key} {actual.get(key)}, but {wanted.get(key)} in "
-                    f"{first}",
+                    f"the {key} of variable {name!r} must match in all files, but is "
+                    f"{actual.get(key)} here and {wanted.get(key)} in {first}",
                     file=path,
                     column=name,
                     remedy="convert the files to the same units and grid, or shard them separately",
@@ -296,7 +297,7 @@ def check_variables(
             grids = [_grid(each[axis]) for each in (baseline, other) if axis in each[name].coords]
             if axis != chosen.dim and (len(grids) == 1 or (grids and not np.array_equal(*grids))):
                 raise DataError(
-                    f"the grid {axis!r} of variable {name!r} differs from that in {first}",
+                    f"variable {name!r} has a different grid along {axis!r} than in {first}",
                     file=path,
                     column=name,
                     remedy="interpolate the files to one grid, or shard them separately",
@@ -324,8 +325,8 @@ def _check_readable(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
             dataset[name].dtype.kind in "biuf" or holds_words(dataset[name])
         ):
             raise DataError(
-                f"variable {name!r} is {dataset[name].dtype}{list(dataset[name].dims)}: samples "
-                f"must be numbers or one string each, with the dimension {dim!r}",
+                f"variable {name!r} must have the sample dimension {dim!r}, and hold numbers or "
+                f"one string per sample, but is {dataset[name].dtype}{list(dataset[name].dims)}",
                 file=path,
                 column=name,
                 remedy="name the variables with --variables, their dimension with --dim",
@@ -338,13 +339,19 @@ def holds_words(variable: Any) -> bool:
 
 
 def packing_of(variable: Any, missing: Sequence[str] = ()) -> Packing:
-    """Return the CF encoding of an undecoded `xarray.DataArray`, with the user's `missing`."""
+    """Return the scale, offset and missing values of an undecoded `xarray.DataArray`.
+
+    Args:
+        missing: Additional values that the user has declared as missing.
+    """
     unwritten = variable.encoding.get("unwritten")
     return Packing.of(variable.dtype, variable.attrs, unwritten=unwritten, missing=missing)
 
 
 def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
-    """Implement `Source.values`: times become seconds since 1970, and strings become codes.
+    """Return the variable `name` as one number per sample, for grouping or ordering samples.
+
+    Times become seconds since 1970, and strings become integer codes.
 
     Raises:
         KeyError: The dataset has no variable of this name with one value for each sample.
@@ -361,7 +368,11 @@ def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
 
 
 def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
-    """Return the series plan, ordered by the sample dimension if that is a time coordinate."""
+    """Return how the samples form a time series, or None if they do not.
+
+    Unless the user specifies an order, samples are ordered by the sample dimension if it is a time
+    coordinate.
+    """
     dim, said = chosen.dim, chosen.said.series
     is_time = any(
         plan.axes[list(dataset[name].dims).index(dim)] == "time"
@@ -399,7 +410,7 @@ def _comparable(dataset: Any, name: str, chosen: ChosenVariables) -> dict[str, s
 
 
 def reference_of(dataset: Any, name: str, *, packed: bool = False) -> Reference:
-    """Return the `Field.reference` of a variable."""
+    """Return the attributes that define a variable's meaning: calendar, coordinate system, etc."""
     variable = dataset[name]
     keys = (*_REFERENCE, *UNPACKED) if packed else _REFERENCE
     reference = _scalar_attributes({key: variable.attrs.get(key) for key in keys})

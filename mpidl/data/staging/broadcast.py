@@ -32,10 +32,10 @@ from mpidl.errors import MpidlError, wrap
 
 
 def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32]:
-    """Return this node's priority for sending each file piece; 0 if it does not have the piece.
+    """Return this node's priority for sending each fixed-size piece of the dataset's files.
 
-    The node with the highest priority sends the piece. Priorities rotate from piece to piece, so
-    that the nodes share the work.
+    The priority is 0 if the node does not have the piece. The node with the highest priority sends
+    the piece. Priorities rotate from piece to piece, so that the nodes share the work.
     """
     turn = (np.arange(len(present)) + node) % nodes
     return np.where(present > 0, turn + 1, 0).astype(np.int32)
@@ -44,7 +44,7 @@ def offer(present: NDArray[np.uint8], node: int, nodes: int) -> NDArray[np.int32
 def owners(
     best: NDArray[np.int32], missing: NDArray[np.int32], fillers: Indices, nodes: int
 ) -> Indices:
-    """Return the node that sends each file piece, or -1 if no node needs the piece.
+    """Return the node that sends each fixed-size piece of the files; -1 if no node needs it.
 
     Pieces that no node has are read from the original dataset. Each node reads a contiguous range
     of them, namely the range that its ranks need first.
@@ -63,10 +63,10 @@ def owners(
 
 
 class Queue:
-    """The queue of file pieces that one node has to send to the other nodes.
+    """The fixed-size pieces of the dataset's files that this node has to send to the others.
 
     Args:
-        own: Indices of these pieces.
+        pieces: Indices of these pieces.
         first: Pieces to send first: the starts of files, which hold the HDF5 metadata.
     """
 
@@ -78,7 +78,7 @@ class Queue:
         self._next = 0
 
     def take(self, count: int) -> list[int]:
-        """Remove and return the next `count` pieces or fewer, in ascending order."""
+        """Remove up to `count` file pieces from the queue, and return their indices, sorted."""
         taken: list[int] = []
         while len(taken) < count and self._next < len(self._order):
             taken += self._claim(int(self._order[self._next]))
@@ -86,7 +86,7 @@ class Queue:
         return sorted(taken)
 
     def take_asked(self, count: int, wishes: Iterable[int]) -> list[int]:
-        """Remove and return up to `count` of the requested pieces that are still queued."""
+        """Remove up to `count` of the file pieces `wishes` from the queue; return their indices."""
         taken: list[int] = []
         for piece in wishes:
             if len(taken) < count and 0 <= piece < len(self._waiting):
@@ -94,7 +94,7 @@ class Queue:
         return sorted(taken)
 
     def _claim(self, piece: int) -> list[int]:
-        """Mark a piece as sent; return [piece] if it was still queued, otherwise []."""
+        """Remove a file piece from the queue. Return [piece], or [] if it was removed earlier."""
         waits = bool(self._waiting[piece])
         self._waiting[piece] = False
         return [piece] if waits else []
@@ -108,7 +108,7 @@ SEGMENTS = 2  # messages per block, to pipeline the ring
 
 
 class NodeMessage(NamedTuple):
-    """The header that a node sends along with its file pieces in each round of staging.
+    """The header that a node sends with its data in each round of copying files to the nodes.
 
     Attributes:
         pieces: The pieces that the node sends in the next round, in ascending order.
@@ -141,7 +141,12 @@ HEAD = 8 * 2 * (MOST + 1)  # bytes
 
 
 class PieceRun(NamedTuple):
-    """Consecutive file pieces of one dataset. `place` is their offset among a round's pieces."""
+    """A range [first, last) of consecutive fixed-size pieces of one dataset's files.
+
+    Attributes:
+        holding: The task that fills the node-local copy of this dataset.
+        place: Position of the first piece among the pieces that a node sends in one round.
+    """
 
     holding: CopyTask
     first: int
@@ -157,13 +162,13 @@ class RoundPieces(NamedTuple):
 
 
 class PieceExchange:
-    """Fills this node's dataset copies by exchanging file pieces with the other nodes.
+    """Copies datasets to this node by exchanging fixed-size pieces of their files with other nodes.
 
-    One thread calls `run` and owns the queue and the group. Buffers pass to and from its read and
-    write threads through futures. Other threads may only set `stopping`.
+    One thread calls `run`, and only that thread communicates. It passes buffers to a read thread
+    and a write thread through futures. Other threads may only set the event `stopping`.
 
     Args:
-        holdings: The copies to fill, in the same order on all nodes.
+        holdings: The node-local copies to fill, in the same order on all nodes.
         group: One rank per node; None for a single node.
     """
 
@@ -197,10 +202,10 @@ class PieceExchange:
 
     # --- rounds ---
     def run(self) -> None:
-        """Exchange pieces until all copies are complete or all nodes have stopped.
+        """Exchange file data until all copies are complete or all nodes have asked to stop.
 
         Raises:
-            MpidlError: A node has failed; on all nodes.
+            MpidlError: On all nodes, if any node has failed.
         """
         reader, writer = WorkerThread("mpidl-stage-read"), WorkerThread("mpidl-stage-write")
         block = self._next([], reader)
@@ -228,7 +233,10 @@ class PieceExchange:
             writer.close()
 
     def _next(self, heads: Sequence[NodeMessage], reader: WorkerThread) -> RoundPieces:
-        """Return the pieces for the next round, requested ones first, and start reading ahead."""
+        """Return the file pieces that this node sends next, and start reading later pieces.
+
+        Pieces that a rank is waiting for are sent first.
+        """
         asked = [self._wishes(), *(head.wishes for head in heads)]
         urgent = self._queue.take_asked(self._most, np.concatenate(asked).tolist())
         if urgent:
@@ -245,7 +253,7 @@ class PieceExchange:
         return NodeMessage(block.pieces, self._wishes(), stops=self.stopping.is_set())
 
     def _wishes(self) -> Indices:
-        """Return the pieces that this node's ranks wait for."""
+        """Return the indices of the file pieces that this node's ranks are waiting for."""
         requests = [np.empty(0, np.int64)]
         for task, start in zip(self.holdings, self._starts, strict=False):
             asked = task.copy.wishes[task.copy.wishes > 0] - 1
@@ -253,7 +261,7 @@ class PieceExchange:
         return np.concatenate(requests)[:MOST]
 
     def _exchange(self, header: NodeMessage, data: Bytes, most: int) -> Bytes:
-        """All-gather each node's header and pieces into an array (nodes, HEAD + bytes)."""
+        """All-gather each node's header and file data into an array with one row per node."""
         gathered = np.empty((self.nodes, HEAD + most * PIECE), np.uint8)
         gathered[self.node, :HEAD] = header.pack()
         gathered[self.node, HEAD : HEAD + len(data)] = data
@@ -265,7 +273,7 @@ class PieceExchange:
 
     # --- disks ---
     def _runs(self, pieces: Indices) -> Iterator[PieceRun]:
-        """Split ascending pieces into consecutive runs within one dataset each."""
+        """Group the ascending indices of file pieces into consecutive ranges within one dataset."""
         borders = np.flatnonzero(np.diff(pieces, prepend=-2, append=-2) != 1).tolist()
         for place, stop in pairwise(borders):
             first, last = int(pieces[place]), int(pieces[stop - 1]) + 1
@@ -292,7 +300,7 @@ def _outcome(reading: Future[Bytes], writing: Future[None]) -> tuple[Bytes, Mpid
         writing.result()
         return reading.result(), None
     except Exception as error:
-        return np.empty(0, np.uint8), wrap(error, "copying data sets to the nodes")
+        return np.empty(0, np.uint8), wrap(error, "copying datasets to the nodes")
 
 
 def _packed(error: MpidlError) -> Bytes:

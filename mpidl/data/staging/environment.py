@@ -60,7 +60,8 @@ def stage_environment(prefix: Path, packs: Path, config: StageConfig, context: C
     staging.close()
     if len(set(folders)) > 1:
         raise ConfigError(
-            f"the folder differs between nodes: {folders[0]}, {max(folders)}",
+            "the copy of the Python environment must have the same path on all nodes, but is in "
+            f"{folders[0]} and in {max(folders)}",
             option="--folder",
             remedy="choose a folder with the same path on all nodes, such as /tmp",
             agreed=True,
@@ -151,7 +152,7 @@ def _wait(partial: Path) -> bool:
 
 
 def _delete_unused(folder: Path) -> None:
-    """Delete outdated archives that have not been used recently."""
+    """Delete the environment archives next to `folder` that no job has used recently."""
     now = folder.stat().st_mtime  # by the clock of the file server
     for path in folder.parent.glob(f"*/{PACK}"):
         with suppress(OSError):  # another job deletes it too
@@ -209,7 +210,10 @@ def _unpack(folder: Path, prefix: Path) -> None:
 
 
 def _prefix_pattern(prefix: Path, unpacked: Path) -> re.Pattern[bytes]:
-    """Return a pattern for the environment's path in scripts, which may differ from `prefix`."""
+    """Return a regular expression that matches the environment's original path in its scripts.
+
+    That path is `prefix`, or the path that bin/activate has recorded if the environment was moved.
+    """
     activate = unpacked / "bin/activate"
     recorded = _VENV_PATH.findall(activate.read_bytes()) if activate.is_file() else []
     return re.compile(b"|".join(map(re.escape, [str(prefix).encode(), *recorded])))

@@ -1,4 +1,4 @@
-"""Fills one node-local copy: reads and writes pieces, and verifies each completed file."""
+"""Writes a node-local copy of a dataset, and verifies each file when it is complete."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ T = TypeVar("T")
 class WorkerThread:
     """A thread that runs submitted functions in order.
 
-    A `concurrent.futures` executor rejects work once the interpreter starts to exit, but at that
-    point the nodes still have to notify each other that they stop.
+    It replaces a `concurrent.futures` executor, which rejects work once the interpreter starts to
+    exit. The nodes still need the thread at that point, to notify each other that they stop
+    copying.
     """
 
     def __init__(self, name: str) -> None:
@@ -93,13 +94,14 @@ class CopyTask:
         self._lock = threading.Lock()
 
     def start(self) -> None:
-        """Queue the verification of files that another job completed but did not verify."""
+        """Queue checksum verification for files that another job has copied but not verified."""
         self._queue_complete(np.flatnonzero(self.copy.done == 0).tolist())
 
     def read(self, first: int, last: int, out: Bytes) -> None:
-        """Read the pieces [first, last) into `out`, from the copy if it has them.
+        """Read the fixed-size pieces [first, last) of the dataset's files into `out`.
 
-        Pieces that are read from the original are also written to the copy.
+        Pieces come from the node-local copy if it has them. The other pieces are read from the
+        original dataset and also written to the copy.
         """
         present = self.copy.present[first:last] > 0
         borders = [0, *(np.flatnonzero(np.diff(present)) + 1).tolist(), last - first]
@@ -113,14 +115,14 @@ class CopyTask:
             self.write(first + low, first + high, part)
 
     def _read_from(self, source: FileSource, names: Sequence[str], first: int, out: Bytes) -> None:
-        """Fill `out` with the pieces starting at `first`, from the files `names` of `source`."""
+        """Fill `out` from the files `names`, starting at the fixed-size piece `first`."""
         at, last = 0, first + -(-len(out) // PIECE)
         for file, offset, length in self.copy.stream.extents(first, last):
             source.read_into(names[file], offset, out[at : at + length])
             at += length
 
     def write(self, first: int, last: int, data: Bytes) -> None:
-        """Write the pieces [first, last) to the copy, unless it has all of them."""
+        """Write the fixed-size file pieces [first, last) to the node-local copy, if any is new."""
         new = np.flatnonzero(self.copy.present[first:last] == 0) + first
         if not len(new) or not self.held.fills:
             return
@@ -136,10 +138,10 @@ class CopyTask:
         self._queue_complete([extent.file for extent in extents])
 
     def _queue_complete(self, files: Sequence[int]) -> None:
-        """Queue the checksum verification of each of `files` that has arrived completely.
+        """Queue checksum verification for each of `files` that has been copied completely.
 
-        Completeness is read from the copy's shared state instead of being counted by this object,
-        because another thread or job may have written some of the same file's pieces.
+        Another thread or job may have written parts of the same file. The method therefore checks
+        the state that all jobs on the node share, not a counter of its own.
         """
         with self._lock:
             for file in files:
@@ -182,7 +184,7 @@ class CopyTask:
         )
 
     def close(self) -> None:
-        """Finish the pending verifications and release the copy."""
+        """Finish the pending checksum verifications, and unlock the node-local copy."""
         self._checks.close()
         self._source.close()
         self._copied.close()

@@ -1,4 +1,4 @@
-"""Starts and stops the staging of a run's datasets to its nodes. Collective."""
+"""Starts and stops copying (staging) a run's datasets to node-local disks. Collective."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ MakeVerifier = Callable[[Path], Verify]
 
 
 class Staging:
-    """A run's copies on this node, which may still be incomplete.
+    """The node-local copies of a run's datasets, which may still be incomplete.
 
-    Made by `stage`. The staging thread owns the `PieceExchange` and its communicator. The main
-    thread only sets the stop events, and joins the thread before it closes the `CopyTask`s.
+    `stage` creates this object. A background thread does the copying and all its communication. The
+    main thread only asks that thread to stop, and joins it before closing the copies.
 
     Args:
         folders: Folders of the copies on this node, in the order of the datasets.
-        holdings: The copy tasks on the node's first rank; empty on the other ranks.
-        spread: The exchange that fills the copies; None on the other ranks.
+        holdings: The tasks that write the copies on the node's first rank; empty on other ranks.
+        spread: Exchanges file data with the other nodes; None except on the node's first rank.
     """
 
     def __init__(
@@ -94,12 +94,12 @@ class Staging:
                 return  # not a failure of the copy: surviving ranks and other jobs still use it
             for task in self._holdings:
                 if task.held.fills and not task.copy.is_complete:
-                    task.fail(wrap(error, "copying data sets to the nodes"))
+                    task.fail(wrap(error, "copying datasets to the nodes"))
         finally:
             COLLECTOR.resume()
 
     def _take_over(self) -> None:
-        """Continue filling the copies that another job was writing, if that job ends or stalls."""
+        """Finish the dataset copies that another job on this node began, if it ends or stalls."""
         others = [task for task in self._holdings if not task.held.fills]
         arrived = {id(task): (-1, 0.0) for task in others}  # pieces, and since when so many
         while others and not self._over.wait(_WATCH):
@@ -129,13 +129,13 @@ class Staging:
 
 
 def close_stagings() -> None:
-    """Close the stagings that a rank failure left open."""
+    """Stop all copying of datasets to this node that a rank failure has left running."""
     for staging in list(_open):
         staging.close()
 
 
 def stage(places: Sequence[str], config: StageConfig, context: Context, *, verify: bool) -> Staging:
-    """Start copying datasets to the nodes of the job. Collective.
+    """Start copying datasets to the local disks of the job's nodes. Collective.
 
     Rank 0 reads their manifests. Each byte is then read by one node and sent to the others.
 
@@ -151,7 +151,7 @@ def stage(places: Sequence[str], config: StageConfig, context: Context, *, verif
     """
     originals = context.on_root(
         lambda: [describe_original(place) for place in places],
-        "looking at the data sets",
+        "reading the manifests",
         list[Original],
     )
     return distribute(originals, config, context, partial(_shard_verifier, verify))
@@ -187,12 +187,12 @@ def distribute(
 
 
 def _connect(holdings: Sequence[CopyTask], context: Context) -> PieceExchange | None:
-    """Return the exchange on each node's first rank, and None on the others. Collective."""
+    """Create the `PieceExchange` on each node's first rank; other ranks get None. Collective."""
     comm: Any = context.comm.Split(int(context.local_rank > 0), context.rank)
     if context.local_rank or context.nodes == 1:
         comm.Free()
         return PieceExchange(holdings, None) if context.local_rank == 0 else None
-    return PieceExchange(holdings, Group(comm, name="copying data sets"))
+    return PieceExchange(holdings, Group(comm, name="copying datasets"))
 
 
 def _shard_verifier(checksum: bool, folder: Path) -> Verify:

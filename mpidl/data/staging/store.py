@@ -1,4 +1,4 @@
-"""Describes the sources of staged copies, and manages the node-local LRU cache that holds them.
+"""Manages the LRU cache of dataset copies on a node's local disk.
 
 The cache uses flock, so a lock is released when its process dies.
 """
@@ -31,7 +31,7 @@ MOST = 1 << 30  # size limit of a manifest in bytes
 
 
 class Original(msgspec.Struct, frozen=True):
-    """The source of a staged copy.
+    """A dataset or archive on shared storage, which is to be copied to the nodes.
 
     Attributes:
         place: Absolute folder or URL.
@@ -47,7 +47,7 @@ class Original(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Return the cache key of copies, which is equal for datasets with equal content."""
+        """Return the cache key of this dataset's copies; equal contents give equal keys."""
         digest = hashlib.sha256()
         for name, content in sorted(self.small.items()):
             digest.update(f"{name} {len(content)} ".encode() + content)
@@ -73,8 +73,8 @@ def describe_original(place: str) -> Original:
     manifest = parse_small(place, small)
     if manifest.in_place and is_remote(place):
         raise DataError(
-            "a dataset indexed in place cannot be read from a URL: its files are on another "
-            "machine",
+            "a dataset made by 'mpidl index' cannot be read from a URL: its manifest names files "
+            "by their paths on another machine",
             file=f"{place}/{NAME}",
             remedy="shard them with 'mpidl shard', and copy the result there",
         )
@@ -101,7 +101,11 @@ def _read_small(source: FileSource, name: str) -> bytes:
 
 
 def parse_small(place: str, small: dict[str, bytes]) -> Manifest:
-    """Parse the possibly encrypted manifest of the dataset at `place`; see `Original.small`."""
+    """Parse the possibly encrypted manifest of the dataset at a folder or URL.
+
+    Args:
+        small: Contents of the manifest file by its name; used only if `place` is a URL.
+    """
     if not is_remote(place):
         return load_manifest(place)
     with tempfile.TemporaryDirectory(prefix="mpidl-") as folder:
@@ -173,10 +177,10 @@ class HeldCopy:
         self.try_to_fill()
 
     def try_to_fill(self, *, alone: bool = True) -> bool:
-        """Try to become the job that fills an incomplete copy, and return `fills`.
+        """Try to become the job that writes an incomplete copy; return whether this job is.
 
         Args:
-            alone: If false, fill the copy even if a stalled job holds the lock. This is safe
+            alone: If false, write the copy even if a stalled job holds the lock. This is safe
                 because both jobs write the same bytes to the same offsets.
         """
         free = not self.copy.is_complete and (self._filling.take() or not alone)
@@ -234,7 +238,7 @@ class Store:
             ) from error
 
     def hold(self, original: Original) -> HeldCopy:
-        """Return the existing copy of a dataset, or create an empty one.
+        """Lock and return this node's copy of a dataset, creating an empty copy if there is none.
 
         Raises:
             DataError: There is not enough space.
@@ -244,7 +248,11 @@ class Store:
             return next(copy for name in names if (copy := self._hold(original, name)))
 
     def _hold(self, original: Original, name: str) -> HeldCopy | None:
-        """Lock the copy `name`, recreating it if invalid. Return None if invalid but in use."""
+        """Lock and return the dataset copy in the subfolder `name`.
+
+        A missing or invalid copy is replaced by an empty one. Returns None if that is impossible
+        because another job is using the copy.
+        """
         folder = self.folder / name
         using = Lock(folder.with_suffix(".use"))
         using.take(shared=True, wait=True)
@@ -304,7 +312,7 @@ class Store:
             limit = f"stage.quota_gib = {self.quota / GIB:g}" if self.quota else "the disk"
             raise DataError(
                 f"{original.place} needs {original.size / GIB:.2f} GiB, but {limit} leaves "
-                f"{max(room, 0) / GIB:.2f} GiB beside copies that are in use",
+                f"only {max(room, 0) / GIB:.2f} GiB besides the dataset copies that are in use",
                 where=f"node {self.node}, {self.folder}",
                 file=self.folder,
                 remedy="choose another stage.folder, raise stage.quota_gib, or remove the "
@@ -315,7 +323,7 @@ class Store:
                 self._delete_unused(folder.with_suffix(".use"))
 
     def _room(self, without: Collection[Path] = ()) -> int:
-        """Return the bytes available to a new copy if the copies `without` were deleted."""
+        """Return the bytes available for a new copy if the folders `without` were deleted."""
         disk = shutil.disk_usage(self.folder)
         free = disk.free - int(_SPARE * disk.total) + sum(map(_blocks, without))
         if not self.quota:
@@ -350,7 +358,7 @@ def _blocks(folder: Path) -> int:
 
 
 def _size(state: Path) -> int:
-    """Return the size in bytes of the copy with the state folder `state`."""
+    """Return the size in bytes of a dataset copy, given its subfolder of state files."""
     with suppress(MpidlError, ValueError):
         return sum(file.size for file in NodeCopy(state.parent).about.files)
     return 0

@@ -47,10 +47,10 @@ class ChunkLayout:
 
     @property
     def read_bytes(self) -> int:
-        """Return the number of bytes that are read (and decompressed) to get a single sample.
+        """Return the number of bytes that HDF5 reads and decompresses to get a single sample.
 
-        Compressed chunks are read whole. Other chunks are read in pages, from the sample's first
-        byte to its last.
+        HDF5 reads a compressed chunk whole. From an uncompressed chunk it reads only the sample's
+        data, but at least one 4 KiB page.
         """
         if self.chunks is None:
             return self.sample_bytes

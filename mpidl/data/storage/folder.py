@@ -1,4 +1,4 @@
-"""Writes a dataset folder atomically: into a temporary sibling, which is renamed when complete."""
+"""Writes a dataset atomically, into a temporary folder that is renamed when it is complete."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
 
 
 def _foreign(folder: Path) -> Iterator[Path]:
-    """Yield the paths that belong neither to the dataset nor to its split subfolders."""
+    """Yield the paths in a dataset folder that mpidl has not written, searching all splits."""
     is_dataset = (folder / NAME).is_file()
     for path in sorted(folder.iterdir()):
         if not path.is_symlink() and (path / NAME).is_file():

@@ -1,9 +1,9 @@
-"""Pauses Python's garbage collector during staging, to avoid a deadlock with h5py.
+"""Pauses Python's garbage collector while datasets are copied to the nodes, to avoid a deadlock.
 
-A read of a file that is still being copied blocks inside h5py and holds its global lock. Automatic
-collection can run in any thread. If it ran in the copying thread and finalized an h5py object, that
-thread would wait for the lock while the reader waits for its bytes. So automatic collection is off
-during staging, and the training loop collects between steps.
+A read of a file that is still being copied blocks inside h5py, holding h5py's global lock.
+Automatic collection can run in any thread. If it ran in the copying thread and finalized an h5py
+object, that thread would wait for the lock while the reader waits for the data. Automatic
+collection is therefore off during the copy, and the training loop collects garbage between steps.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ _TICK = 1e-4  # seconds
 class Collector:
     """Pauses automatic garbage collection. Any thread may pause and resume it.
 
-    It sets the collection threshold to 0 instead of calling `gc.disable`, which the capture of a
-    CUDA graph uses: a `resume` in the staging thread must not end that pause too.
+    It sets the collection threshold to 0 instead of calling `gc.disable`. CUDA graph capture uses
+    `gc.disable`, and a call of `resume` in another thread must not enable collection during a
+    capture.
     """
 
     def __init__(self) -> None:
@@ -63,7 +64,10 @@ class Collector:
                 gc.set_threshold(*self._thresholds)
 
     def step(self) -> None:
-        """Collect every `STEPS` calls while paused. Must not be called from a staging thread."""
+        """Count a training step; while paused, collect garbage every `STEPS` steps.
+
+        The threads that copy datasets must not call this method.
+        """
         if self._pauses and self._was_on:
             self._steps += 1
             if self._steps % STEPS == 0:

@@ -1,4 +1,4 @@
-"""The only module that imports h5py. Loads MPI first, and treats files as untrusted input."""
+"""Opens and reads HDF5 files as untrusted input. Imports h5py only after MPI is loaded."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def is_parallel(comm: Any = None) -> bool:
 
 
 class _WritableFile(h5py.File):  # type: ignore[misc]
-    """An h5py File over `WrittenFile`; raises the OSError of a failed write when closed."""
+    """An h5py File open for writing. If a write has failed, `close` raises its `OSError`."""
 
     def __init__(
         self, path: Path | str, mode: str, seal: SealingKey | None, options: dict[str, Any]
@@ -86,7 +86,7 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
 
 
 class _SealedFile(h5py.File):  # type: ignore[misc]
-    """An h5py File that reads through a `SealedFile` and closes it on close."""
+    """An h5py File that reads an encrypted file, and closes the decrypting stream with it."""
 
     def __init__(self, path: Path | str, **options: Any) -> None:
         self.sealed = open_encrypted(path)
@@ -113,13 +113,13 @@ def _close_sealed_files() -> None:
 
 
 def check_written(file: Any) -> None:
-    """Raise the `OSError` of any failed write to a file from `open_file`, as closing it does."""
+    """Raise the `OSError` of an earlier failed write to an h5py File from `open_file`."""
     if isinstance(file, _WritableFile) and file.target.error is not None:
         raise file.target.error
 
 
 def sealed_of(file: Any) -> SealedFile | None:
-    """Return the `SealedFile` behind a file from `open_file`, or None if it is not encrypted."""
+    """Return the decrypting stream of an h5py File from `open_file`; None if not encrypted."""
     return file.sealed if isinstance(file, _SealedFile) else None
 
 
@@ -180,7 +180,10 @@ def open_file(
 
 
 def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:
-    """Open a file that is still being staged. An encrypted file must arrive completely first."""
+    """Open a file that is still being copied to this node. Reads wait for the bytes they need.
+
+    An encrypted file is opened only after it has been copied completely.
+    """
     part.wait(0, len(MAGIC))
     if is_sealed(part.path):
         part.wait_done()
@@ -196,7 +199,7 @@ def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:
 def _open_sealed(path: Path | str, comm: Any, options: dict[str, Any], remedy: str) -> Any:
     if comm is not None:
         raise DataError(
-            "is sealed, and the mpio driver cannot read encrypted files",
+            "is sealed (encrypted), and the mpio driver cannot read encrypted files",
             where=str(path),
             setting="data.driver",
             file=path,
@@ -230,7 +233,7 @@ def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> D
         return DataError(what, file=path, remedy=f"check the path; {older}or {remedy}")
     sizes = re.search(r"truncated file: eof = (\d+), .*stored_eof = (\d+)", str(error))
     if sizes:
-        what = f"is truncated: it has {int(sizes[1]):,} bytes, and {int(sizes[2]):,} were written"
+        what = f"is truncated: it has {int(sizes[1]):,} of {int(sizes[2]):,} bytes"
         return DataError(what, file=path, remedy=remedy)
     return read_error(error, path, remedy)
 
@@ -257,7 +260,7 @@ def _inspect(path: Path, flags: int) -> tuple[int, bool]:
 
 
 def early_allocation() -> Any:
-    """Return creation properties that preallocate all chunks, for independent parallel writes."""
+    """Return HDF5 dataset properties that allocate all chunks at creation, for parallel writes."""
     properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
     properties.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
@@ -267,10 +270,11 @@ def early_allocation() -> Any:
 def trusted_dataset(
     file: Any, name: str, path: Path | str, *, records: bool = False, allow_complex: bool = False
 ) -> Any:
-    """Return an HDF5 dataset after checking that it reads no other file and fits into its file.
+    """Return an HDF5 dataset of an untrusted file, after checking that it is safe to read.
 
-    External storage, external links and virtual datasets can read any file of the user (compare
-    CVE-2026-1669).
+    The HDF5 dataset must not claim more bytes than the file has, and must keep its data in this
+    file. External storage, external links and virtual datasets could expose any file of the user
+    (compare CVE-2026-1669).
 
     Args:
         file: A file from `open_file`.
@@ -310,10 +314,13 @@ def filters(dataset: Any) -> dict[int, str]:
 
 
 def kind_of(item: Any) -> str:
-    """Classify a low-level h5py dataset or attribute as numbers, strings (or opaque) or other.
+    """Return the kind of data in a low-level h5py dataset or attribute.
 
-    Call this before accessing the dtype: h5py overflows a buffer when it reads a forged enumeration
-    with a wide base type (and booleans are enumerations).
+    Call this function before accessing the dtype. h5py overflows a buffer when it reads a forged
+    enumeration with a wide base type, and HDF5 stores booleans as enumerations.
+
+    Returns:
+        "numbers", "texts" (strings or opaque bytes) or "other".
     """
     kind = item.get_type()
     code = kind.get_class()
@@ -360,10 +367,13 @@ def _refused(path: Path | str, name: str, what: str, remedy: str) -> DataError:
 
 
 def read_ranges(dataset: Any, ranges: Ranges, out: NDArray[Any], part: Part = WHOLE) -> None:
-    """Read (start, stop) row ranges consecutively into `out`, with one H5Dread per range.
+    """Read (start, stop) ranges of rows into consecutive rows of `out`, with one H5Dread each.
 
-    A single read of the union would be slower, because HDF5 iterates over the elements of a
-    selection that is not one block. `part` selects a slice of each row.
+    A single read of all ranges would be slower, because HDF5 iterates over the elements of a
+    selection that is not contiguous.
+
+    Args:
+        part: The slice of each row to read.
     """
     file_space, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
     row = 0
@@ -394,16 +404,17 @@ def read_ranges_collectively(
 
 
 def uncounted_bytes(dataset: Any) -> int:
-    """Return the offset to add to the chunk addresses that HDF5 reports.
+    """Return the number of bytes to add to HDF5's chunk addresses to get offsets in the file.
 
-    HDF5 up to 1.14.2 counts them from the end of the user block.
+    HDF5 up to 1.14.2 counts chunk addresses from the end of the user block, which is an optional
+    header before the HDF5 data.
     """
     block = int(dataset.file.id.get_create_plist().get_userblock())
-    return 0 if not block or _counts_block() else block
+    return 0 if not block or _addresses_include_user_block() else block
 
 
 @cache
-def _counts_block() -> bool:
+def _addresses_include_user_block() -> bool:
     """Return whether this HDF5 version's chunk addresses include the file's HDF5 user block."""
     block = 1 << 16  # bytes; more than the rest of the file
     with h5py.File(io.BytesIO(), "w", userblock_size=block) as file:

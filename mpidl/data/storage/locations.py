@@ -169,7 +169,7 @@ class RemoteSource:
 
 
 def _reason(error: Exception) -> Exception:
-    """Return the cause of an fsspec error: fsspec reports any HTTP failure as a missing file."""
+    """Return the real cause of an fsspec error: fsspec reports HTTP failures as "not found"."""
     cause = error.__cause__
     refused = isinstance(cause, OSError) or getattr(cause, "status", 404) != 404
     return cause if refused and isinstance(cause, Exception) else error
@@ -177,7 +177,7 @@ def _reason(error: Exception) -> Exception:
 
 def _too_short(where: str, at: int) -> DataError:
     return DataError(
-        f"ends at byte {at:,}, but was longer when the copy started",
+        f"ends at byte {at:,}, but was longer when copying started",
         file=where,
         remedy="make sure that no program writes to the file during the copy, then restart",
     )
@@ -189,7 +189,7 @@ def is_remote(place: str) -> bool:
 
 
 def has_secret(place: str) -> bool:
-    """Return whether a URL contains a password or a query string, which may be a signature."""
+    """Return whether a URL contains a password, or a query string that may hold an access token."""
     return re.search(r"://([^/]*:[^/]*@|.*\?)", place) is not None
 
 

@@ -122,7 +122,7 @@ class Mixture:
 
 
 def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
-    """Return the combined manifest of the datasets in `folders`, with pooled statistics.
+    """Return the combined manifest of several datasets, with statistics over all their samples.
 
     Raises:
         DataError: The fields of the datasets do not match.
@@ -143,13 +143,13 @@ def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
 def _check_agree(
     ours: Mapping[str, Field], theirs: Mapping[str, Field], first: str, folder: str
 ) -> None:
-    """Check that the fields of the dataset in `folder` match those in `first`."""
+    """Check that the fields of two datasets match; `first` and `folder` are their paths."""
     for name in {**ours, **theirs}:
         if name not in ours or name not in theirs:
             lacking, having = (folder, first) if name in ours else (first, folder)
             raise _disagree(lacking, name, f"has no field {name!r}, which {having} has")
         # Class counts may differ: a dataset without samples of the highest class counts fewer
-        counted = all(_has_numbers(fields[name]) for fields in (ours, theirs))
+        counted = all(_has_unnamed_classes(fields[name]) for fields in (ours, theirs))
         same = ["dtype", "axes", "row_shape" if ours[name].ragged else "shape", "role"]
         same += ["class_names"] + ["classes"] * (not counted)
         same += ["encoded"] * ("text" in (ours[name].encoded, theirs[name].encoded))
@@ -163,8 +163,8 @@ def _check_agree(
         refuse_other(name, theirs[name], ours[name], str(Path(folder) / NAME), first)
 
 
-def _has_numbers(field: Field) -> bool:
-    """Return whether the field is a label with unnamed classes."""
+def _has_unnamed_classes(field: Field) -> bool:
+    """Return whether the field is a class label whose classes have indices but no names."""
     return field.role == "label" and field.classes is not None and field.class_names is None
 
 
@@ -178,7 +178,7 @@ def _disagree(folder: str, name: str, what: str) -> DataError:
 
 
 def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
-    """Return the description of a field over all datasets."""
+    """Return the combined `Field` that describes the field `name` in all of the datasets."""
     fields = [manifest.fields[name] for manifest in manifests]
     extents = [field.extent for field in fields if field.extent is not None]
     classes = max((field.classes for field in fields if field.classes), default=None)
@@ -220,7 +220,7 @@ def _pooled_gaps(fields: Sequence[Field]) -> Gaps | None:
 
 
 def _pooled_statistics(name: str, manifests: Sequence[Manifest]) -> Statistics | None:
-    """Return the pooled overall and per-channel statistics, or None if any dataset lacks them."""
+    """Return a field's statistics over all datasets, or None if a dataset has no statistics."""
     known = [manifest.fields[name].statistics for manifest in manifests]
     statistics = [s for s in known if s is not None]
     total = sum(manifest.samples for manifest in manifests)

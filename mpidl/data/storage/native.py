@@ -1,7 +1,7 @@
-"""Bindings for the loader's C kernels, which shuffle or read many rows in one call.
+"""Bindings for the data loader's C kernels, which shuffle or read many rows in one call.
 
-ctypes releases the GIL, so the next window is shuffled and read while the current one is batched.
-Without the C library, NumPy gives the same order and `preadv` the same data.
+ctypes releases the GIL, so the samples of later steps are shuffled and read while training runs. If
+the C library is missing, NumPy and `os.preadv` give the same results.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _mix(z: Keys) -> Keys:
 
 
 def keys(seed: int, *numbers: Indices | int) -> Keys:
-    """Return permutation keys: the hash of `seed` and `numbers`, which are broadcast."""
+    """Return one 64-bit shuffle key for each element of the broadcast `numbers`, given `seed`."""
     state = np.atleast_1d(np.asarray(seed % (1 << 64), np.uint64))
     for number in numbers:
         state = _mix((state + _GOLDEN) ^ _mix(np.atleast_1d(np.asarray(number)).astype(np.uint64)))
@@ -77,7 +77,7 @@ def keys(seed: int, *numbers: Indices | int) -> Keys:
 
 
 def shuffle_rows(x: Indices, starts: Indices, row_keys: Keys, *, use_c: bool = True) -> None:
-    """Shuffle the rows x[starts[r] : starts[r + 1]] in place.
+    """Shuffle each segment x[starts[r] : starts[r + 1]] in place. A segment is called a row.
 
     Args:
         x: 1-D array of indices.
@@ -168,20 +168,33 @@ def runs(
 
 
 def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indices | None) -> int:
-    """Validate the arguments of `read_rows` for a file of `most` rows; return the rows to read."""
+    """Validate the arguments of `read_rows`, and return the number of rows to read.
+
+    Args:
+        most: Number of rows in the file.
+    """
     inside = not len(ranges) or (ranges[:, 0].min() >= 0 and ranges[:, 1].max() <= most)
     if not inside or (ranges[:, 1] < ranges[:, 0]).any():
-        raise ValueError(f"the ranges do not fit into {most} rows")
+        raise ValueError(
+            f"the row ranges to read must ascend and lie within the file's {most} rows"
+        )
     rows = int((ranges[:, 1] - ranges[:, 0]).sum())
     places = len(out) if place is None else len(place)
     outside = place is not None and rows and (place.min() < 0 or place.max() >= len(out))
     if rows != places or outside:
-        raise ValueError(f"{places} places for {rows} rows do not fit into {len(out)} rows")
+        raise ValueError(
+            f"expected a destination within the output's {len(out)} rows for each of the {rows} "
+            f"rows to read, got {places} destinations"
+        )
     return rows
 
 
 def raise_failed(failed: int) -> None:
-    """Raise `OSError` for a failed C read. Its status is -errno, or the EOF offset plus 1."""
+    """Raise `OSError` if the status of a C read function reports a failure.
+
+    Args:
+        failed: 0 on success, -errno after an error, or 1 + the offset at which the file ended.
+    """
     if failed < 0:
         raise OSError(-failed, os.strerror(-failed))
     if failed > 0:

@@ -118,9 +118,10 @@ class Reader:
         return read_stored_manifest(self.folder)
 
     def _read_for_all(self) -> tuple[str, bytes]:
-        """Return the folder and its manifest for all ranks; nothing if each node has a copy.
+        """Return the folder and the manifest's bytes, for rank 0 to broadcast.
 
-        An encrypted manifest is sent as it is stored, so that no plaintext crosses the network.
+        Both are empty if the dataset is a node-local copy, whose manifest each rank reads itself.
+        An encrypted manifest stays encrypted, so that no plaintext crosses the network.
         """
         return (str(self.folder), self._read_manifest()) if self.copy is None else ("", b"")
 
@@ -144,7 +145,7 @@ class Reader:
     def _check_shards(
         self, stored: bytes, verify: bool, verification: ChecksumPolicy | None
     ) -> None:
-        """Check this rank's share of the shards, apart from what is deferred to the first read."""
+        """Verify this rank's share of the shard files, except for checks left to the first read."""
         rank, size = (self.context.rank, self.context.size) if self.context else (0, 1)
         shards, verifier = self.manifest.shards, None
         is_original = self.copy is None  # copies were compared when they were made
@@ -175,7 +176,11 @@ class Reader:
         return self._deferred is not None
 
     def verify_together(self, samples: Sequence[int]) -> None:
-        """Verify the deferred shards of samples that all ranks will read, each once. Collective."""
+        """Verify the checksums of the shards that hold `samples`. Collective.
+
+        Use it for samples that all ranks will read. The ranks split the work, so that each shard is
+        verified only once. Does nothing unless checksums are deferred to the first read.
+        """
         if self._deferred is None or (context := self.context) is None:
             return
         pieces = [(sample, sample + 1) for sample in samples if sample < len(self)]
@@ -197,7 +202,7 @@ class Reader:
 
     @property
     def _stored(self) -> dict[str, Field]:
-        """Return the selected fields as stored, without the time axis of sliding windows."""
+        """Return the selected fields as the files store them: for a time series, one time step."""
         return {name: self._steps[name] for name in self.fields}
 
     def _choose(self, driver: str) -> str:
@@ -240,13 +245,14 @@ class Reader:
 
     @property
     def place(self) -> str:
-        """Return the dataset's folder, or for a staged copy the folder or URL of the original."""
+        """Return the dataset's folder; for a node-local copy, the original's folder or URL."""
         return str(self.folder.absolute()) if self.copy is None else self.copy.about.source
 
     def wait_checked(self) -> None:
-        """Wait until the staged files that this rank has read have passed their checksums.
+        """Wait until the node-local copies of the files that this rank has read are verified.
 
-        Files that are not staged are verified before they are read.
+        Returns at once if the dataset is not copied to the nodes, because its files are then
+        verified before they are read.
 
         Raises:
             DataError: A file is damaged.
@@ -286,7 +292,7 @@ class Reader:
         return [self.manifest.shards[index].file for index in self._stamps.copy()]
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """Return the file and row of a sample; for a windowed series, of its first step."""
+        """Return the file and row of a sample. For a sliding window, the row is its first step."""
         first = sample if self._cutter is None else int(self._cutter.firsts[sample])
         index, row = self.manifest.locate(first)
         return str(self.path(index)), row
@@ -302,7 +308,7 @@ class Reader:
         """Read ranges of samples. Collective with the driver "mpio-collective".
 
         Args:
-            pieces: (start, stop) ranges, ascending.
+            pieces: Ascending (start, stop) ranges of sample indices.
             memory: Result of an earlier read that is no longer in use; reused if large enough.
             place: Permutation that gives each sample's row in the result; None keeps the order.
             threads: Number of threads for checksums, and for reads that bypass HDF5.
@@ -318,7 +324,7 @@ class Reader:
         return with_ragged(self.fields, arrays, self.read_ragged(pieces), place)
 
     def read_ragged(self, pieces: Sequence[tuple[int, int]]) -> dict[str, list[Ragged]]:
-        """Read the ragged fields of sample ranges, and return one result for each file."""
+        """Read sample ranges of the variable-size fields; each field gets one result per file."""
         parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
         for index, ranges in self._by_shard(pieces).items() if parts else ():
             with self._using(index) as file:
@@ -342,7 +348,7 @@ class Reader:
         *,
         threads: int = 1,
     ) -> None:
-        """Read the dense fields into `arrays`, which may have extra rows if `place` is given."""
+        """Read sample ranges of the fixed-size fields into `arrays`; see `read`."""
         if self._cutter is None:
             self._read_rows(pieces, arrays, place, threads=threads)
             return
@@ -367,7 +373,7 @@ class Reader:
         *,
         threads: int,
     ) -> None:
-        """Read rows of the files, see `read_into`."""
+        """Read ranges of stored rows (samples or time steps) from the files into `arrays`."""
         row, by_shard = 0, self._by_shard(pieces)
         self._verify_new(by_shard, threads)
         for index, ranges in by_shard.items():
@@ -405,7 +411,7 @@ class Reader:
             self._cache.release(entry)
 
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
-        """Split sample ranges into row ranges by shard index."""
+        """Split ranges of samples at shard boundaries; return the row ranges of each shard."""
         ranges: dict[int, list[tuple[int, int]]] = {0: []} if self._is_collective else {}
         for start, stop in pieces:
             while start < stop:
@@ -418,9 +424,10 @@ class Reader:
         return ranges
 
     def _verify_new(self, indices: Iterable[int], threads: int) -> None:
-        """Verify the shards whose checksums were deferred and are still unverified.
+        """Verify the deferred checksums of the shards `indices`, skipping shards verified earlier.
 
-        One read at a time does this, so that a prefetch does not slow down the awaited read.
+        Only one read verifies at a time, so that prefetching does not slow down a read that
+        training is waiting for.
         """
         verifier = self._deferred
         if verifier is None or not (new := [i for i in indices if i not in self._verified]):
@@ -439,7 +446,7 @@ class Reader:
                 future.result()
 
     def _open_shard(self, index: int) -> ShardFile:
-        """Open a shard, which must be unchanged if it was open before."""
+        """Open a shard file. If it was opened before, check that it has not changed since."""
         self._verify_new([index], 1)
         stamp = self._stamps.get(index) or self._verified.get(index)
         shard = self.manifest.shards[index]
@@ -477,10 +484,13 @@ def with_ragged(
     parts: dict[str, list[Ragged]],
     place: Indices | None,
 ) -> Arrays:
-    """Return the dense fields together with the ragged fields, concatenated from per-file `parts`.
+    """Return the arrays of all fields of a read, joining the per-file results of ragged fields.
 
-    Ragged samples are reordered by `place`. The function empties `parts`, so that at most two
-    copies of a field exist at a time.
+    Args:
+        dense: The arrays of the fixed-size fields.
+        parts: The per-file results of each ragged field. Emptied, so that at most two copies of a
+            field exist at a time.
+        place: Position of each ragged sample in the result; None keeps the order.
     """
     if not parts:
         return dense
@@ -499,7 +509,7 @@ def with_ragged(
 def _allocate(memory: Arrays | None, name: str, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
     """Return an array of `shape`, reusing `memory[name]` if it is large enough.
 
-    The page faults of fresh memory cost as much as the read.
+    Reuse saves time: the page faults of new memory cost as much as reading the data.
     """
     buffer: NDArray[Any] | None = memory.get(name) if memory else None
     while buffer is not None and isinstance(buffer.base, np.ndarray):

@@ -1,7 +1,8 @@
-"""Reads rows of unfiltered HDF5 datasets by file offset, bypassing HDF5.
+"""Reads rows of uncompressed HDF5 datasets directly at their file offsets, bypassing HDF5.
 
-Encrypted files are decrypted in one C call without the GIL, using AES-GCM from the OpenSSL that
-Python loaded for hashlib. Without that or the C library, `mpidl.storage.SealedFile` is used.
+Rows of an encrypted file are read and decrypted in one C call, without the GIL. The call uses
+AES-GCM from the OpenSSL library that Python has loaded for hashlib. If OpenSSL or mpidl's C library
+is unavailable, `mpidl.storage.SealedFile` decrypts in Python instead.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ MOST_CHUNKS = 20_000
 
 
 class RowReader(Protocol):
-    """Reads rows of one file at their offsets, see `mpidl.data.storage.native.read_rows`."""
+    """A function that reads rows from an open file; see `native.read_rows` for the arguments."""
 
     def __call__(
         self,
@@ -45,15 +46,15 @@ class RowReader(Protocol):
 
 
 class DirectRows:
-    """Direct access to the rows of one HDF5 dataset. Create it with `make`.
+    """Reads the rows of one HDF5 dataset directly from the file. Create it with `make`.
 
-    Thread-safe without a lock: a chunk's offset changes once, from -1 to the value that every
-    thread computes for it, and a thread locates all chunks that it needs before it reads.
+    Threads can share it without a lock. The cached file offset of a chunk changes only once, from
+    -1 to a value that is the same in every thread.
 
     Args:
         rows_per_chunk: Number of rows that are contiguous in the file.
         base: File offset of a contiguous HDF5 dataset; None if it is chunked.
-        block: Offset to add to chunk addresses, see `uncounted_bytes`.
+        block: Number of bytes to add to chunk addresses; see `uncounted_bytes`.
     """
 
     def __init__(
@@ -119,7 +120,7 @@ class DirectRows:
         threads: int = 1,
         part: Part = WHOLE,
     ) -> None:
-        """Read the slice `part` of each row into the C-contiguous `out`; see `native.read_rows`."""
+        """Read ranges of rows into the C-contiguous `out`; `part` selects a slice of each row."""
         flat = np.array(ranges, np.int64).reshape(-1, 2)
         if not self._located:
             self._locate(flat)
@@ -170,7 +171,11 @@ def _functions() -> NDArray[np.int64] | None:
 
 @cache
 def _kernel() -> tuple[Binder, Any] | None:
-    """Bind the C function only once: rebinding would modify it while other threads call it."""
+    """Return the C function that decrypts rows, or None if the C library is missing.
+
+    The result is cached, because binding the function again would modify it while other threads
+    call it.
+    """
     return bind("unseal_rows", UNSEAL)
 
 

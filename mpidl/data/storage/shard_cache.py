@@ -21,13 +21,14 @@ RECOUNT_INTERVAL = 64  # cache misses between two counts of the process's descri
 
 @dataclass(eq=False, slots=True)
 class CachedShard:
-    """A cache entry. Its file stays open for as long as the entry has users.
+    """A cache entry for one shard file. The file stays open while any thread uses the entry.
 
     Attributes:
         users: Number of threads that are opening or reading the file.
         last_use: Position of the latest use in the process-wide LRU order.
         file: None until a thread has opened the file.
-        opening: Held while the file is opened, so that only its own users wait for a slow open.
+        opening: Lock that is held while the file is being opened. A slow open thus blocks only the
+            threads that need this file.
     """
 
     index: int
@@ -38,15 +39,15 @@ class CachedShard:
 
 
 class DescriptorBudget:
-    """The number of shard files that all caches of the process may keep open together.
+    """Limits the number of shard files that the whole process keeps open.
 
-    Shard files leave a quarter of the soft `RLIMIT_NOFILE` free, after the descriptors that the
-    rest of the process (MPI sockets, logs, user code) has open.
+    A quarter of the process's file descriptor limit (the soft `RLIMIT_NOFILE`) stays free.
+    Descriptors that MPI, logs and user code have open count as used.
 
     Attributes:
-        lock: Protects this object and the entries of every cache. It is never held during a call
-            to HDF5 or a read, so a slow file does not block the users of other files.
-        caches: Weak references, so that the files of an abandoned reader are closed with it.
+        lock: Protects this object and the entries of every cache. It is never held during a call to
+            HDF5 or a read, so a slow file does not block the users of other files.
+        caches: Weak references to all caches, so that an abandoned reader's files get closed.
     """
 
     def __init__(self) -> None:
@@ -149,7 +150,7 @@ class ShardCache:
         _close_files(idle)
 
     def _make_room(self) -> list[CachedShard]:
-        """Remove idle entries until one more file fits, and return them. Needs the lock."""
+        """Evict and return idle entries until one more file fits. The caller holds the lock."""
         caches = list(_budget.caches)
         open_files = sum(len(cache._entries) for cache in caches)
         excess = open_files + 1 - _budget.capacity(open_files)

@@ -69,7 +69,7 @@ class Stamp:
         return Stamp(status.st_size, status.st_mtime_ns)
 
     def difference(self, now: Stamp) -> str:
-        """Return a description of what has changed since this stamp, or ""."""
+        """Describe how the file's size or modification time has changed; "" if it has not."""
         if now.bytes != self.bytes:
             return f"it had {self.bytes:,} bytes, now it has {now.bytes:,}"
         if now.mtime_ns != self.mtime_ns:
@@ -87,7 +87,8 @@ def verify_shard(
 ) -> None:
     """Check a file's size, modification time and checksum against its manifest entry.
 
-    A file used in place may have another modification time if its SHA-256 is checked and matches.
+    The modification time matters only for files that `mpidl index` uses in place, and only if their
+    SHA-256 is not compared.
 
     Args:
         checksum: Compare the SHA-256, if the manifest has one.
@@ -109,7 +110,7 @@ def verify_shard(
         digest = (digest_of or content_sha256)(path) if checksum and size == shard.bytes else ""
     if size != shard.bytes and (checksum or shard.mtime_ns is not None):
         raise DataError(
-            f"the {what} has {size} bytes where the manifest says {shard.bytes}",
+            f"the {what} has {size} bytes, but the manifest says {shard.bytes}",
             file=path,
             remedy=remedy,
         )
@@ -162,7 +163,7 @@ def _mismatch(path: Path, name: str, dataset: Any, expected: str) -> DataError:
 
 
 def _check_ragged(file: Any, path: Path, shard: Shard, name: str, field: Field) -> None:
-    """Check the datasets of a ragged field and all of its offsets."""
+    """Check the HDF5 datasets that store a variable-size field: values, offsets and sizes."""
 
     def checked(member: str, dtype: str, shape: tuple[int, ...]) -> Any:
         dataset = trusted_dataset(file, f"{shard.dataset(name)}/{member}", path)
@@ -184,11 +185,15 @@ def _check_ragged(file: Any, path: Path, shard: Shard, name: str, field: Field) 
 def _valid_sizes(
     path: Path, name: str, field: Field, index: tuple[Indices, Indices, Indices | None], rows: int
 ) -> Indices:
-    """Return the lengths (n, k) of the variable axes of some samples, after validating them.
+    """Validate the stored offsets of variable-size samples, and return their axis lengths.
 
     Args:
-        index: First row and end of each sample, and its stored sizes if there are several axes.
-        rows: Number of rows of the values.
+        index: Three arrays: the start row of each sample, its end row, and its stored axis lengths
+            (None if there is only one variable axis).
+        rows: Total number of rows in the field's HDF5 dataset of values.
+
+    Returns:
+        The lengths of the k variable axes of the n samples, of shape (n, k).
     """
     starts, stops, sizes = index
     sizes = (stops - starts)[:, None] if sizes is None else sizes
@@ -207,7 +212,7 @@ def _valid_sizes(
 
 
 def _dtype_matches(dataset: Any, dtype: str) -> bool:
-    """Return whether an HDF5 dataset has this dtype, ignoring signedness (`_Unsigned`)."""
+    """Return whether an HDF5 dataset has this dtype; signed and unsigned integers match."""
     stored, wanted = np.dtype(stored_dtype(dataset)), np.dtype(dtype)
     signs = {stored.kind, wanted.kind} == {"i", "u"} and stored.itemsize == wanted.itemsize
     return stored == wanted or signs
@@ -349,7 +354,7 @@ class ShardFile:
             raise read_error(error, self.path) from error
 
     def _read_groups(self, name: str, ranges: Ranges) -> Iterator[NDArray[Any]]:
-        """Yield the samples of a field that has one dataset per sample."""
+        """Yield a field's samples from a file in which each sample is a separate HDF5 group."""
         field = self.fields[name]
         for sample in chain.from_iterable(range(*span) for span in ranges):
             dataset = self._dataset(self.shard.dataset(name, sample))
@@ -383,7 +388,7 @@ class ShardFile:
         return trusted_dataset(self._file, name, self.path)
 
     def _set_up(self, name: str, dtype: np.dtype[Any]) -> _FieldAccess:
-        """Decide how an HDF5 dataset is read, once for all threads."""
+        """Choose whether an HDF5 dataset is read through HDF5 or directly, and cache the choice."""
         with self._setup_lock:
             if name in self._access:
                 return self._access[name]

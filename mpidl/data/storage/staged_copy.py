@@ -1,7 +1,8 @@
-"""A node-local copy of a dataset that can be read while staging still fills it.
+"""A node-local copy of a dataset that can be read while it is still being copied (staged).
 
-The files form one byte stream that is cut into fixed-size pieces. A memory-mapped state file
-records which pieces have arrived and which ones readers request; a read waits for its own bytes.
+The files are treated as one byte stream, which is cut into fixed-size pieces. A memory-mapped state
+file records which pieces have arrived and which pieces readers are waiting for. A read blocks only
+until the bytes that it needs have arrived.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Extent(NamedTuple):
 
 
 class PieceStream:
-    """The concatenation of files, cut into pieces. A piece may span several files.
+    """Treats a list of files as one byte stream, cut into pieces of `PIECE` bytes each.
 
     Args:
         sizes: Size of each file in bytes.
@@ -57,20 +58,20 @@ class PieceStream:
         self.starts = [0, *accumulate(sizes)]
 
     def __len__(self) -> int:
-        """Return the number of pieces."""
+        """Return the number of fixed-size pieces in the byte stream."""
         return -(-self.starts[-1] // PIECE)
 
     def length(self, first: int, last: int) -> int:
-        """Return the size in bytes of the pieces [first, last)."""
+        """Return the total bytes in the stream's fixed-size pieces [first, last)."""
         return max(0, min(last * PIECE, self.starts[-1]) - first * PIECE)
 
     def extents(self, first: int, last: int) -> Iterator[Extent]:
-        """Yield the file ranges that make up the pieces [first, last)."""
+        """Yield the byte ranges of files that the fixed-size pieces [first, last) cover."""
         for file, start, stop in overlaps(self.starts, first * PIECE, last * PIECE):
             yield Extent(file, start, stop - start)
 
     def covering(self, file: int, low: int, high: int) -> tuple[int, int]:
-        """Return the range of pieces that contains the bytes [low, high) of a file."""
+        """Return the range of fixed-size pieces that hold the bytes [low, high) of a file."""
         start = self.starts[file]
         high = min(high, self.starts[file + 1] - start)
         if low >= high:
@@ -88,7 +89,7 @@ _cancelled: ContextVar[threading.Event | None] = ContextVar("cancelled", default
 
 
 def cancel_waits_on(event: threading.Event) -> None:
-    """Make this thread raise `CancelledError` if `event` is set while it waits for staged data."""
+    """Register an event that cancels this thread's waits for data with `CancelledError`."""
     _cancelled.set(event)
 
 
@@ -99,7 +100,7 @@ def raise_if_canceled() -> None:
 
 
 class CopiedFile(msgspec.Struct, frozen=True):
-    """Name of a file in the copy, with the size and modification time of its original."""
+    """A file in a node-local copy: its name, and the original's size and modification time."""
 
     name: str
     size: Count
@@ -107,17 +108,17 @@ class CopiedFile(msgspec.Struct, frozen=True):
 
 
 def copied_name(index: int, name: str) -> str:
-    """Return a shard's file name in a copy; absolute paths get a prefix to stay unique."""
+    """Return a shard's file name in a node-local copy; an absolute path gets a unique name."""
     return f"{index:06d}-{Path(name).name}" if Path(name).is_absolute() else name
 
 
 class CopyDescription(msgspec.Struct, frozen=True):
-    """The origin and the files of a copy.
+    """The source and the files of a node-local copy of a dataset.
 
     Attributes:
         source: Folder or URL of the original.
-        boot: Boot id of the node when copying began. After a reboot, pieces that are marked as
-            written may never have reached the disk.
+        boot: Boot id of the node when copying began. An incomplete copy is invalid after a reboot,
+            because data marked as written may never have reached the disk.
     """
 
     source: str
@@ -132,10 +133,11 @@ class CopyDescription(msgspec.Struct, frozen=True):
 
 
 class NodeCopy:
-    """The shared progress state of a node-local dataset copy in `folder`, complete or not.
+    """Tracks which parts of a dataset have been copied to the node-local folder `folder`.
 
-    Threads and processes share it without a lock. Each flag is one byte that is set only after its
-    data are written, and a waiting reader repeats a request that was overwritten.
+    The files are copied in fixed-size pieces. Threads and processes share the state without a lock:
+    each flag is one byte that is set only after its data are written, and a waiting reader repeats
+    its request in case another reader has overwritten it.
 
     Attributes:
         stream: The files as one stream of pieces.
@@ -189,7 +191,7 @@ class NodeCopy:
             self.wait_pieces(np.arange(*self.stream.covering(file, low, high)))
 
     def wait_pieces(self, pieces: NDArray[np.int64]) -> None:
-        """Request these pieces and wait until they have arrived.
+        """Request these fixed-size pieces of the files, and wait until they have been copied.
 
         Raises:
             DataError: Copying has failed.
@@ -243,7 +245,7 @@ class NodeCopy:
         raise msgspec.json.decode(raw, type=ErrorRecord).error()
 
     def forget_failure(self) -> None:
-        """Clear the recorded error and all requests before a new attempt."""
+        """Clear the recorded copy error and the readers' requests before copying is tried again."""
         self._head[_FAILED] = 0
         (self.folder / STATE / ERROR).unlink(missing_ok=True)
         self.wishes[:] = 0
@@ -255,7 +257,7 @@ def _open(folder: Path, inode: int) -> NodeCopy:
 
 
 def find_copy(folder: Path) -> NodeCopy | None:
-    """Return the copy in `folder`, or None if the folder is not a staged copy."""
+    """Return the state of the node-local dataset copy in `folder`, or None if it is no copy."""
     try:
         return _open(folder, (folder / STATE / MAP).stat().st_ino)
     except OSError:
@@ -263,7 +265,12 @@ def find_copy(folder: Path) -> NodeCopy | None:
 
 
 class ArrivingFile(NamedTuple):
-    """A file that staging may still be copying. `number` is its index among the files of `copy`."""
+    """A file that may still be being copied to this node.
+
+    Attributes:
+        copy: The node-local dataset copy that the file belongs to.
+        number: Index of the file among the files of `copy`.
+    """
 
     path: Path
     copy: NodeCopy
@@ -288,7 +295,7 @@ class ArrivingFile(NamedTuple):
 
 
 def arriving(path: Path | str) -> ArrivingFile | None:
-    """Return the `ArrivingFile` for a path that is still being staged, otherwise None."""
+    """Return an `ArrivingFile` if `path` is still being copied to this node, otherwise None."""
     path = Path(path)
     copy = find_copy(path.parent)
     if copy is None or path.name not in copy.numbers:
@@ -342,7 +349,7 @@ def read_arriving_rows(
     place: Indices | None = None,
     **options: Any,
 ) -> None:
-    """Wait until the rows have arrived, then call `read_rows` with the descriptor `file`."""
+    """Read rows like `read_rows` from a file that is being copied, waiting until they arrive."""
     if not part.is_done:
         start = part.copy.stream.starts[part.number]
         # A difference array: its cumulative sum is positive for each piece that a run touches

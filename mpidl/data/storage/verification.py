@@ -23,9 +23,11 @@ class ChecksumPolicy(NamedTuple):
 
     Attributes:
         min_bytes: Datasets up to this size are verified completely whenever they are opened.
-        folder: Folder for the progress files; None if every job must verify the shards again.
+        folder: Folder for the files that record which shards are verified; None if every job must
+            verify the shards again.
         on_first_read: Verify a shard when a rank first reads it, instead of when the dataset is
-            opened. Suitable if few ranks read each shard, because each of them may verify it.
+            opened. Every rank that reads the shard may verify it, so use this only if few ranks
+            read each shard.
     """
 
     min_bytes: int
@@ -53,7 +55,7 @@ class ShardVerifier:
         self._path = None if folder is None else folder / f"verified-{self._key[:8].hex()}.bin"
 
     def verify(self, index: int, path: Path, shard: Shard) -> Stamp:
-        """Verify shard `index`, and return the stamp that the file had before it was read.
+        """Verify shard `index`; return the file's size and modification time from before the check.
 
         Raises:
             DataError: The file is missing, or does not match the manifest.
@@ -87,12 +89,12 @@ class ShardVerifier:
 
 
 def check_shard_size(path: Path, shard: Shard) -> None:
-    """Check a shard as `verify_shard` does, but without reading its contents."""
+    """Check that a shard file exists and has the size in the manifest, without hashing it."""
     verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
 
 
 def _compute_digest(path: Path) -> str:
-    """Return a file's SHA-256. Notifies the watchdog, because other ranks may be waiting."""
+    """Return a file's SHA-256, reporting progress so that the hang watchdog does not fire."""
 
     def after_block() -> None:
         phases.note_progress()

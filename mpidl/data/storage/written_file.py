@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class _PlainFile:
-    """An unencrypted file with the interface of `SealedWriter`."""
+    """An unencrypted file open for writing, with the interface of the encrypting `SealedWriter`."""
 
     def __init__(self, path: Path | str, mode: str) -> None:
         self.file = os.open(path, os.O_RDWR | (os.O_CREAT if mode == "w" else 0), 0o666)
@@ -48,10 +48,10 @@ class _PlainFile:
 
 
 class WrittenFile(io.RawIOBase):
-    """A file object for h5py whose writes never raise, since HDF5 crashes if a flush fails.
+    """A file object for h5py that records write errors instead of raising them.
 
-    The first error is kept in `error`, and later writes are dropped. The file is locked against
-    other writers if the file system supports locks.
+    HDF5 crashes if a flush fails. The first error is therefore kept in `error`, and later writes
+    are dropped. The file is locked against other writers if the file system supports locks.
 
     Args:
         mode: "r+" or "w".
@@ -86,7 +86,7 @@ class WrittenFile(io.RawIOBase):
         return count
 
     def write(self, data: Any) -> int:
-        """Write all of `data`, or nothing after the first error."""
+        """Write all of `data` and return its size. After a failed write, discard it instead."""
         size, offset = memoryview(data).nbytes, self._position
         self._write(lambda: self._target.write(data, offset))
         self._position += size
@@ -112,7 +112,7 @@ def _open(path: Path | str, mode: str, seal: SealingKey | None) -> _PlainFile | 
     if seal is None:
         return _PlainFile(path, mode)
     if mode != "w":
-        raise ValueError("a sealed file cannot be modified: mode must be 'w'")
+        raise ValueError("an encrypted (sealed) file cannot be modified: mode must be 'w'")
     from mpidl.storage import SealedWriter
 
     return SealedWriter(path, seal)

@@ -93,7 +93,7 @@ def spread(samples: int, most: int) -> list[tuple[int, int]]:
 
 
 def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
-    """Return the variance that each feature shares with the label: R², or eta² for class labels.
+    """Return the explained variance between each feature and the label: R², or eta² for classes.
 
     Args:
         x: Features, shape (n, columns).
@@ -125,10 +125,11 @@ LEAST = 5  # minimum number of duplicates to report an overlap
 
 
 def find_overlap(facts: RunFacts, split: str = "test") -> float:
-    """Estimate the fraction of a held-out split that is also in the training data.
+    """Estimate the fraction of the validation or test samples that are also training samples.
 
-    Compares a subsample of both datasets. Returns 0 if they cannot be read, or if duplicates are
-    about as common within the training data, as with features that have few distinct values.
+    Compares a subsample of each dataset. Returns 0 if a dataset cannot be read. Also returns 0 if
+    duplicates are about as common within the training data, which happens if features have few
+    distinct values.
     """
     train, place = facts.data.get("data.train"), facts.settings.get("data.train")
     test, other = facts.data.get(f"data.{split}"), facts.settings.get(f"data.{split}")
@@ -149,7 +150,7 @@ def find_overlap(facts: RunFacts, split: str = "test") -> float:
 
 
 def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
-    """Return a hash of the features of each sample in an evenly spread subsample."""
+    """Return a hash of each sample's features, for an evenly spaced subsample of a dataset."""
     names = [name for name, spec in manifest.fields.items() if spec.role == "feature"]
     size = sum(manifest.fields[name].sample_bytes for name in names)
     most = min(MOST_SAMPLES, MOST_BYTES // max(size, 1))
@@ -336,7 +337,7 @@ def overfits(facts: RunFacts) -> Advice | None:
 
 
 def smooth_losses(facts: RunFacts) -> list[float]:
-    """Split the logged training losses into up to `STRETCHES` equal ranges; return their means."""
+    """Return the training loss curve, averaged over up to `STRETCHES` equal ranges of steps."""
     if "phase0_loss" in facts.terms:  # the losses of several optimizers may oppose each other
         return []
     values = [record["loss"] for record in facts.of_kind("step", "loss")]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mpidl.cli.main import parse
-from mpidl.cli.train import TrainCommand, _describe_division
+from mpidl.cli.train import TrainCommand, _describe_layout
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.pipeline.schedule import SCHEDULES
 
@@ -31,4 +31,4 @@ def test_the_first_line_knows_the_chunks_of_a_rank() -> None:
     model = SimpleNamespace(chunks=[None] * 2)
     step = SimpleNamespace(micro_batches=4, model=model, division=division)
     trainer: Any = SimpleNamespace(parts=SimpleNamespace(step=step))
-    assert "idle for 11 %" in _describe_division(trainer)  # (p - 1) / (v m + p - 1)
+    assert "idle for 11 %" in _describe_layout(trainer)  # (p - 1) / (v m + p - 1)

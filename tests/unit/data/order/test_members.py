@@ -24,7 +24,7 @@ def test_a_counting_sort(samples: int, classes: int, start: int, block: int) -> 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(members, "BLOCK", block)
         counts = members._count(labels, part, classes)
-        members._place(labels, found, part, counts)
+        members._sort_range(labels, found, part, counts)
     own = labels[start:]
     np.testing.assert_array_equal(counts, np.bincount(own, minlength=classes))
     np.testing.assert_array_equal(found[start:], start + np.argsort(own, kind="stable"))
