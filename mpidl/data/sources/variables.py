@@ -297,7 +297,7 @@ def check_variables(
             grids = [_grid(each[axis]) for each in (baseline, other) if axis in each[name].coords]
             if axis != chosen.dim and (len(grids) == 1 or (grids and not np.array_equal(*grids))):
                 raise DataError(
-                    f"variable {name!r} has a different grid along {axis!r} than in {first}",
+                    f"the grid {axis!r} of variable {name!r} differs from the grid in {first}",
                     file=path,
                     column=name,
                     remedy="interpolate the files to one grid, or shard them separately",

@@ -312,7 +312,7 @@ class Store:
             limit = f"stage.quota_gib = {self.quota / GIB:g}" if self.quota else "the disk"
             raise DataError(
                 f"{original.place} needs {original.size / GIB:.2f} GiB, but {limit} leaves "
-                f"only {max(room, 0) / GIB:.2f} GiB besides the dataset copies that are in use",
+                f"{max(room, 0) / GIB:.2f} GiB besides the dataset copies that are in use",
                 where=f"node {self.node}, {self.folder}",
                 file=self.folder,
                 remedy="choose another stage.folder, raise stage.quota_gib, or remove the "

@@ -175,16 +175,14 @@ def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indi
     """
     inside = not len(ranges) or (ranges[:, 0].min() >= 0 and ranges[:, 1].max() <= most)
     if not inside or (ranges[:, 1] < ranges[:, 0]).any():
-        raise ValueError(
-            f"the row ranges to read must ascend and lie within the file's {most} rows"
-        )
+        raise ValueError(f"the row ranges to read must ascend and fit into the file's {most} rows")
     rows = int((ranges[:, 1] - ranges[:, 0]).sum())
     places = len(out) if place is None else len(place)
     outside = place is not None and rows and (place.min() < 0 or place.max() >= len(out))
     if rows != places or outside:
         raise ValueError(
-            f"expected a destination within the output's {len(out)} rows for each of the {rows} "
-            f"rows to read, got {places} destinations"
+            f"each of the {rows} rows to read needs a destination index that fits into the "
+            f"{len(out)} output rows; got {places} indices"
         )
     return rows
 
