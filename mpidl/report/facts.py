@@ -446,7 +446,7 @@ def _rank(record: Flight) -> Rank:
 
 def _read_meta(folder: Path) -> Meta | None:
     """Return the metadata of the newest readable, unencrypted checkpoint, or None."""
-    for path in reversed(list_checkpoints(folder / "checkpoints")):
+    for path in list_checkpoints(folder / "checkpoints"):
         try:
             with open_checkpoint(path) as file:
                 return read_meta(file, path)

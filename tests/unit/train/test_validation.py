@@ -80,6 +80,7 @@ def test_the_test_set_is_evaluated_once_on_the_best_checkpoint():
     np.testing.assert_array_equal(trainer.parts.model.parameters.values, last)
     page = Path("run/report.html").read_text()
     assert "validation loss" in page and "test loss" in page
+    assert read_facts(Path("run")).meta.step == 24  # of the newest checkpoint
 
 
 def test_the_lower_loss_breaks_a_tie_of_the_validation_accuracy():
