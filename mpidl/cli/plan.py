@@ -387,7 +387,7 @@ def _cell(step: Step, name: str) -> str:
 
 
 def _print_calculation(work: Work, step: Step) -> None:
-    """Print the calculation behind the predicted step time for one number of ranks."""
+    """Print how the predicted step time for one number of ranks is calculated."""
     compute, slowest, total = (1e3 * value for value in (work.compute, step.slowest, step.seconds))
     reduction = f"ZeRO stage {work.zero_stage} reduce-scatter" if work.zero_stage else "all-reduce"
     lines = [

@@ -153,7 +153,8 @@ def _describe_run(trainer: Trainer) -> str:
         f"{len(parts.data.train):,} samples {origin}; "
         f"{context.size} rank(s) on {context.nodes} node(s), {context.threads} thread(s) each, "
         f"on {context.cores.used} of {context.cores.allotted} allotted core(s); "
-        f"{parts.model.ops.describe()}{_describe_channel(context.channel)}{_describe_transport(trainer)}"
+        f"{parts.model.ops.describe()}{_describe_channel(context.channel)}"
+        f"{_describe_transport(trainer)}"
     )
 
 
