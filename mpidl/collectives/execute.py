@@ -175,9 +175,9 @@ class _Execution:
             self._reduce(receive, values)
 
     def _start(self, step: Exchange) -> None:
-        """Start a nonblocking send and receive, then wait for the previous pair to complete.
+        """Start a nonblocking send and receive, then wait for the previous send and receive.
 
-        If the buffer ranges of the two exchanges overlap, the previous exchange is completed first.
+        If their buffer ranges overlap, the previous send and receive are completed first.
         """
         if self.pending is not None and _depends(step, self.pending[0]):
             self._complete()

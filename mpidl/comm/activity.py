@@ -278,7 +278,7 @@ def _watched_type() -> Any:
 
 
 def on_messages(hook: Callable[[str], None] | None) -> None:
-    """Install `hook(name of the collective)`, called before each message that mpidl sends.
+    """Call `hook` with the collective's name before each send on a `watched` communicator.
 
     Fault injection uses this to kill a rank between two messages. Pass None to remove the hook.
     """
