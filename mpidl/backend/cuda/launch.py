@@ -192,8 +192,8 @@ class _Caller:
         for position in self._arrays:
             if isinstance(args[position], np.ndarray):
                 raise BackendError(
-                    f"the argument {self._kernel.arguments[position].name!r} must be an array on "
-                    "the GPU, but it is in host memory",
+                    "expected an array on the GPU for the argument "
+                    f"{self._kernel.arguments[position].name!r}, got an array in host memory",
                     where=f"kernel {self._name}",
                     remedy="copy it with ops.to_device(...)",
                 )
