@@ -285,7 +285,9 @@ def _reject_unsupported(path: Path) -> None:
     reject_recipe_format(path)
     if path.name.lower().endswith((".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")):
         remedy = "extract it with tar -xf; decompress a WebDataset archive to a .tar file"
-        raise DataError("is a compressed archive", file=path, remedy=remedy)
+        raise DataError(
+            "is a compressed archive, which cannot be read directly", file=path, remedy=remedy
+        )
 
 
 def describe_formats() -> str:
@@ -301,7 +303,7 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
             option = f"--{key.replace('_', '-')}"
             raise DataError(
                 f"the format {name} has no such option"
-                + (f", only {', '.join(holders)}" if holders else ""),
+                + (f"; it applies to {', '.join(holders)}" if holders else ""),
                 option=option,
                 remedy=f"omit {option}, or choose another --format",
             )

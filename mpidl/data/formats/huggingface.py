@@ -286,7 +286,7 @@ class _Records:
             labels = self._values(self.label)
             is_class = bool(names) and labels.dtype.kind in "iu"
             if is_class and (bad := (labels < 0) | (labels >= len(names))).any():
-                what = f"row {bad.argmax()} has no class ({labels[bad][0]}) in {self.label!r}"
+                what = f"row {bad.argmax()} has no class in {self.label!r}, but {labels[bad][0]}"
                 remedy = f"for unlabeled data, add --read {self.label}=drop"
                 raise self._error(what, remedy, self.label)
         except DataError:

@@ -97,7 +97,7 @@ class NpzImporter(Importer):
         try:
             archive = np.load(path, allow_pickle=False)
             if not isinstance(archive, np.lib.npyio.NpzFile):
-                raise ValueError("it is not an archive")  # but one array
+                raise ValueError("it is not an archive, but a single array")
             with archive:
                 for name in archive.files:
                     try:

@@ -127,7 +127,9 @@ def _index(path: Path) -> list[_Sample]:
                 if not info.isreg() or info.issparse():
                     raise ValueError(f"member {info.name!r} is a link or another special file")
                 if info.size > MAX_MEMBER or info.offset_data + info.size > path.stat().st_size:
-                    raise ValueError(f"member {info.name!r} claims {info.size:,} bytes, too many")
+                    raise ValueError(
+                        f"member {info.name!r} claims an invalid size of {info.size:,} bytes"
+                    )
                 folder, _, name = info.name.rpartition("/")
                 if name.startswith("."):  # macOS packs a file ._key.png beside key.png
                     continue

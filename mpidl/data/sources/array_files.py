@@ -100,7 +100,7 @@ def choose_part(
         part = next(iter(splits))
         return part, f"holds the datasets {names}: this is {part} (--part selects another)"
     if wanted is None or wanted not in splits:
-        what = f"has no part {wanted!r}" if wanted else "holds several datasets"
+        what = f"has no part {wanted!r}" if wanted else "holds several datasets (splits)"
         raise DataError(
             f"{what}: {names or 'no array name contains a split'}",
             file=where,

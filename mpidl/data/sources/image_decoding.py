@@ -264,7 +264,7 @@ class ImageReader:
             return tiff.read_tiff(path, file).channels_last()
         with self.opened(path, file) as image:
             if image.format == "JPEG":
-                raise _error(path, "is a JPEG file, which does not keep exact values", _THRESHOLD)
+                raise _error(path, "is a JPEG mask, whose class indices are not exact", _THRESHOLD)
             return np.asarray(image)
 
     def fit_mask(self, mask: NDArray[Any], path: Path) -> NDArray[Any]:

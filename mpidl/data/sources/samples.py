@@ -220,7 +220,7 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
         with np.errstate(invalid="ignore"):
             exact = np.array(fill).astype(field.encoded or field.dtype) == fill
         if not exact and np.dtype(field.dtype).kind != "f":
-            what = f"field {name!r} ({field.type_name}) cannot hold the padding {fill:g}"
+            what = f"field {name!r} ({field.type_name}) cannot hold the padding value {fill:g}"
             raise DataError(what, column=name, option="--pad", remedy="choose another value")
         if not msgspec.structs.replace(field, shape=shapes[name]).admits(field.shape):
             what = f"field {name!r} ({field.type_name}) cannot be padded to {shapes[name]}"

@@ -201,7 +201,7 @@ def _sample_dimension(dataset: Any, plans: Mapping[str, ArrayPlan], path: Path) 
     dimensions = {name: tuple(map(str, dataset[name].dims)) for name in plans}
     if not any(dimensions.values()):
         raise DataError(
-            "has no variable with dimensions",
+            "has no variable with dimensions, only scalars",
             file=path,
             remedy="check the file, or --variables",
         )
