@@ -25,7 +25,7 @@ def as_real(tensor: Any) -> Any:
 def shape_error(name: str, before: Any, now: Any) -> ConfigError:
     """Return the error for a parameter whose shape has changed."""
     return ConfigError(
-        f"the parameter's shape has changed from {tuple(before)} to {tuple(now)} during the run",
+        f"the parameter has changed from shape {tuple(before)} to {tuple(now)} during the run",
         where=name,
         remedy="keep its shape; to continue with a larger model, start a run with model.weights",
     )
