@@ -65,7 +65,9 @@ def check_run(
     needs_scan = "train" in data.custom_splits and not is_custom(config)
     try:
         if not reads_data or is_staged or needs_scan:
-            count = _check_unread(config, ranks, manifests, on_gpus=on_gpus, reads=reads_data)
+            count = _check_from_manifests(
+                config, ranks, manifests, on_gpus=on_gpus, reads=reads_data
+            )
         else:
             with rehearse(config, ranks, on_gpus=on_gpus) as parts:
                 for reader in (parts.data.train, *parts.data.held_out.values()):
@@ -93,10 +95,10 @@ def _is_out_of_memory(error: BaseException | None) -> bool:
     return error is not None
 
 
-def _check_unread(
+def _check_from_manifests(
     config: Config, ranks: int, manifests: Mapping[str, Manifest], *, on_gpus: bool, reads: bool
 ) -> int:
-    """Check a run from its manifests alone, and return its number of parameters (0 if unknown).
+    """Check a run without reading stored samples; return its parameter count (0 if unknown).
 
     Args:
         reads: Whether to construct custom datasets and read two samples of each.
@@ -171,7 +173,7 @@ def check_output(config: Config) -> Path:
 
 
 def check_space(config: Config, checkpoint: int, runs: int) -> None:
-    """Check that the output folder has space for the checkpoints.
+    """Check that the output folder has disk space for the checkpoints.
 
     Args:
         checkpoint: Size of one checkpoint in bytes.

@@ -60,7 +60,8 @@ class Status:
         reason: Last error in the log, if the job stopped early.
         stopped: Whether the job stopped early and can be resumed.
         task: Array index; empty if the job is not an array task.
-        last: Job ID that a dependent job must wait for: the last of a chain, or the whole array.
+        last: The job ID that a dependent job must wait for: the last job of a dependency chain, or
+            the whole job array.
         later: ID of a later job that continued in the same folder; empty if none.
     """
 
@@ -82,7 +83,7 @@ class Status:
 def find_statuses(submissions: Iterable[Submission]) -> Iterator[Status]:
     """Yield the status of each submitted job, querying each scheduler once."""
     listed = list(submissions)
-    states = {name: _ask(name, listed) for name in {record.scheduler for record in listed}}
+    states = {name: _query_states(name, listed) for name in {record.scheduler for record in listed}}
     newest = cache(_newest)  # read only where a job has stopped
     for submission in listed:
         for status in _statuses(submission, states[submission.scheduler]):
@@ -102,7 +103,7 @@ def _newest() -> dict[str, tuple[str, str]]:
 
 
 def check_alone(submission: Submission, after: str = "") -> None:
-    """Check that no earlier job is still writing to the submission's run folders.
+    """Check that no other job is writing to the output folders of a new submission.
 
     Args:
         after: ID of the job that this submission waits for, which is exempt.
@@ -150,7 +151,7 @@ def find_twin(submission: Submission) -> str:
     return next(alive, "")
 
 
-def _ask(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | None:
+def _query_states(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | None:
     """Query one scheduler for the states of its jobs. Return None if it does not respond."""
     jobs = [
         job
@@ -193,7 +194,7 @@ def _status(
     submission: Submission, scheduler: Scheduler, task: str, job: str, state: JobState
 ) -> Status:
     if submission.is_program:
-        folder, progress, state, finished = _look_at_program(submission, task, state)
+        folder, progress, state, finished = _inspect_script_job(submission, task, state)
     else:
         folder = str(submission.run_folder(task))
         progress = read_progress(Path(folder))
@@ -218,14 +219,14 @@ def _status(
     )
 
 
-def _look_at_program(
+def _inspect_script_job(
     submission: Submission, task: str, state: JobState
 ) -> tuple[str, RunProgress, JobState, bool]:
     """Return (run folder, progress, state, whether it is done) for a job that runs a Python script.
 
-    The script's recorded exit status overrides the scheduler's state. In a chain of dependent jobs,
-    the last job exits successfully if the script already ended in an earlier job, even if the
-    script failed.
+    The script's recorded exit status overrides the scheduler's state. The scheduler can be
+    misleading for a chain of dependent jobs: after the script has failed in one job, the remaining
+    jobs have nothing to do and exit successfully.
     """
     status = _tail(submission.notes(task, "status")).strip()
     if state.phase in ("done", "unknown") and status:
@@ -249,12 +250,12 @@ def read_progress(folder: Path) -> RunProgress:
     """Read a run's progress from config.json and the end of metrics.jsonl."""
     step, epochs, metric = 0, 0, ""
     for line in _tail(folder / "metrics.jsonl").splitlines():
-        record = _record(line)
+        record = _parse_object(line)
         step = int(record.get("step", step))
         if record.get("kind") == "evaluation":
             epochs = int(record.get("epoch", epochs))
             metric = _describe(record)
-    train = _record(_tail(folder / "config.json")).get("train", {})
+    train = _parse_object(_tail(folder / "config.json")).get("train", {})
     total, most = (int(train.get(key, 0)) for key in ("epochs", "max_steps"))
     return RunProgress(step, epochs, total, metric, most)
 
@@ -282,7 +283,7 @@ def _tail(path: Path) -> str:
         return ""
 
 
-def _record(line: str) -> dict[str, Any]:
+def _parse_object(line: str) -> dict[str, Any]:
     """Parse a JSON object; return {} for a truncated or invalid line."""
     try:
         value = json.loads(line)

@@ -41,7 +41,7 @@ def read_template(name: str) -> str:
 
 
 def prepare_setup(setup: Sequence[str]) -> list[str]:
-    """Return the lines of `cluster.setup`, after a line that defines `module` if they use it."""
+    """Return the user's setup commands, preceded by a definition of `module` if they use it."""
     uses_modules = any(re.match(r"\s*(module|ml)\s", line) for line in setup)
     return [DEFINE_MODULE, *setup] if uses_modules else list(setup)
 
@@ -57,7 +57,7 @@ def _find_program(launcher: str) -> str:
 
 
 def write_choice(scheduler: Scheduler, launcher: str) -> str:
-    """Return the shell line that chooses a job's launcher, given `cluster.launcher`."""
+    """Return the shell line that selects a job's MPI launcher, given `cluster.launcher`."""
     program = _find_program(launcher)
     is_known = re.search(r"(^|/)srun$|mpirun|mpiexec", program)
     return f"choose_launcher {scheduler.NAME}" + (f' "{program}"' if is_known else "")
@@ -101,7 +101,7 @@ def check_job_launcher(
 
 
 def _query(scheduler: Scheduler, cluster: ClusterConfig) -> list[str]:
-    """Run the start of a job script, and return what it finds out about the launcher.
+    """Run the job's setup commands in a shell here, and return facts about its MPI launcher.
 
     Raises:
         PlatformError: The shell does not finish.
@@ -137,12 +137,13 @@ def _query(scheduler: Scheduler, cluster: ClusterConfig) -> list[str]:
 
 
 def _check_absent(scheduler: Scheduler, program: str, *, is_named: bool) -> None:
-    """Reject a launcher that this node lacks, unless only jobs can be expected to have it."""
+    """Reject a launcher that is missing here, unless it may exist only on compute nodes."""
     is_dry = program == scheduler.LAUNCHER and not shutil.which(scheduler.COMMAND)
     if is_dry or program in BATCH_ONLY:
         return
     raise ConfigError(
-        f"jobs would not find the launcher {program!r}: this node has none after cluster.setup",
+        f"jobs would not find the launcher {program!r}: it is not on this node's PATH after "
+        "running cluster.setup",
         setting=SETTING if is_named else "cluster.setup",
         remedy=f"load the site's MPI in cluster.setup (module load ...), or {NAME_IT}",
     )
@@ -183,12 +184,12 @@ def _check_survival(
 
 
 def _check_version(program: str, version: vendor.MpiVersion | None, library: str) -> None:
-    """Check that an mpirun works, and can connect ranks that use `library` (empty: unknown)."""
+    """Check that the mpirun version is usable, and matches mpi4py's MPI `library` if known."""
     family = vendor.MpiVersion("Open MPI" if "Open MPI" in library else "MPICH", ())
     if version is not None and library and not version.starts(family):
         raise ConfigError(
             f"the job's {program} belongs to {version}, but mpi4py uses "
-            f"{library.partition(',')[0]}: each rank would be a job of its own",
+            f"{library.partition(',')[0]}: each rank would be a job of its own, with world size 1",
             setting="cluster.setup",
             remedy="load one MPI only, and build mpi4py for it (docs/how-to/hpc-centers.md); "
             f"'mpidl doctor' shows both. Or {NAME_IT}",

@@ -65,11 +65,9 @@ class ClusterProfile(msgspec.Struct, frozen=True):
         )
 
     def partition(self, name: str) -> tuple[str, Partition]:
-        """Return the name and limits of partition `name`, or of the default partition if it is
-        empty.
+        """Return the name and limits of a partition. An empty `name` selects the default.
 
-        For a comma-separated list, as SLURM accepts, the limits of the first partition are
-        returned.
+        For a comma-separated list, as SLURM accepts, the limits are those of the first partition.
 
         Raises:
             ConfigError: The partition does not exist.

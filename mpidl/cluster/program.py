@@ -42,7 +42,7 @@ def is_program(path: str) -> bool:
         raise ConfigError(
             "is a script of another language, not Python",
             file=path,
-            remedy="name the Python script or the TOML file that it starts; or submit it as it is, "
+            remedy="pass the Python script or TOML file that this script runs; or submit it "
             "with the batch system's own command, such as sbatch",
         )
     return first.startswith(b"#!")
@@ -72,7 +72,8 @@ def _check_options(wish: JobOptions) -> None:
     for option, is_given in given.items():
         if is_given:
             raise ConfigError(
-                f"is for runs of a TOML file only, but {wish.config} is a Python script",
+                f"this option is for runs of a TOML file only, but {wish.config} is a Python "
+                "script",
                 option=option,
                 remedy=f"arguments of the script itself come after --: mpidl submit {wish.config} "
                 "-- ARGUMENTS",

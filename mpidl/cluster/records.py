@@ -58,7 +58,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return [str(task) for task in range(self.tasks)] or [""]
 
     def notes(self, task: str, kind: str) -> Path:
-        """Return the path of a status file that a Python script job writes.
+        """Return the path of a file in which a Python script's job records its progress.
 
         Args:
             task: Array index, or "".
@@ -67,10 +67,9 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Path(f"{self.script}{task and f'.{task}'}.{kind}")
 
     def numbers(self) -> list[tuple[str, str]]:
-        """Return (job ID, task) for each job of this submission, oldest first.
+        """Return (job ID, array task) for each scheduler job of this submission, oldest first.
 
-        The task is "" if the job covers all tasks. Jobs that resubmit themselves append to this
-        list.
+        The task is "" if the job covers all tasks. A job that resubmits itself adds an entry.
         """
         try:
             text = jobs_file(self.script).read_text(errors="replace")
@@ -80,7 +79,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return [(words[0], words[1] if len(words) > 1 else "") for words in rows]
 
     def jobs(self, task: str) -> list[str]:
-        """Return the IDs of the jobs that cover `task`."""
+        """Return the IDs of the scheduler jobs that run the array task `task`."""
         return [job for job, only in self.numbers() if only in ("", task)]
 
 
@@ -105,7 +104,7 @@ def new_script_path(name: str) -> Path:
 
 
 def save_script(submission: Submission, text: str) -> None:
-    """Write the script and the record of a submission, before its job may start."""
+    """Write a submission's job script and JSON record. Call it before submitting the job."""
     script = Path(submission.script)
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     write_file(script, text.encode())
@@ -138,6 +137,6 @@ def load_records() -> Iterator[Submission]:
 
 
 def job_name(config: str) -> str:
-    """Derive a job name that every scheduler accepts from a file name."""
+    """Return a job name for a configuration file, using characters that all schedulers accept."""
     plain = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(config).stem).strip("-")[:40]
     return plain if plain[:1].isalpha() else f"run-{plain}".rstrip("-")

@@ -42,20 +42,20 @@ def read_sweep(tree: Mapping[str, Any], where: str) -> list[Settings]:
     listed = tree.get("task")
     if isinstance(listed, list) and listed and all(isinstance(task, Mapping) for task in listed):
         if len(tree) > 1:
-            raise _wrong("has both [[task]] and lists of values", where)
+            raise _sweep_error("has both [[task]] and lists of values", where)
         tasks = [dict(full_names(task)) for task in listed]
     else:
         lists = dict(full_names(tree))
         for name, values in lists.items():
             if not isinstance(values, list) or not values:
-                raise _wrong(f"{name} is {values!r}, but must be a list of values", where)
+                raise _sweep_error(f"{name} is {values!r}, but must be a list of values", where)
         if not lists:
-            raise _wrong("is empty", where)
+            raise _sweep_error("the sweep file is empty", where)
         if math.prod(map(len, lists.values())) > MOST:
-            raise _wrong(f"has more than {MOST:,} combinations", where)
+            raise _sweep_error(f"has more than {MOST:,} combinations", where)
         tasks = [dict(zip(lists, task, strict=True)) for task in itertools.product(*lists.values())]
     if len(tasks) > MOST:
-        raise _wrong(f"has more than {MOST:,} tasks", where)
+        raise _sweep_error(f"has more than {MOST:,} tasks", where)
     return tasks
 
 
@@ -64,7 +64,7 @@ def overrides(settings: Settings) -> list[str]:
     return [f"{name}={write_value(value)}" for name, value in settings.items()]
 
 
-def _wrong(what: str, where: str) -> ConfigError:
+def _sweep_error(what: str, where: str) -> ConfigError:
     remedy = "write lists, as optim.lr = [0.1, 0.2], or a table [[task]] for each task"
     return ConfigError(what, file=where, remedy=remedy)
 

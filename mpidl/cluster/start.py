@@ -43,7 +43,7 @@ def main(notes: str, script: str, arguments: Sequence[str]) -> None:
 
 
 def was_stopped() -> bool:
-    """Return whether training in this process was stopped early, without importing modules."""
+    """Return whether a signal stopped mpidl training in this process. Imports no modules."""
     runs, loops = map(sys.modules.get, ("mpidl.comm.signals", "mpidl.fleet.stopping"))
     return bool(runs and runs.StopRequest.ended_early) or bool(loops and loops.stops.agreed)
 

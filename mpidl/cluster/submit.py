@@ -67,7 +67,9 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     """
     if wish.arguments:
         remedy = f"--set changes a value, as in --set train.epochs=5 (not {wish.arguments[0]})"
-        raise ConfigError("only Python scripts take arguments after --", remedy=remedy)
+        raise ConfigError(
+            "only Python scripts take arguments after '--', but this is a TOML file", remedy=remedy
+        )
     scheduler = find_scheduler(profile.cluster.scheduler)
     configs = _read_configs(wish)
     request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]))
@@ -139,7 +141,7 @@ def write_job(
     cluster: ClusterConfig,
     launcher: str,
 ) -> PlannedJob:
-    """Render the job script. `arguments` are the shell lines of `Script.arguments`."""
+    """Generate the job script. `arguments` are shell lines that set the command's arguments."""
     script = Script(
         submission.script,
         [f"{submission.config!r}, by mpidl submit; the same script continues what has stopped"],
@@ -203,7 +205,7 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
 
 
 def _submit_once(plan: PlannedJob, before: Sequence[str], after: str) -> list[str]:
-    """Submit one job of a dependency chain. Without job arrays, submit one job for each task."""
+    """Submit the next job of a dependency chain, or one job per task if arrays are unsupported."""
     scheduler, script = plan.scheduler, plan.submission.script
     tasks = range(plan.submission.tasks)
     groups: list[Sequence[int]] = [[task] for task in tasks] or [()]

@@ -1,4 +1,4 @@
-"""Infers why a job ended from its ranks' flight recorder data, without file access or MPI."""
+"""Infers why a job ended from the last recorded activity of its ranks (the flight records)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
     """Determine how a job ended, or what it is doing if it is still running.
 
     Args:
-        flights: Records of the ranks of a job, at least one.
+        flights: The recorded activity of each rank; at least one.
         runs: Whether the job still runs.
     """
     for how in ("finished", "stopped"):
@@ -67,7 +67,7 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
         then = reported[0].ended  # ranks that were stopped may have run again since
         if frozen := _frozen(named, then):
             return _blame("frozen", frozen, flights, then)
-        all_arrived = all(_took_part(other, reported[0]) for other in named)
+        all_arrived = all(_entered_collective(other, reported[0]) for other in named)
         return _blame("network" if all_arrived else "hung", named, flights, then)
     raised = [flight for flight in flights if flight.end == "error"]
     if raised and all(flight.reason.startswith(SILENCED) for flight in raised):
@@ -84,7 +84,7 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
     late = LATE + 2 * delay(flights[0].ranks, len({flight.node for flight in flights}))
     if frozen := _frozen(flights, newest, late):
         return _blame("frozen", frozen, flights)
-    if behind := _behind(flights, newest, late):
+    if behind := _missing_from_collective(flights, newest, late):
         return _blame("awaited" if runs else "hung", behind, flights)
     last = max((flight.last for flight in flights), key=lambda event: event.step)
     if runs:
@@ -95,12 +95,12 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
 
 
 def _ended(last: Event) -> Verdict:
-    """Return the verdict for a job whose launcher was terminated."""
+    """Return the diagnosis for a job that was terminated from outside, as by a time limit."""
     what = f"all ranks were ended from outside, at step {last.step}: a time limit, or scancel"
     return Verdict("ended", what, phase=last.phase, step=last.step)
 
 
-def _took_part(suspect: Flight, waits: Flight) -> bool:
+def _entered_collective(suspect: Flight, waits: Flight) -> bool:
     """Return whether rank `suspect` has entered the collective in which rank `waits` is blocked."""
     call = waits.call
     if call is None:
@@ -115,9 +115,9 @@ def _took_part(suspect: Flight, waits: Flight) -> bool:
 
 
 def _killed(flights: Sequence[Flight]) -> list[Flight]:
-    """Return the ranks that were killed, which neither recorded their end nor received SIGTERM.
+    """Return the ranks that died without recording their exit or receiving SIGTERM.
 
-    If that is true of every rank, return an empty list.
+    If that is true of every rank, none stands out, and the list is empty.
     """
     notified = [flight for flight in flights if flight.end or signal.SIGTERM in flight.signals]
     silent = [flight for flight in flights if flight not in notified]
@@ -134,7 +134,7 @@ def _frozen(flights: Sequence[Flight], newest: float, late: float = LATE) -> lis
     ]
 
 
-def _behind(flights: Sequence[Flight], newest: float, late: float) -> list[Flight]:
+def _missing_from_collective(flights: Sequence[Flight], newest: float, late: float) -> list[Flight]:
     """Return the ranks that are not in a collective while others have long been waiting in one."""
     waiting = [flight for flight in flights if flight.call and newest - flight.call.begun > late]
     absent = [flight for flight in flights if not flight.call and newest - flight.last.time > late]
@@ -153,8 +153,8 @@ def _error(flight: Flight, flights: Sequence[Flight]) -> Verdict:
 def _failed_in(flight: Flight) -> Event:
     """Return the training phase in which a rank's error originated.
 
-    An error is raised only in a later collective, so the "reduce" and "update" phases are skipped
-    in favor of the preceding phase of the same step.
+    Errors surface only at the next collective. So if the rank ended in the "reduce" or "update"
+    phase, the preceding phase of the same step is returned.
     """
     later = ("reduce", "update")
     if flight.last.phase not in later:

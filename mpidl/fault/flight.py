@@ -54,9 +54,9 @@ class Stack:
 
 
 class Stacks:
-    """Dumps this process's stack traces: once on request, and always after a crash.
+    """Writes this process's stack traces to a file, on request (at most once) or on a crash.
 
-    The recorder and watchdog threads call `write` and the main thread calls `close`, under a lock.
+    `write` and `close` may be called from different threads.
 
     Args:
         path: File to write to; it must exist.
@@ -82,7 +82,7 @@ class Stacks:
                 faulthandler.dump_traceback(self._file)
 
     def close(self) -> None:
-        """Close the file, and send crash dumps to stderr again if they went there before."""
+        """Close the file, and restore faulthandler's earlier state (disabled, or to stderr)."""
         if self._before:
             faulthandler.enable(STDERR)
         else:
@@ -128,7 +128,7 @@ class Event:
     """The moment at which a rank entered a training phase, such as the forward pass.
 
     Attributes:
-        time: Seconds since 1970, by the clock of rank 0 when the job started.
+        time: Unix time, synchronized to rank 0's clock at the start of the job.
         step: Step of the run, from 1.
     """
 
@@ -147,7 +147,8 @@ class Collective:
         begun: Start time, in seconds since 1970.
         ended: End time, in seconds since 1970; 0.0 while running.
         nbytes: Buffer size in bytes.
-        algorithm: Name of the algorithm; empty if the call has no rounds.
+        algorithm: Name of the algorithm, such as "ring"; empty if the call has no communication
+            rounds.
         round: Number of the last round started, from 1.
         peer: Rank from which a message was last awaited; -1 if none.
         awaited: Size in bytes of the awaited message.
@@ -180,7 +181,7 @@ class Collective:
 
 @dataclass(frozen=True)
 class Flight:
-    """One rank's flight record. All times are in seconds since 1970.
+    """The last recorded activity of one rank (its flight record). Times are Unix times.
 
     Attributes:
         node: Host name.
@@ -231,7 +232,7 @@ class Flight:
 
     @property
     def headline(self) -> str:
-        """The first line of the reason."""
+        """The first line of the error message with which the rank ended."""
         return self.reason.partition("\n")[0] or "an error"
 
     def phase_at(self, time: float) -> Event:
@@ -246,7 +247,7 @@ class Flight:
 
 
 class NodeSlot(NamedTuple):
-    """The position of a rank's data in the file of its node.
+    """The position of a rank's flight record in the file that all ranks of its node share.
 
     Attributes:
         node: Index of the node.
@@ -398,7 +399,7 @@ def _totals(data: bytes) -> dict[str, float]:
 def _collectives(
     data: bytes, ranks: int, clock: Callable[[float], float]
 ) -> tuple[Collective, ...]:
-    """Decode the entries of a collective journal."""
+    """Decode a rank's ring buffer of recent collective calls."""
     count = max(0, min(memoryview(data).cast("q")[journal.COUNT], 1 << 62))
     calls = []
     for number in range(max(0, count - journal.CALLS), count):

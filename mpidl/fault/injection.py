@@ -153,8 +153,8 @@ def simulate_faults(text: str, context: Context, folder: Path, *, resumes: bool)
     Args:
         text: Value of `--simulate`.
         folder: Run folder.
-        resumes: Whether the run may resume from a checkpoint. Triggered faults are then not
-            repeated.
+        resumes: Whether the run may resume from a checkpoint. If so, faults that an earlier job has
+            already triggered are skipped.
 
     Raises:
         ConfigError: `text` is invalid.
@@ -179,10 +179,10 @@ class SimulatedError(RuntimeError):
 
 
 class Injector:
-    """Triggers this rank's faults, from construction until `close`.
+    """Triggers the simulated faults of this rank, from construction until `close`.
 
-    Each fault is recorded in the run folder and triggers once per run, even across resumes. A slow
-    rank stays slow.
+    Triggered faults are recorded in the run folder, so that a resumed run does not repeat them.
+    The exception is "slow", which applies again after a resume.
 
     Args:
         faults: Faults of all ranks.
@@ -234,27 +234,27 @@ class Injector:
         for fault in list(self.waiting):
             place = STEP_BEGINS if fault.place == "step" else fault.place
             if place == phase and (step >= fault.step or phase == "setup"):
-                self._strike(fault)
+                self._trigger(fault)
 
     def _message_sent(self, collective: str) -> None:
         _, step = phases.current()
         for fault in list(self.waiting):
             if fault.place == collective and step >= fault.step:
-                self._strike(fault)
+                self._trigger(fault)
 
-    def _strike(self, fault: Fault) -> None:
+    def _trigger(self, fault: Fault) -> None:
         try:
             self.waiting.remove(fault)
         except ValueError:  # another communicating thread has just triggered it
             return
         if fault.delay:  # C code that holds the GIL postpones the timer until it returns
-            timer = threading.Timer(fault.delay, self._happen, (fault,))
+            timer = threading.Timer(fault.delay, self._apply, (fault,))
             timer.daemon = True
             timer.start()
         else:
-            self._happen(fault)
+            self._apply(fault)
 
-    def _happen(self, fault: Fault) -> None:
+    def _apply(self, fault: Fault) -> None:
         phase, step = phases.current()
         at = f"step {step}, {phase}" if step else phase
         logger.notice(f"{fault.text} on rank {self.rank} ({at})", LOUD)
@@ -276,8 +276,8 @@ def hang() -> NoReturn:
 
 
 def fail() -> NoReturn:
-    """Raise an exception that no code expects."""
-    raise SimulatedError("simulated by --simulate")
+    """Raise an unexpected exception, to simulate a bug."""
+    raise SimulatedError("this failure was injected on purpose: simulated by --simulate")
 
 
 def turn_clock_back() -> None:

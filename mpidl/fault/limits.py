@@ -40,11 +40,11 @@ _current: Limits | None = None  # one run at a time trains in a process
 
 
 class Limits:
-    """Derives timeouts from the durations of this process's phases.
+    """Derives watchdog timeouts from how long set-up, steps, evaluations and saves have taken.
 
     Args:
         path: File that stores the durations; None on ranks that do not write it.
-        longest: Longest duration of each part so far, in seconds.
+        longest: Longest duration so far of each activity, such as "step", in seconds.
         clock: Returns the time in seconds; tests pass their own.
     """
 
@@ -61,7 +61,7 @@ class Limits:
         self._begun = clock()
 
     def entered(self, phase: str, step: int) -> None:
-        """Record how long the preceding step, evaluation, etc. took when `phase` starts."""
+        """Note that a training phase has started, and record the duration of the previous one."""
         if phase in WITHIN:
             return
         if phase == "read":
@@ -105,10 +105,10 @@ def load(path: Path) -> dict[str, float]:
 
 
 def learn(run: Path, context: Context) -> Callable[[], float]:
-    """Start tracking a run's phase durations. Collective.
+    """Start measuring a run's phase durations, for adaptive watchdog timeouts. Collective.
 
     Returns:
-        A function that returns the current timeout, also for later runs in this process.
+        A function that returns the timeout in seconds for the latest run of this process.
     """
     global _current
     path = run / FOLDER / NAME

@@ -114,8 +114,9 @@ class LostRanks:
 
     Attributes:
         lost: Failed members, with the ranks that they had.
-        since: `time.monotonic()` when this rank detected the failure; None on a former spare.
-        places: `Member.place` of each rank that now trains.
+        since: `time.monotonic()` when this rank detected the failure; None if this rank was a
+            spare.
+        places: For each rank that now trains, the initial rank whose role it has.
     """
 
     lost: tuple[Member, ...]
@@ -237,7 +238,7 @@ class Pool:
         )
 
     def neighbors(self) -> list[int]:
-        """Return the other ranks of `comm` on this node, or [] before `assign`."""
+        """Return the other ranks of `comm` on this node; empty until roles are assigned."""
         if not self._assigned:
             return []
         this_rank, host = self.comm.Get_rank(), socket.gethostname()
@@ -248,7 +249,7 @@ class Pool:
         ]
 
     def end(self, ranks: list[int]) -> None:
-        """Kill ranks of this node, by their numbers in `comm`."""
+        """Kill the given ranks of `comm`, if they run on this node."""
         self.end_ranks([self.members[rank].process for rank in ranks])
 
     def end_ranks(self, processes: list[int]) -> None:
@@ -274,11 +275,11 @@ class Pool:
 def remove_segments(processes: set[int]) -> None:
     """Delete the shared-memory files that failed ranks left on this node.
 
-    Open MPI names their segments /dev/shm/sm_segment.HOST.USER.JOB.RANK, and every rank of the node
-    has mapped them.
+    Open MPI names them /dev/shm/sm_segment.HOST.USER.JOB.RANK. They are found among this process's
+    memory mappings, because every rank of a node maps them all.
 
     Args:
-        processes: Ranks in `MPI.COMM_WORLD`.
+        processes: The failed ranks in `MPI.COMM_WORLD`.
     """
     with suppress(OSError):
         mapped = set(re.findall(r"/\S*/sm_segment\.\S+\.\d+$", MAPS.read_text(), re.MULTILINE))

@@ -53,10 +53,10 @@ _pack, LENGTH, KEPT = flight.PHASE.pack_into, flight.PHASE.size, flight.KEPT
 
 
 class Recorder:
-    """Records from construction until `close`. Must be created in the main thread.
+    """Records this rank's phases and collectives in a file, for diagnosis after a crash.
 
-    Each region of the mapped file has one writer: the main thread records phases, and the recorder
-    thread the heartbeat and memory use. The end record is written once, by the first `end` call.
+    It must be created in the main thread, and records until `close`. No locks are needed: the main
+    thread writes the phases, and a background thread writes the heartbeat and the memory use.
 
     Args:
         folder: Folder for the records of the job; it must exist.
@@ -146,7 +146,10 @@ class Recorder:
                 os.fdatasync(self._signals)  # also what was written through memory
 
     def _read_signals(self) -> bytes:
-        """Return the first signals received, and keep later ones from reaching the stack dump."""
+        """Return the numbers of the signals received so far, up to a fixed count.
+
+        Further signals are overwritten, so that they cannot spill into the file's stack dump area.
+        """
         count = os.lseek(self._signals, 0, os.SEEK_CUR) - self._text_offset
         if count > flight.SIGNALS:
             os.lseek(self._signals, self._text_offset + flight.SIGNALS, os.SEEK_SET)

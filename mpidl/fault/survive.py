@@ -30,9 +30,9 @@ GRACE = 2.0  # seconds that a message may take
 
 
 class PresenceCheck:
-    """One-time roll call among a node's ranks after a failure. Kills ranks that do not respond.
+    """After a rank failure, pings the other ranks on this node and kills those that hang.
 
-    A stopped or hung rank would otherwise block the survivors' agreement forever.
+    A stopped or hung rank would otherwise block the recovery (MPIX_Comm_agree) forever.
 
     Args:
         comm: Unrevoked communicator of all ranks from before the failure.
@@ -107,7 +107,7 @@ class Monitor(threading.Thread):
 
     Attributes:
         noticed: Set when a failure is detected.
-        arrived: Set by the caller when this rank has left its work and joins the agreement.
+        arrived: Set by the caller when this rank has stopped training and starts the recovery.
     """
 
     def __init__(self, ranks: Watched) -> None:
@@ -204,7 +204,7 @@ class SurvivableWork(Protocol[T_co]):
         """Return the seconds that ranks may need to detect a failure."""
 
     def rescue(self, everyone: Context, training: list[int]) -> None:
-        """Save the state of the ranks that will stop training. Collective.
+        """Back up the training state of the ranks that are about to become spares. Collective.
 
         This method is called after a rank failure and before `train`.
 
@@ -217,7 +217,7 @@ class SurvivableWork(Protocol[T_co]):
         """Start the work, or resume it after a failure. Collective among training ranks."""
 
     def wait(self) -> None:
-        """Prepare a spare so that it can take over quickly. Called once."""
+        """Prepare a spare rank so that it can replace a failed rank quickly. Called once."""
 
 
 def check_reported(config: FaultConfig, context: Context) -> None:

@@ -47,8 +47,9 @@ Indices = NDArray[np.int64]
 
 @dataclass(frozen=True)
 class TokenRows:
-    """The inputs of one decoding pass. All arrays are int64 and, except `table`, have one entry per
-    row.
+    """The inputs of one decoding forward pass, in which each row is one token.
+
+    All arrays are int64. All but `table` and `wanted` have one entry per row.
 
     Attributes:
         positions: Position of each token in its sequence.
@@ -69,7 +70,7 @@ class TokenRows:
 
 
 class AttentionSpan(NamedTuple):
-    """Consecutive rows of a pass that belong to one sequence.
+    """The consecutive tokens (rows) in a prefill pass that belong to one sequence.
 
     Attributes:
         owner: The sequence's row in the block table.
@@ -85,7 +86,7 @@ class AttentionSpan(NamedTuple):
 
 @dataclass(frozen=True)
 class SpanRows(TokenRows):
-    """The inputs of a prefill pass, with the span of each sequence known on the host."""
+    """The inputs of a prefill pass, with a host-side list of each sequence's token range."""
 
     spans: tuple[AttentionSpan, ...] = ()
 
@@ -129,7 +130,7 @@ class PassesTokens(Protocol):
     ops: Ops
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:
-        """See `Decoder.logits`."""
+        """Run one forward pass, update the KV cache, and return the logits."""
 
 
 class Decoder:
@@ -166,7 +167,7 @@ class Decoder:
         return np.array(self.ops.to_host(self.pass_layers(rows.tokens, rows)))
 
     def pass_layers(self, x: Array, rows: TokenRows) -> Array:
-        """Apply all local layers to `x`, keeping only the wanted rows."""
+        """Apply this rank's layers to `x`, and return the outputs of the rows in `rows.wanted`."""
         self.model.parameters.refresh()
         wanted, alone = rows.wanted if self.selects else None, after_attention(self.model)
         for index, layer in enumerate(self.model.layers):
@@ -242,7 +243,6 @@ def _attend_spans(ops: Ops, parts: Array, cache: CacheView, out: Array, rows: Sp
 
 
 def _position_wise(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
-    """Apply a position-wise layer."""
     y, _ = layer.forward(x, train=False)
     return y
 
@@ -289,10 +289,10 @@ STEPS: dict[type[Layer], Step] = {
 
 
 def empty_rows(columns: int, trash: int, count: int = ROWS) -> dict[str, Indices]:
-    """Return host arrays for a pass that consists only of padding.
+    """Return the host input arrays of a decoding pass, filled with padding.
 
     Args:
-        columns: Columns of the table of blocks.
+        columns: Number of columns of the KV cache's block table.
         trash: The cache slot that padding rows write to.
     """
     names = ("tokens", "positions", "owner", "visible")
@@ -316,7 +316,7 @@ def find_spans(rows: Mapping[str, Indices]) -> tuple[AttentionSpan, ...]:
 
 
 def rows_on(ops: Ops, host: Mapping[str, Indices]) -> TokenRows:
-    """Copy the rows to the device, adding spans for a prefill pass."""
+    """Copy a decoding pass's inputs to the device; for prefill, add each sequence's range."""
     moved = {name: ops.to_device(array) for name, array in host.items()}
     return (
         TokenRows(**moved)

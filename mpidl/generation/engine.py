@@ -38,9 +38,9 @@ ROOT = -1
 class BlockPool:
     """Allocates KV cache blocks of `block` tokens, and shares blocks between equal prefixes.
 
-    A full block is keyed by its tokens and the content id of the preceding block. Content ids,
-    unlike block numbers, are never reused, so evicting a block also invalidates its successors. A
-    block without users stays cached until its memory is needed.
+    The prefix cache looks up a full block by its tokens and by a unique id of the preceding block's
+    content. These ids are never reused, so evicting a block also makes the blocks after it
+    unreachable. A block that no sequence uses stays cached until its memory is needed.
     """
 
     def __init__(self, count: int, block: int) -> None:
@@ -182,7 +182,7 @@ class _Sequence:
         return self.tokens[len(self.request.prompt) :]
 
     def left(self, kind: _Kind) -> int:
-        """Return how many of the uncached tokens a forward pass of this kind may compute."""
+        """Return how many uncached tokens may go into a prefill, decode or mixed pass (`kind`)."""
         of_prompt = max(len(self.request.prompt) - self.computed, 0)
         if kind == "prompts":
             return of_prompt
@@ -447,7 +447,7 @@ class Engine:
             self.pool.learn(sequence.blocks[index], previous, tokens)
 
     def _ask(self, planned: Sequence[tuple[_Sequence, int]]) -> list[WantedToken]:
-        """Return a sampling request for each sequence whose last token is in this pass."""
+        """Return a sampling request for each sequence that needs a new token after this pass."""
         ends = itertools.accumulate(count for _, count in planned)
         return [
             WantedToken(end - 1, sequence.request.sampling, len(sequence.written), sequence.tokens)

@@ -25,8 +25,8 @@ def perplexity(model: Model, windows: NDArray[Any], cache: CacheKind = "float") 
 
     Args:
         model: A causal language model.
-        windows: (n, t + 1) tokens; t at most the context of the model.
-        cache: See `Cache`.
+        windows: Token sequences of shape (n, t + 1), where t is at most the model's context length.
+        cache: The dtype of the KV cache, "float" or "int8".
     """
     length = windows.shape[1] - 1
     columns = -(-length // BLOCK)
@@ -48,7 +48,7 @@ def perplexity(model: Model, windows: NDArray[Any], cache: CacheKind = "float") 
 
 
 def tokens_per_second(contenders: Sequence[Contender], prompt: Sequence[int]) -> list[float]:
-    """Return each contender's median greedy decoding throughput, timed in alternation.
+    """Return each model's median greedy decoding speed; the models are timed in turns.
 
     Args:
         contenders: Pairs of a model and a KV cache format.

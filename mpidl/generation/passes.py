@@ -50,7 +50,7 @@ class WantedToken(NamedTuple):
 
 
 class DecodingPasses(Protocol):
-    """The interface through which `Engine` runs passes.
+    """The interface through which `Engine` runs forward passes and samples tokens.
 
     Attributes:
         prompt_rows: Rows of a prefill pass; 0 if prefill and decode share passes of `ROWS` rows.
@@ -62,7 +62,7 @@ class DecodingPasses(Protocol):
         """Run one pass and return the sampled tokens.
 
         Args:
-            rows: See `mpidl.generation.decoder.TokenRows`, on the host.
+            rows: The fields of `TokenRows` as host arrays, by name.
             asked: The tokens to sample; at most `ROWS`.
         """
 
@@ -92,7 +92,7 @@ def _rows_of_prompts(length: int) -> int:
 
 @dataclass
 class _PassBuffers:
-    """Device buffers for passes with a given number of rows.
+    """The device buffers of decoding passes that have a given number of tokens (rows).
 
     Attributes:
         numbers: One array that holds all inputs, so that a single copy uploads them.

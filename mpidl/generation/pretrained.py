@@ -16,7 +16,7 @@ from mpidl.nn import Model
 
 
 def find_language_model(model: Model) -> Any:
-    """Return the part of a model's module that transformers can generate with, or None."""
+    """Return the submodule that has the `generate` method of transformers, or None."""
     if "transformers" not in sys.modules:
         return None
     from transformers import GenerationMixin

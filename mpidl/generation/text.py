@@ -78,7 +78,7 @@ def _look_up(value: Any, tokenizer: Any, path: Path) -> int:
 
 
 def _choose_by_name(name: Path, special: Sequence[str]) -> list[str]:
-    """Return the special token with a conventional EOS name if it is unique, and print a note."""
+    """Guess the EOS token: return the only special token with a usual EOS name, or nothing."""
     candidates = [token for token in special if token in CONVENTIONAL]
     if len(candidates) == 1:
         logger.notice(
@@ -177,7 +177,7 @@ class Stream:
     def __init__(self, coder: Coder, stop: Sequence[str] = (), before: Sequence[int] = ()) -> None:
         self._coder = coder
         self._stop = tuple(stop)
-        # the last ones: of `_shown`, and those behind them
+        # The most recent tokens: those that `_shown` was decoded from, then any newer ones
         self._tokens = list(before[-CONTEXT:])
         self._known = len(self._tokens)  # tokens of `_shown`
         self._shown = coder.decode(self._tokens) if before else ""
@@ -204,7 +204,7 @@ class Stream:
         return text + pending
 
     def _check(self, new: str) -> str:
-        """Return the text before a stop string, holding back any possible prefix of one."""
+        """Return the text that can be emitted; hold back what may be the start of a stop string."""
         if self.stopped:
             return ""
         text = self._pending + new

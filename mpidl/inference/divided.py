@@ -44,8 +44,8 @@ class DividedPredictor(Predictor):
         context: The ranks that hold the model together.
 
     Attributes:
-        pass_samples: On the group's leader, a function that runs a forward pass on all ranks, given
-            the input fields and an output buffer.
+        pass_samples: On rank 0 of `context`, a function that runs a forward pass on all ranks,
+            given the input fields and an output buffer.
 
     Raises:
         ConfigError: The model or its task does not support model parallelism.
@@ -90,7 +90,7 @@ class DividedPredictor(Predictor):
     def outputs(
         self, arrays: Arrays, out: NDArray[np.float32] | None = None
     ) -> NDArray[np.float32]:
-        """Run a forward pass on the whole group. Call it on the leader only."""
+        """Run a forward pass on all ranks that hold the model. Call it on the first only."""
         raw = self.task.features(arrays)  # validates before the other ranks are involved
         result = np.empty((len(raw[0]), *self.shape), np.float32) if out is None else out
         self.pass_samples({field.name: arrays[field.name] for field in self.spec.features}, result)
@@ -98,10 +98,13 @@ class DividedPredictor(Predictor):
 
 
 class GroupPart:
-    """This rank's shard of a group's model. The constructor and all methods are collective.
+    """This rank's shard of a model that is split over several ranks (model parallelism).
+
+    The constructor and all methods are collective.
 
     Args:
-        context: The ranks of the group; the first one leads.
+        context: The ranks that hold the model. Rank 0, the leader, supplies the inputs and receives
+            the outputs.
     """
 
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
@@ -113,7 +116,7 @@ class GroupPart:
         self._space = self.predictor.ops.workspace()
 
     def _find_sources(self) -> dict[int, int]:
-        """Map each rank that holds distinct outputs to its index along the sequence axis."""
+        """Return the ranks that send outputs, each with its index along the sequence axis."""
         mesh = self.division.mesh
         places = {rank: mesh.coordinates(rank) for rank in range(mesh.model)}
         parts = mesh.sequence if self.predictor.through.samples.outputs_apart else 1
@@ -126,14 +129,14 @@ class GroupPart:
         }
 
     def outputs(self, fields: Fields, arrays: Arrays | None = None) -> Array:
-        """Pass samples through the model and return this rank's buffer for `gather_outputs`.
+        """Run this rank's part of a forward pass, and return its local output buffer.
 
         Args:
             fields: Shape (n, *field shape) and dtype of each input field.
             arrays: The input arrays on the leader; None on other ranks.
         """
         predictor, through = self.predictor, self.predictor.through
-        local_inputs = self._share(fields, arrays)
+        local_inputs = self._distribute(fields, arrays)
         with self.context.fail_together("preparing samples"):
             x = (
                 predictor.own_inputs.features(local_inputs)
@@ -146,26 +149,24 @@ class GroupPart:
         through.run(x, local_outputs)
         return local_outputs
 
-    def _share(self, fields: Fields, arrays: Arrays | None) -> dict[str, NDArray[Any]]:
-        """Distribute the leader's inputs and return the part that this rank needs."""
+    def _distribute(self, fields: Fields, arrays: Arrays | None) -> dict[str, NDArray[Any]]:
+        """Send the input arrays from rank 0 to all ranks; return this rank's inputs."""
         rows, replica = self.predictor.own_inputs.rows, self.division.replica
         local = {}
         for name, (shape, dtype) in fields.items():
             if rows is not None and name in rows.fields:
                 if self.division.stages.rank == 0:
-                    local[name] = self._deal(name, shape, dtype, arrays)
+                    local[name] = self._scatter(name, shape, dtype, arrays)
                 continue
             whole = np.empty(shape, dtype) if arrays is None else np.ascontiguousarray(arrays[name])
             broadcast(whole.reshape(-1).view(np.uint8), comm=replica, name=name)
             local[name] = whole
         return local
 
-    def _deal(
+    def _scatter(
         self, name: str, shape: tuple[int, ...], dtype: str, arrays: Arrays | None
     ) -> NDArray[Any]:
-        """Scatter a field's rows from the leader to the first pipeline stage; return the local
-        rows.
-        """
+        """Scatter an input along its sequence axis, and return this rank's slice."""
         mesh, replica = self.division.mesh, self.division.replica
         local = np.empty((shape[0], shape[1] // mesh.sequence, *shape[2:]), dtype)
         if arrays is None:
@@ -181,7 +182,7 @@ class GroupPart:
         return local
 
     def gather_outputs(self, local: Array, out: NDArray[np.float32] | None) -> None:
-        """Gather the outputs of the last pipeline stage into `out` on the leader."""
+        """Gather the outputs of the last pipeline stage into `out` on rank 0."""
         replica, divided = self.division.replica, self.predictor.through.samples.divided
         for rank, part in self._sources.items():
             host = np.empty(local.shape, np.float32)
@@ -197,7 +198,7 @@ class GroupPart:
                 out[...] = host
 
     def close(self) -> None:
-        """Free this model's resources, but not resources shared with the group's other models."""
+        """Free this model's resources, except the communicators that other models also use."""
         self.predictor.through.lending.free()
 
     def make_cache(self, blocks: int, block: int, kind: CacheKind) -> None:
@@ -213,7 +214,7 @@ class GroupPart:
             self.decoder = DividedDecoder(model, Cache(model, blocks, block, kind), self.division)
 
     def decode(self, rows: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
-        """Run one decoding step. The logits are valid on the leader."""
+        """Run one decoding step. Only rank 0 receives the logits."""
         if self.decoder is None:
             raise BackendError("the KV cache has not been allocated")
         return self.decoder.logits(rows_on(self.predictor.ops, rows))

@@ -41,7 +41,7 @@ AXES = ("tensor", "pipeline", "sequence", "expert")
 
 
 class GroupCommand(msgspec.Struct, frozen=True):
-    """A command from the leader to its followers.
+    """A command from the first rank of a model-parallel group to its other ranks.
 
     Attributes:
         what: "open" a model, run a forward "pass", allocate the KV "cache", "decode" tokens,
@@ -79,16 +79,17 @@ def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
 
 
 class ModelGroup:
-    """This rank's model-parallel group. Collective.
+    """The group of ranks with which this rank shares model-parallel models. Collective.
 
-    Every command ends with an error check, so an error on one rank is raised on all ranks and the
-    group can continue with the next command.
+    The group's first rank (the leader) sends commands, which the other ranks (the followers)
+    execute. An error on one rank is raised on all of them, so the group can continue with the next
+    command.
 
     Args:
         context: The ranks to split into groups.
 
     Attributes:
-        leads: The context of all group leaders. Meaningful only on a leader.
+        leads: The context that contains the leaders of all groups. Meaningful only on a leader.
 
     Raises:
         ConfigError: The number of ranks is not a multiple of the group size.
@@ -106,7 +107,7 @@ class ModelGroup:
 
     # --- the lead ---
     def open(self, path: Path, backend: str = "auto") -> Predictor:
-        """Load a model on the whole group. Call it on the leader only.
+        """Load a model on all ranks of the group. Call it on the group's first rank only.
 
         Raises:
             MpidlError: The model cannot be loaded, or does not support this layout.
@@ -124,13 +125,13 @@ class ModelGroup:
         self._do(GroupCommand("pass", number, fields=fields), arrays, out)
 
     def close(self, predictor: Predictor) -> None:
-        """Unload a model on the whole group. Call it on the leader only."""
+        """Unload a model on all ranks of the group. Call it on the group's first rank only."""
         for number, part in list(self._models.items()):
             if part.predictor is predictor:
                 self._do(GroupCommand("close", number))
 
     def end(self) -> None:
-        """Release the followers from `follow`. Call it on the leader only."""
+        """Tell the other ranks to return from `follow`. Call it on the group's first rank only."""
         self._send(GroupCommand("end"))
         self._free()
 
@@ -145,7 +146,7 @@ class ModelGroup:
 
     # --- all ranks ---
     def follow(self) -> None:
-        """Execute the leader's commands until it calls `end`. Call it on followers only."""
+        """Execute commands from the group's first rank until it calls `end`."""
         while (command := self._wait()).what != "end":
             with suppress(MpidlError):  # the leader raises and handles the same error
                 self._follow(command)
@@ -240,7 +241,7 @@ class ModelGroup:
 
 
 class _GroupDecoder:
-    """The leader's `Decoder`, which runs each decoding step on the whole group."""
+    """A decoder that runs each decoding step on all ranks of a model-parallel group."""
 
     def __init__(
         self, group: ModelGroup, number: int, ops: Ops, blocks: int, block: int, kind: CacheKind

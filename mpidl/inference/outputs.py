@@ -29,8 +29,8 @@ class Passed:
 
     Args:
         arrays: The fields of the samples, (n, *field shape).
-        batch: Samples per forward pass; None for all. Postprocessing runs on all samples at once,
-            because per-batch NumPy calls would take longer than a small model.
+        batch: Samples per forward pass; None for all. Postprocessing is not batched, because for a
+            small model its per-batch overhead would exceed the forward pass.
     """
 
     def __init__(self, predictor: Predictor, arrays: Arrays, batch: int | None = None) -> None:

@@ -52,7 +52,8 @@ class Predictor:
 
     Attributes:
         inputs: Converts samples to model inputs.
-        own_inputs: Like `inputs`, but selects this rank's part of partitioned samples.
+        own_inputs: Like `inputs`, but if samples are split across ranks, it selects this rank's
+            slice.
         scoring_ops: The backend on which outputs are compared with targets.
         make_decoder: Decoder factory for `mpidl.generation.Engine`; None decodes on this rank.
 
@@ -120,7 +121,9 @@ class Predictor:
         return build_for_data(config.model, self.task, self.ops)
 
     def reject_custom(self, action: str) -> None:
-        """Reject `action` for a module with its own `training_step`, which has no fixed arrays.
+        """Raise an error if the model defines its own `training_step`.
+
+        Such a module has no fixed input arrays. `action` names what is therefore impossible.
 
         Raises:
             ConfigError: The model has a custom step.
@@ -213,11 +216,12 @@ class Predictor:
 
 
 def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
-    """Return the `InputSpec` of a checkpoint, adding an empty reading plan if one is needed.
+    """Return the input schema (`InputSpec`) of a checkpoint, with a fix for mpidl 0.3.0.
 
-    In mpidl 0.3.0, `mpidl index` stored no reading plan. Without a plan, readers ignore the
-    `valid_range` attribute, but such models were trained with out-of-range values replaced by the
-    mean. Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
+    In 0.3.0, `mpidl index` stored no reading plan (the options with which files are parsed).
+    Without a plan, readers ignore the `valid_range` attribute, although such models were trained
+    with out-of-range values replaced by the mean. These checkpoints therefore get an empty plan.
+    Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
     """
     spec = ckpt.read_input_spec(meta, str(path))
     if spec.plan is None and spec.missing and "plan" in meta.inputs:

@@ -43,7 +43,10 @@ class MeasuringOps:
     def dense_backward(
         self, x: Array, w: Array, dy: Array, dw: Array, db: Array | None, dx: Array | None
     ) -> None:
-        """Compute `dx` and the per-sample norms. The rows of each sample must be consecutive."""
+        """Compute `dx`, and accumulate each sample's squared weight gradient norm.
+
+        If a sample has several rows in `x`, such as tokens, they must be consecutive.
+        """
         if dx is not None:
             self._ops.matmul(dy, w.T, dx)
         samples = len(self.squares)
@@ -116,7 +119,8 @@ class PassSums:
     Attributes:
         total: Sum of the losses.
         correct: Number of correctly classified samples.
-        present: Always 0 (unknown), because rescaling for ignored targets would leak their number.
+        present: Always 0, meaning that the number of non-ignored targets is unknown. Using that
+            number would leak private information.
     """
 
     total: float
@@ -158,13 +162,13 @@ class ClippedPasses:
             count: Ignored; `batch` is used instead.
             ready: Called when the gradients are final.
         """
-        sums = self._run_together(self._norms, x, targets) if self._norms else None
-        sums = sums or self._run_apart(x, targets)
+        sums = self._run_batched(self._norms, x, targets) if self._norms else None
+        sums = sums or self._run_per_sample(x, targets)
         if ready is not None:
             ready(0, self.model.parameters.length)
         return sums
 
-    def _run_together(self, norms: SampleNorms, x: Array, targets: Array) -> PassSums | None:
+    def _run_batched(self, norms: SampleNorms, x: Array, targets: Array) -> PassSums | None:
         """Clip with two batched passes; return None if any per-sample norm is not finite."""
         with norms.measure(len(targets)) as measured:
             outputs, backward = self.model.forward(x, train=True)
@@ -181,7 +185,7 @@ class ClippedPasses:
         backward(result.gradient * scale.reshape(shape), None)
         return sums
 
-    def _run_apart(self, x: Array, targets: Array) -> PassSums:
+    def _run_per_sample(self, x: Array, targets: Array) -> PassSums:
         """Clip with a separate pass for each sample."""
         gradients, runtime = self.model.parameters.gradients, self.model.runtime
         if self._sum is None:

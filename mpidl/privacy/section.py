@@ -52,10 +52,11 @@ class Mechanism(msgspec.Struct, frozen=True):
         return float(library.compute_epsilon(orders, once * self.uses(steps), self.delta)[0])
 
     def uses(self, steps: int) -> int:
-        """Return how many times the mechanism is composed in `steps` steps.
+        """Return how many compositions of the Gaussian mechanism `steps` training steps cost.
 
-        With shuffling, a sample is in one step per epoch. No privacy amplification is claimed for
-        that, because the bounds for Poisson sampling do not hold for shuffling (Chua et al., 2024).
+        With Poisson sampling, each step counts. With shuffling, each epoch counts once, because a
+        sample is in one step per epoch. Shuffling gets no privacy amplification, because the bounds
+        for Poisson sampling do not hold for it (Chua et al., 2024).
         """
         epoch = -(-self.samples // self.batch)
         return steps if self.sampling == "poisson" else -(-steps // epoch)
@@ -82,9 +83,9 @@ class Guarantee(msgspec.Struct, frozen=True):
 
 @cache
 def _renyi(mechanism: Mechanism) -> tuple[Any, Any]:
-    """Return the Rényi orders and divergences for one use of the mechanism.
+    """Return the Rényi orders and the RDP value at each order, for one DP-SGD step.
 
-    The divergences of n uses are n times as large.
+    The values for n compositions are n times as large.
     """
     accountant = _make_accountant("rdp").compose(mechanism.event(1))
     return accountant._orders, accountant._rdp

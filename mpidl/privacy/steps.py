@@ -70,7 +70,7 @@ class GaussianNoise:
 
 @dataclass(frozen=True)
 class PrivateSteps:
-    """The sampling, clipping and noise that implement a `Mechanism`.
+    """The parts of a DP-SGD training step: batch sampling, gradient clipping and noise.
 
     Attributes:
         key: The secret key for Poisson sampling.
@@ -99,7 +99,7 @@ class PrivateSteps:
         return ClippedPasses(model, loss, clip=clip, batch=batch, through=through)
 
     def sampler(self, sampler: LaneSampler) -> LaneSampler:
-        """Return the kind of sampler that privacy accounting assumes, for the same data."""
+        """Return a Poisson sampler over the same data, or `sampler` itself if it shuffles."""
         if self.mechanism.sampling == "shuffle":
             return sampler
         return PoissonSampler.like(sampler, self.key)

@@ -144,12 +144,12 @@ def serve(context: Context, options: Options, task: AuditedCommand) -> int:
         sys.setswitchinterval(SWITCH)
         whole, error = _run_root(context, connections, options, settings, task)
     if not whole:
-        _leave(context, error, task)
+        _exit_now(context, error, task)
     everybody.raise_on_all(error, "serving")
     return STOPPED
 
 
-def _leave(context: Context, error: Exception | None, task: AuditedCommand) -> NoReturn:
+def _exit_now(context: Context, error: Exception | None, task: AuditedCommand) -> NoReturn:
     """Exit without MPI_Finalize, which cannot complete after ranks were lost."""
     task.journal.close()
     if error is not None:
@@ -172,7 +172,8 @@ def _form_groups(context: Context, parallel: str) -> tuple[Context, ModelGroup |
         if context.size < 2 or (context.size - 1) % size:
             counts = [1 + size * groups for groups in (1, 2, 3)]
             raise ConfigError(
-                f"{context.size} rank(s) cannot form one front-end rank plus groups of {size}",
+                f"{context.size} rank(s) cannot form one front-end rank plus groups of {size} "
+                "model-parallel workers",
                 option="--parallel",
                 remedy=f"start {', '.join(map(str, counts))} or more ranks",
             )
@@ -243,7 +244,7 @@ async def _listen(
         flush=True,
     )
     waiting = asyncio.create_task(stop.wait())
-    counting = asyncio.create_task(_tell_counts(server))
+    counting = asyncio.create_task(_audit_counts(server))
     location = endpoint.describe_endpoint(
         options.host,
         http_port,
@@ -253,7 +254,7 @@ async def _listen(
         control.token_file,
     )
     with endpoint.announced(location, options.path, options.endpoint) as announce:
-        renewing = asyncio.create_task(_follow(control, announce))
+        renewing = asyncio.create_task(_reload_tls(control, announce))
         async with serve_files(server, options.channel):
             await asyncio.wait((waiting, serving), return_when=asyncio.FIRST_COMPLETED)
         renewing.cancel()
@@ -266,7 +267,7 @@ async def _listen(
     await serving
 
 
-async def _follow(control: AccessControl, announce: Callable[[str], None]) -> None:
+async def _reload_tls(control: AccessControl, announce: Callable[[str], None]) -> None:
     """Reload renewed TLS certificates and roots, if the server uses TLS."""
     if control.tls is not None:
         from mpidl.serving.access.secured import follow_renewals
@@ -274,7 +275,7 @@ async def _follow(control: AccessControl, announce: Callable[[str], None]) -> No
         await follow_renewals(control.tls, announce)
 
 
-async def _tell_counts(server: Server) -> None:
+async def _audit_counts(server: Server) -> None:
     """Periodically write request counts to the audit log; a failed write is retried later."""
     while True:
         await asyncio.sleep(COUNTING)

@@ -78,7 +78,9 @@ class InferResponse(msgspec.Struct):
 
 
 class Server:
-    """Handles requests for all front ends. Methods raise ServingError for an unknown model.
+    """Handles the requests of the REST, gRPC and file front ends.
+
+    Methods that take a model name raise ServingError if the model is unknown.
 
     Args:
         access: The access rules; None allows every client.
@@ -249,7 +251,7 @@ def choose_outputs(version: Version, wanted: list[str] | None) -> list[TensorSpe
         if name not in specs:
             raise InvalidRequest(
                 f"unexpected inference output {name[:80]!r} for model {version.model!r}",
-                remedy=f"it has {', '.join(specs)}",
+                remedy=f"the model has {', '.join(specs)}",
                 column=name[:80],
             )
     return [specs[name] for name in dict.fromkeys(wanted)] if wanted else list(specs.values())
@@ -347,7 +349,7 @@ def _check_input(
 
 
 def _convert(spec: TensorSpec, array: NDArray[Any], model: str) -> NDArray[Any]:
-    """Return an input in the dtype of the model; only floats may be rounded."""
+    """Cast an input to the model's dtype. Raises InvalidRequest if an integer cast is lossy."""
     with np.errstate(over="ignore", invalid="ignore"):
         converted = array.astype(spec.dtype, copy=False)
     if converted is not array and spec.dtype.kind != "f" and (converted != array).any():

@@ -213,8 +213,8 @@ def read_settings(tree: Mapping[str, Any], path: Path) -> Settings:
     security = tree.get("security", {})
     others = isinstance(server, Mapping) and isinstance(security, Mapping)
     if not isinstance(given, Mapping) or not given or not others:
-        remedy = "write [models.NAME], and below it path = ..."
-        raise invalid("there is no model", remedy=remedy, setting="models")
+        remedy = "add a section [models.NAME] with path = ..."
+        raise invalid("there is no model in the settings", remedy=remedy, setting="models")
     models = {}
     for name, section in given.items():
         if not NAME.fullmatch(name) or not isinstance(section, Mapping):

@@ -1,9 +1,10 @@
 """The storage interface: every read and write of data, weights and results goes through it.
 
 A read checks the access policy, verifies signatures and decrypts. A write encrypts, signs and adds
-an audit record. Results are encrypted for the recipients of the files that the current `Operation`
-has decrypted. Without security settings or encrypted files, these steps are skipped and
-`mpidl.security` is not imported. Only this package, `cli` and `serving` import `mpidl.security`.
+an audit record. If the current `Operation` (a command or a run) has read encrypted files, its
+results are encrypted for the same recipients. Without security settings or encrypted files, these
+steps are skipped and `mpidl.security` is not imported. Only this package, `cli` and `serving`
+import `mpidl.security`.
 """
 
 from importlib import import_module

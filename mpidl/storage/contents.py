@@ -1,4 +1,7 @@
-"""Chooses who can decrypt a result, and writes it without putting protected plaintext on disk."""
+"""Chooses who can decrypt an output file, and writes the file.
+
+If the file must be encrypted, its plaintext never reaches the disk.
+"""
 
 from __future__ import annotations
 
@@ -60,10 +63,11 @@ def choose_protection(
     from the site-wide settings are added. Expired and revoked recipients are skipped with a note.
 
     Args:
-        seal_for: Recipients that the user has named. A `Protection` is returned as it is.
+        seal_for: Recipients that the user has named. If it is already a `Protection`, it is
+            returned unchanged.
         context: The ranks whose encrypted inputs are taken into account.
-        stored: The result is a checkpoint or a run's stored samples. The recipients from the
-            site-wide settings are then always added.
+        stored: Whether the result is a checkpoint or the samples that a run stores. If so, the
+            recipients from the site-wide settings are always added.
 
     Raises:
         SecurityError: The result must be encrypted, but no valid recipient is left.
@@ -136,7 +140,7 @@ def _no_recipient(inputs: Sequence[EncryptedInput], skipped: dict[str, str]) -> 
 def write_stream(
     path: Path, pieces: Iterable[bytes | memoryview], envelope: SealingKey | None
 ) -> None:
-    """Write byte chunks to a file, encrypted if `envelope` is a key. The write is not atomic."""
+    """Write byte chunks to a file (not atomically), encrypted with `envelope` unless it is None."""
     if envelope is None:
         with open(path, "wb") as file:
             file.writelines(pieces)
@@ -149,7 +153,7 @@ def write_stream(
 def write_sealed(
     path: Path | str, content: bytes | memoryview, envelope: SealingKey | None
 ) -> None:
-    """Write a file atomically, encrypted if `envelope` is a key."""
+    """Write a file atomically, encrypted with the key `envelope` unless it is None."""
     if envelope is None:
         write_file(path, content)
         return
@@ -158,20 +162,21 @@ def write_sealed(
 
 
 def write_output(path: Path | str, content: bytes | memoryview, seal_for: SealFor = ()) -> None:
-    """Write a result atomically, encrypted as `choose_protection` decides.
+    """Write an output file atomically, encrypted for the recipients from `choose_protection`.
 
     Raises:
         OSError: The file cannot be written.
-        SecurityError: It must be encrypted, but no valid recipient is left.
+        SecurityError: The file must be encrypted, but no valid recipient is left.
     """
     write_sealed(path, content, choose_protection(seal_for).create_key())
 
 
 @contextmanager
 def open_output(path: Path | str, seal_for: SealFor = ()) -> Iterator[BinaryIO]:
-    """Yield a binary file; when the `with` block ends, write its content like `write_output`.
+    """Yield a binary file object, whose content is saved to `path` when the `with` block ends.
 
-    An encrypted result is held in memory until then.
+    The file is written atomically and encrypted as in `write_output`. Content that must be
+    encrypted is buffered in memory until the block ends.
     """
     protection = choose_protection(seal_for)
     if protection:

@@ -1,4 +1,4 @@
-"""The interface through which commands and runs write the audit log; a no-op without a log."""
+"""The interface through which commands and runs write the audit log, if auditing is enabled."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Journal:
         return "" if self._log is None else self._log.add(action, object=str(object), **fields)
 
     def add_file(self, action: str, path: Path | str, **fields: Any) -> str:
-        """Like `add`, with a file and its SHA-256 as the object."""
+        """Append a record about a file, with its path and SHA-256; return the record's event id."""
         if self._log is None:
             return ""
         with reading(path):
@@ -100,13 +100,17 @@ class AuditedCommand:
     def add(
         self, action: str, *, object: object = "", decision: Decision = "done", **details: Value
     ) -> None:
-        """Record an action on an object that has no digest."""
+        """Record an action on an object, such as a path or a name, without a checksum."""
         self.journal.add(
             action, object=object, decision=decision, related=self.event, details=details
         )
 
     def tell(self, event: str, *, decision: Decision = "denied", **fields: object) -> None:
-        """Record an access decision about a client. `event` has the form "KIND.WHAT"."""
+        """Record that a server has allowed or denied a client's request.
+
+        Args:
+            event: The name of the action in the log: two words separated by a dot.
+        """
         details = {name: str(value)[:500] for name, value in fields.items()}
         self.journal.add(event, decision=decision, related=self.event, details=details)
 
@@ -115,9 +119,7 @@ class AuditedCommand:
         self.journal.add_file(action, path, related=self.event, details=details)
 
     def add_data(self, path: Path | str, action: str = "data.opened") -> None:
-        """Record an action on a file, or on a dataset, which is identified by its manifest's
-        digest.
-        """
+        """Record an action on a file or a dataset, with the SHA-256 of the file or manifest."""
         manifest = Path(path) / "manifest.json"
         if self.journal.writes and manifest.is_file():
             with reading(manifest):
@@ -130,7 +132,7 @@ class AuditedCommand:
             self.add(action, object=path)
 
     def add_written(self, action: str, path: Path) -> None:
-        """Record a written file or dataset, or each split in a folder of datasets."""
+        """Record that a file or a dataset was written. In a folder of splits, record each split."""
         parts = sorted(manifest.parent for manifest in path.glob("*/manifest.json"))
         whole = not parts or (path / "manifest.json").is_file()
         for dataset in [path] if whole else parts:
@@ -141,9 +143,10 @@ class AuditedCommand:
 def audited(
     command: str, context: Context | None, object: object, **details: Value
 ) -> Iterator[AuditedCommand]:
-    """Record the start and the end of a block in the audit log, if `MPIDL_SECURITY` enables it.
+    """Write audit records for the start and the end of a command, which runs in the `with` block.
 
-    Collective if `context` is given.
+    Nothing is recorded unless the site-wide settings (`MPIDL_SECURITY`) enable auditing. Collective
+    if `context` is given.
 
     Args:
         object: The file or folder that the command works on.

@@ -31,11 +31,12 @@ if TYPE_CHECKING:
 
 
 class Access:
-    """The trusted signers, and the rights that the policy grants this process.
+    """Checks the signatures of input files, and this process's permissions under the access policy.
 
     Args:
         trusted: The trusted signers; None if signatures are not required.
-        who: The name or folder of the identity whose rights are checked; None: no policy.
+        who: The name or key folder of the identity whose permissions are checked; None if no policy
+            is enforced.
     """
 
     def __init__(self, trusted: TrustedSigners | None = None, who: str | None = None) -> None:
@@ -47,7 +48,7 @@ class Access:
 
     @classmethod
     def of(cls, security: SecurityConfig, *, sealed: bool = False) -> Self:
-        """Return the access checks that the settings require; `sealed` rejects unencrypted files.
+        """Return the access checks for these settings. With `sealed`, plaintext files are rejected.
 
         Raises:
             SecurityError: A file in security.trusted cannot be used.
@@ -59,7 +60,7 @@ class Access:
 
     @classmethod
     def of_site(cls) -> Self:
-        """Return the checks that the site's settings ask for."""
+        """Return the access checks that the site-wide settings (`MPIDL_SECURITY`) require."""
         security = site_security()
         return cls.of(security, sealed=security.require_sealed)
 
@@ -69,11 +70,11 @@ class Access:
         return self._who is not None
 
     def require(self, right: str, object: str = "") -> None:
-        """Check that the policy grants a right to this process. For rank 0.
+        """Check that the access policy grants a permission to this process. Call it on rank 0.
 
         Args:
             right: One of `mpidl.security.policy.policy.RIGHTS`.
-            object: The dataset or model, for "read" and "infer".
+            object: The dataset or model, if `right` is "read" or "infer".
 
         Raises:
             SecurityError: The right is not granted.
@@ -89,7 +90,7 @@ class Access:
         self._check(right, object)
 
     def require_data(self, folder: Path | str) -> None:
-        """Check the right to read a dataset or a raw file, which must exist. For rank 0."""
+        """Check the permission to read an existing dataset or data file. Call it on rank 0."""
         if self._who is None:
             return
         if "://" in str(folder):
@@ -108,7 +109,7 @@ class Access:
         self._readable.add(path.resolve())
 
     def require_model(self, path: Path) -> None:
-        """Check the right to use a model, which must exist. For rank 0."""
+        """Check the permission to use an existing model file. Call it on rank 0."""
         self._require_path("infer", path)
 
     def _require_path(self, right: str, path: Path) -> None:
@@ -129,7 +130,8 @@ class Access:
         """Verify a file, such as a checkpoint, that is read inside a `with` block.
 
         Raises:
-            SecurityError: It is not encrypted or signed as required, or changed during the block.
+            SecurityError: The file lacks the required encryption or signature, or it changed during
+                the block.
         """
         self.check_sealed(path)
         with requiring(self._sealed):
@@ -155,17 +157,20 @@ class Access:
 
 
 class Operation:
-    """A command, a training run or a call of `mpidl.fit`; a context manager that can be reentered.
+    """The security context of a command, a training run or a call of `mpidl.fit`.
 
-    Results written in the block are encrypted if a file was decrypted since the outermost operation
-    was created. Outside any block, the whole process counts as one operation. The current operation
-    is the same for all threads.
+    Use it as a context manager, which may be nested and entered repeatedly. Output files written
+    inside the `with` block are encrypted if any file was decrypted since the outermost operation
+    was created. Outside any block, the whole process counts as one operation. All threads share the
+    current operation.
 
     Args:
-        security: The settings of a run; by default the enclosing operation's or the site's.
-        seal_for: Recipients of the results, in place of the inputs' recipients.
+        security: The security settings. By default those of the enclosing operation, or else the
+            site-wide settings.
+        seal_for: Encrypt output files for these recipients, instead of the recipients of the input
+            files.
         plaintext: Write plaintext even if inputs were encrypted. The policy must grant `export`.
-        managed: The caller checks its own rights and writes its own audit records.
+        managed: Whether the caller checks permissions and writes audit records itself.
     """
 
     def __init__(
@@ -196,16 +201,18 @@ class Operation:
 
     @property
     def security(self) -> SecurityConfig:
-        """Return the settings in force, which include the site's."""
+        """Return the effective security settings, which include the site-wide settings."""
         return self._security or site_security()
 
     @property
     def encrypted_inputs(self) -> list[EncryptedInput]:
-        """The files that this process has decrypted, one per distinct set of recipients."""
+        """Return the files decrypted during this operation, one for each distinct set of
+        recipients.
+        """
         return inputs_since(self._mark)
 
     def note(self, text: str) -> None:
-        """Print a note, once."""
+        """Log a note, unless this operation has already logged the same text."""
         if text not in self._notes:
             self._notes.add(text)
             logger.notice(text)
@@ -221,14 +228,16 @@ class Operation:
         return access
 
     def require(self, right: str) -> None:
-        """Check a permission such as "train", unless `managed` is set. Call it on rank 0."""
+        """Check a permission such as "train" on rank 0, unless the caller does so itself."""
         if not self.managed and self.security.enforce_policy:
             self.access.require(right)
 
     def admit_data(self, *paths: Path) -> None:
-        """Check the right to read datasets or raw files, and record the reading.
+        """Check the permission to read datasets or data files, and record the access in the audit
+        log.
 
-        Called wherever data is opened. Only rank 0 checks: other nodes may have no keys.
+        All code that opens data calls this. Only rank 0 checks, because other nodes may have no
+        keys.
         """
         security = self.security
         if (security.enforce_policy or security.audit.folder) and launcher.rank() == 0:
@@ -237,7 +246,7 @@ class Operation:
                 self.record("data.opened", path)
 
     def admit_model(self, path: Path) -> None:
-        """Check the permission to use a model and log the use, unless `managed` is set."""
+        """Check the permission to use a model and audit the use, unless the caller does both."""
         if not self.managed and self.security.enforce_policy:
             self.access.require_model(path)
         self.record("model.loaded", path)
@@ -252,7 +261,7 @@ class Operation:
         return signer
 
     def sign(self, path: Path) -> None:
-        """Sign a file or a dataset that was just written, if the settings sign checkpoints."""
+        """Sign a newly written file or dataset if `security.sign_checkpoints` is set."""
         if (signer := self.load_signer()) is not None:
             from mpidl.security.signing.files import sign
 
@@ -270,7 +279,7 @@ class Operation:
 
 
 _active: list[Operation] = []
-_journals: dict[SecurityConfig, Journal] = {}  # of programs, which have no end but the process's
+_journals: dict[SecurityConfig, Journal] = {}  # closed when the process exits
 _PROCESS = Operation()
 _PROCESS._mark = 0
 
@@ -282,6 +291,6 @@ def current_operation() -> Operation:
 
 @atexit.register
 def close_journals() -> None:
-    """End the audit logs that `Operation.record` has opened."""
+    """Close the audit logs that `Operation.record` has opened."""
     while _journals:
         _journals.popitem()[1].close()

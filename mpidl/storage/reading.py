@@ -89,7 +89,10 @@ def unseal_bytes(stored: bytes, path: Path) -> bytes:
 
 @contextmanager
 def decrypted_path(path: Path | str) -> Iterator[Path | str]:
-    """Yield a path from which a library can read a file's plaintext, decrypted into memory."""
+    """Yield a path from which a third-party library can read a file's plaintext.
+
+    An encrypted file is decrypted into an in-memory file; otherwise `path` itself is yielded.
+    """
     if not is_sealed(path):
         yield path
         return

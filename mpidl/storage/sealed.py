@@ -51,9 +51,10 @@ def require(sealed: bool) -> None:
 
 @contextmanager
 def requiring(sealed: bool) -> Iterator[None]:
-    """Reject unencrypted files during a block, in all threads; does nothing if `sealed` is False.
+    """If `sealed` is true, reject unencrypted files for the duration of a `with` block.
 
-    It is process-wide because the server enters the block in one thread and loads in another.
+    This applies to all threads, because the server enters the block in one thread and loads the
+    model in another.
     """
     if not sealed:
         yield
@@ -88,7 +89,7 @@ class Recipient:
 
 @dataclass(frozen=True)
 class EncryptedInput:
-    """A file that was decrypted. It represents all files with the same recipients."""
+    """An input file that was decrypted. Only one such file is tracked per set of recipients."""
 
     path: str
     recipients: tuple[Recipient, ...]
@@ -112,7 +113,7 @@ def mark_inputs() -> int:
 
 
 def inputs_since(mark: int) -> list[EncryptedInput]:
-    """Return the files decrypted since `mark_inputs` gave `mark`, one per set of recipients."""
+    """Return the files decrypted since the timestamp `mark`, one for each set of recipients."""
     with _lock:
         return [file for time, file in _inputs.values() if time >= mark]
 

@@ -43,7 +43,7 @@ class ChannelConfig(Choice, frozen=True):
     name: Annotated[str, OneOf(CHANNELS, OFF)] = OFF
 
     def within(self, site: ChannelConfig) -> ChannelConfig:
-        """Return this channel, tightened to be at least as strict as the site's."""
+        """Return these settings, tightened to be at least as strict as the site-wide settings."""
         if OFF in (self.name, site.name):
             return self if site.name == OFF else site
         options: Any = self.options
@@ -68,7 +68,7 @@ def open_channel(context: Context, channel: ChannelConfig, agreed: Any = None) -
 
 
 def check_open(context: Context, channel: ChannelConfig) -> None:
-    """Raise SecurityError if the settings require an encrypted channel that is not open."""
+    """Raise SecurityError if the settings require encryption between ranks but it is not active."""
     if channel.name != OFF and context.channel == OFF:
         raise SecurityError(
             "the settings ask for encrypted messages between ranks, but the channel was not opened",
@@ -144,7 +144,7 @@ class SecurityConfig(Section, frozen=True):
     plaintext: bool = False
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings as a dict. `plaintext` is omitted if false, for older releases."""
+        """Return the settings as a dict; omit a false `plaintext`, which old releases reject."""
         tree = super().to_tree()
         return {key: value for key, value in tree.items() if key != "plaintext" or value}
 
@@ -174,7 +174,7 @@ class SecurityConfig(Section, frozen=True):
             require(self.require_sealed)
 
     def use_keys(self) -> None:
-        """Use the keys of `key_folder`, if it is set, in this process from now on."""
+        """Make this process decrypt files with the keys in `key_folder`, if that is set."""
         if self.key_folder:
             from mpidl.security.sealing.keys import use
 
@@ -193,7 +193,7 @@ class SecurityConfig(Section, frozen=True):
         return load_signer(self.identity)
 
     def load_trusted(self) -> TrustedSigners:
-        """Load the signers in `trusted`, which defaults to the site if one is configured.
+        """Load the signers in `trusted`. If it is empty, trust the site's certificate authority.
 
         Raises:
             ConfigError: There is no trusted signer.
@@ -205,7 +205,7 @@ class SecurityConfig(Section, frozen=True):
 
         if not self.trusted and not (site_folder() / "root.pem").is_file():
             raise ConfigError(
-                "no trusted signer is named",
+                "cannot verify signatures: no trusted signer is named",
                 option="--trusted",
                 remedy="add --trusted FILE, the signer's public key or root certificate",
             )
@@ -217,7 +217,7 @@ class SecurityConfig(Section, frozen=True):
         return self.require_signatures or self.sign_checkpoints or bool(self.audit.folder)
 
     def within(self, site: SecurityConfig) -> Self:
-        """Merge these settings with the site's, which a run can tighten but not weaken."""
+        """Merge in the site-wide settings, which a run can make stricter but cannot relax."""
         changes: dict[str, Any] = {
             "channel": self.channel.within(site.channel),
             "identity": self.identity or site.identity,
@@ -263,6 +263,6 @@ def site_security(context: Context | None = None) -> SecurityConfig:
         raise place.error(
             "must contain only the section [security]",
             "trusted",
-            remedy="move all settings into it",
+            remedy="move all settings into that section",
         )
     return SecurityConfig.read(expand_settings(tree, SECURITY_PATHS)["security"], place)

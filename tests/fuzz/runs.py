@@ -124,10 +124,10 @@ def _saved(folder: Path) -> Target:
 
 @target("metrics of a submitted job", "mpidl.cluster.jobs")
 def _line(folder: Path) -> Target:
-    from mpidl.cluster.jobs import _record
+    from mpidl.cluster.jobs import _parse_object
 
     seed = b'{"kind": "step", "step": 3}'
-    return Target([seed], lambda raw: _record(raw.decode("utf-8", "replace")))
+    return Target([seed], lambda raw: _parse_object(raw.decode("utf-8", "replace")))
 
 
 @target("report of compute nodes", "mpidl.cluster.probe.examine")

@@ -293,7 +293,7 @@ def _links(report: Report) -> Iterator[Finding]:
 
 
 def _slow_links(report: Report, usual: float) -> Iterator[Finding]:
-    """Yield a finding for each node whose links are much slower than the median."""
+    """Yield a finding for each node whose network bandwidth is far below the median, `usual`."""
     if len(report.nodes) < 3:
         return
     for index, node in enumerate(report.nodes):

@@ -40,7 +40,7 @@ def check_login(scheduler: Scheduler, partitions: dict[str, Partition]) -> list[
 
 
 def check_own_folders(data: str) -> list[Finding]:
-    """Check the home and data folders on the login node; used when no compute node was probed."""
+    """Check the file systems of the home and data folders, as seen from the login node."""
     return [
         check_file_system(folder)
         for folder in look_at_folders(data)
@@ -111,7 +111,7 @@ class ProbeOptions:
         nodes: Number of compute nodes to probe; 0 skips the job.
         wait: Seconds to wait for the job.
         partition: Partition of the job; empty: the default one.
-        account: Account that pays for the job; empty: that of the profile.
+        account: Account to charge; empty for the account in cluster.toml.
         data: The folder of data and runs.
     """
 
@@ -143,7 +143,7 @@ def examine_cluster(
 
 
 def add_measured(profile: ClusterProfile, partition: str, report: Report) -> ClusterProfile:
-    """Fill in measured core and GPU counts that the scheduler does not report; return the profile.
+    """Return the profile with the probe's core and GPU counts, where the scheduler gave none.
 
     Args:
         partition: Partition on which the probe ran; empty for the default.
@@ -160,7 +160,7 @@ def add_measured(profile: ClusterProfile, partition: str, report: Report) -> Clu
 
 
 def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions) -> Report:
-    """Submit the job and wait for its report.
+    """Submit the job that probes the compute nodes, and wait for its report.
 
     Raises:
         PlatformError: The job is rejected, fails or stays queued for too long.
@@ -183,7 +183,7 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
     )
     choice, launch = render_launcher(scheduler, request, profile.cluster.launcher)
     mark = Path(order.data) / f".{script.stem}"
-    words = [str(report), order.data, *_mark(mark)]
+    words = [str(report), order.data, *_create_marker(mark)]
     command = shlex.join(["python", "-m", "mpidl.cluster.probe.job", *words])
     setup = (f"exec >{shlex.quote(str(log))} 2>&1", *profile.cluster.setup)
     intro, lines = ["mpidl doctor --cluster"], [choice, f"{launch} {command}"]
@@ -207,10 +207,11 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
     return result
 
 
-def _mark(path: Path) -> list[str]:
-    """Create a marker file, which compute nodes look for to test whether they share its folder.
+def _create_marker(path: Path) -> list[str]:
+    """Create a marker file, with which compute nodes test whether they share its folder.
 
-    Return a list with the file's name, or an empty list if the file cannot be created.
+    Returns:
+        A list with the file's name, or an empty list if the file cannot be created.
     """
     try:
         path.touch()
@@ -255,8 +256,7 @@ def _read(report: Path, log: Path, job: str) -> Report:
         raise PlatformError(
             f"job {job} failed: {reason}",
             remedy=f"read the job's output in {log}; if compute nodes lack Python or MPI "
-            f"({sys.prefix}), "
-            "install mpidl in a folder that they share, or correct cluster.setup",
+            f"({sys.prefix}), install mpidl in a folder that they share, or correct cluster.setup",
             where="",
             file=log,
         ) from error

@@ -20,7 +20,7 @@ Answer = Literal["yes", "no", "unknown"]
 
 
 class FileSystem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A folder as one node sees it.
+    """The properties of a folder's file system, measured on one node.
 
     Attributes:
         use: What the folder is for: "home", "data", "temporary files", "Python".
@@ -69,10 +69,10 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         cores: Number of cores available to a single rank on the node.
         memory_mb: Memory of the node in MiB.
         gpus: Names of the GPUs that a rank sees.
-        libraries: Names and versions, see `find_libraries`.
+        libraries: Names and versions of the loaded libraries, such as "HDF5 1.14.5".
         fast: High-speed network devices, such as "mlx5_0".
         interfaces: Network interfaces that are up.
-        folders: Folders of users and jobs, as this node sees them.
+        folders: The file systems of the home, data, temporary and Python folders.
         clock: Clock offset from the first node in seconds.
         clock_error: Error bound of `clock` in seconds.
         gflops: Float32 matmul throughput on all of the job's cores, in GFLOP/s.
@@ -152,7 +152,7 @@ def look_at_folders(data: str, mark: str = "") -> tuple[FileSystem, ...]:
 
 
 def look_at(use: str, path: str) -> FileSystem:
-    """Inspect one folder."""
+    """Return the file system properties of a folder; `use` labels its purpose, such as "home"."""
     if not Path(path).is_dir():
         return FileSystem(use, path, exists=False)
     kind = find_kind(path, mounts())

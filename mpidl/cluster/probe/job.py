@@ -41,7 +41,7 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
     Args:
         data: The folder of data and runs.
         mark: Name of a marker file that the login node created in `data`; empty if none.
-        cores: Number of cores that this process had before it was bound.
+        cores: Number of cores that this process could use before mpidl set its CPU affinity.
     """
     site = check_site(find_mpi_library(), mapped_libraries(f"{LIBMPI}|{GTL}"))
     findings = (*check_blas(), *check_kernels(), *check_gpu(), *site)

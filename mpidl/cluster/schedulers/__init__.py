@@ -31,8 +31,7 @@ UNKNOWN = {
 
 
 def find_scheduler(name: str = "") -> Scheduler:
-    """Return the scheduler `name`, or if it is empty, the first whose submit command is on the
-    PATH.
+    """Return the batch scheduler `name`; if it is empty, detect the scheduler from the PATH.
 
     Raises:
         PlatformError: No supported scheduler was found.

@@ -136,14 +136,14 @@ class Partition(Section, frozen=True):
         return replace(limits, threads=1, reserved=self.reserved // self.threads)
 
     def with_reserved(self, reserved: int) -> Partition:
-        """Return these limits for jobs that reserve another number of cores for the system."""
+        """Return the limits that apply if `reserved` cores per node are kept for the system."""
         limits = self.with_cores(lambda cores: cores and max(1, cores + self.reserved - reserved))
         return replace(limits, reserved=reserved)
 
     def suited(self, nodes: int, cores: int, gpus: int | None) -> Partition:
-        """Return these limits for the node type that best suits a job.
+        """Return the limits of the node type that best suits a job, in a heterogeneous partition.
 
-        Among the types with enough nodes, choose the one with the most GPUs, or with the fewest
+        Among the types with enough nodes, choose the type with the most GPUs, or with the fewest
         GPUs if the job needs none.
 
         Args:
@@ -235,7 +235,7 @@ class Scheduler(ABC):
         return ""
 
     def placement(self, request: JobRequest) -> str:
-        """Return the number of ranks and the ranks per node, as arguments of `set_launch`."""
+        """Return the total ranks and the ranks per node, as words for the job script's launcher."""
         return f"{request.total} {request.ranks}"
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
@@ -248,7 +248,7 @@ class Scheduler(ABC):
     def signals(self, request: JobRequest) -> bool:
         """Return whether the scheduler sends the job a signal shortly before its time limit.
 
-        If it does not, a timer is used instead.
+        If it does not, the job script starts a timer that sends the signal.
         """
         return False
 
@@ -261,8 +261,8 @@ class Scheduler(ABC):
         """Return the name of a job's log file.
 
         Args:
-            job: Job ID; empty to get the pattern for a directive.
-            task: Array index; "*" for the pattern of an array.
+            job: Job ID; if empty, the name has the scheduler's placeholder for the ID.
+            task: Array index; "*" inserts the scheduler's placeholder for the index.
         """
 
     @abstractmethod
@@ -328,10 +328,10 @@ def ask(
 def answer(
     command: Sequence[str], script: str = "", folder: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command like `ask`, but return the completed process regardless of exit status.
+    """Run a command with a timeout, and return the completed process whatever its exit status.
 
     Raises:
-        PlatformError: It is missing, or does not answer.
+        PlatformError: The command is missing or times out.
     """
     try:
         return subprocess.run(

@@ -93,7 +93,7 @@ class Flux(Scheduler):
         return f"{name}-{job or '{{id}}'}.out"
 
     def again(self, script: str) -> str:
-        """Submit a new job to the parent Flux instance."""
+        """Return shell lines that resubmit the job to the parent Flux instance."""
         return (
             'echo "time limit: saved, submitting a job that continues"\n'
             f'number=$(flux --parent batch --env=MPIDL_TASK="$task" {script}) &&\n'

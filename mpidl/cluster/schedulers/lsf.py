@@ -84,7 +84,7 @@ class Lsf(Scheduler):
         return f"{name}-{job}{f'_{index}' if task else ''}.out"
 
     def again(self, script: str) -> str:
-        """Return a line that only logs: the `-Q 75` directive requeues jobs that exit with 75."""
+        """Return a shell line that only logs: LSF itself requeues on exit status 75 (`-Q`)."""
         return 'echo "time limit: saved; LSF runs this job again (exit status 75)"'
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:

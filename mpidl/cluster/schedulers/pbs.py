@@ -45,7 +45,7 @@ TERMINATED = (256 + 15, 256 + 9)  # by a signal, as of qdel
 
 
 class Pbs(Scheduler):
-    """PBS versions that support `-l select=`. Torque does not support that option."""
+    """PBS Professional and OpenPBS. Torque is not supported, because it lacks `-l select=`."""
 
     NAME = "pbs"
     COMMAND = "qsub"
@@ -92,7 +92,7 @@ class Pbs(Scheduler):
         return [f"#PBS {option}" for option in options]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
-        """Return PBS's default log name. Each task of an array (12[].server) has a separate log."""
+        """Return the name that PBS gives the log file of a job, or of one task of a job array."""
         number = job.partition(".")[0]
         return f"{name}.o{number.removesuffix('[]')}{f'.{task}' if '[]' in number else ''}"
 

@@ -77,7 +77,7 @@ class Slurm(Scheduler):
     )
 
     def placement(self, request: JobRequest) -> str:
-        """Follow the allocation, so that options of sbatch can override those of the script."""
+        """Return the rank count from SLURM's allocation, so sbatch options can override it."""
         return f"{request.total} ''" if request.spares else "\"$SLURM_NTASKS\" ''"
 
     def usable(self, limits: Partition, options: Sequence[str]) -> Partition:
@@ -126,8 +126,8 @@ class Slurm(Scheduler):
     def again(self, script: str) -> str:
         """Return shell lines that requeue this job.
 
-        An array task is addressed by array ID and index. Its SLURM_JOB_ID cannot be used, because
-        for one of the tasks that ID refers to the whole array.
+        An array task is addressed as ARRAYID_INDEX. SLURM_JOB_ID cannot be used, because one task
+        shares that ID with the array, and would requeue all tasks.
         """
         return (
             "name=$SLURM_JOB_ID\n"
@@ -165,7 +165,7 @@ class Slurm(Scheduler):
         return states
 
     def partitions(self) -> dict[str, Partition]:
-        """Query sinfo with --exact, which prints one line per partition and node type."""
+        """Return the available partitions and their limits by name, as reported by sinfo."""
         partitions: dict[str, Partition] = {}
         kinds: defaultdict[str, Counter[tuple[int, int]]] = defaultdict(Counter)
         vendors: defaultdict[str, set[str]] = defaultdict(set)
@@ -193,9 +193,10 @@ class Slurm(Scheduler):
 
 
 def read_reserved_cores() -> dict[tuple[str, int], int]:
-    """Return the CPUs per node that jobs cannot get (core specialization), which sinfo includes.
+    """Return how many CPUs per node SLURM reserves for the system (core specialization).
 
-    The keys are a partition ("" if scontrol names none) and the total number of CPUs of a node.
+    sinfo counts these CPUs, although jobs cannot use them. Each key is (partition, total CPUs of a
+    node); the partition is "" if scontrol names none.
     """
     reservations: dict[tuple[str, int], int] = {}
     with suppress(PlatformError):  # some sites hide the nodes
@@ -234,7 +235,7 @@ def memory_of(text: str) -> int:
 
 
 def threads_of(cores: int, layout: str) -> int:
-    """Return the hardware threads per core that SLURM counts as CPUs: 2 for 128 and "2:32:2".
+    """Return how many SLURM CPUs make up one physical core, such as 2 for 128 and "2:32:2".
 
     Args:
         cores: SLURM's CPU count of a node.

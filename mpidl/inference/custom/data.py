@@ -24,7 +24,7 @@ from mpidl.task import Evaluation
 def open_batches(
     predictor: Predictor, choice: DataChoice, context: Context, *, scored: bool
 ) -> Iterator[BatchSource]:
-    """Open a custom or stored dataset, batched with the run's collate function. Collective.
+    """Open a dataset for batching with the training run's collate function. Collective.
 
     Args:
         scored: Require the label fields (`data.label`) to be present.
@@ -41,8 +41,7 @@ def open_batches(
             if Path(name).exists() and not is_dataset([Path(name)]):
                 raise DataError(
                     "a model with a custom step takes a stored or custom dataset, but this is a "
-                    "raw file or "
-                    "folder",
+                    "raw file or folder",
                     file=name,
                     remedy="convert it with 'mpidl shard' as the training data was, or name a "
                     "dataset class: data.py:NAME",
@@ -59,7 +58,10 @@ def open_batches(
 
 
 def position_of(predictor: Predictor, context: Context) -> StepContext:
-    """Return the `step.current()` value that validation saw at the checkpoint's training step."""
+    """Return the step, epoch and rank that `step.current()` reports during inference.
+
+    They are the same as during validation at the checkpoint's training step.
+    """
     meta, train = predictor.meta, predictor.config.train
     epoch_steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
     return StepContext(
@@ -75,7 +77,7 @@ def position_of(predictor: Predictor, context: Context) -> StepContext:
 
 
 def evaluate_custom(predictor: Predictor, choice: DataChoice, context: Context) -> Evaluation:
-    """Run `validation_step` with the batches and seeds of the run's validation. Collective."""
+    """Run `validation_step` on a dataset, batched and seeded as during training. Collective."""
     config, position = predictor.config, position_of(predictor, context)
     if choice.split == "test" and len(config.data.held_out) == 2:
         position = replace(position, split="test")

@@ -41,7 +41,10 @@ RESERVED = frozenset({SAMPLE, DONE, SUMS, PLACES, SEALS, HEADER, "", "."})
 
 
 class _SampleNumbers:
-    """A `SampleSource` that returns only indices, so that samples are read in the main thread."""
+    """A `SampleSource` that returns only sample indices.
+
+    The prefetch thread reads these, while the user's dataset is read in the main thread.
+    """
 
     def __init__(self, length: int) -> None:
         self._length = length
@@ -85,8 +88,8 @@ class CustomPredictionJob(PredictionJob):
     def _prepare(self) -> None:
         if self.settings.join or any(self.settings.source.values()):
             raise ConfigError(
-                "a model with a custom step takes datasets, so --join and options for raw files do "
-                "not apply",
+                "a model with its own training_step reads only datasets, so --join and options for "
+                "raw files do not apply",
                 option="--join" if self.settings.join else "",
                 remedy="remove them",
             )
@@ -141,12 +144,12 @@ class CustomPredictionJob(PredictionJob):
 
 
 def _check_file(steps: StepPredictions, layout: PredictionLayout, out: Path) -> None:
-    """Reject a format that cannot hold the outputs."""
+    """Reject an output file format that cannot hold these predictions."""
     if layout.ragged and out.suffix == TABLE:
         raise ConfigError(
             f"a table cannot hold outputs of variable size: {', '.join(layout.ragged)}",
             option="--out",
-            remedy="name a file .h5 or .npz, or select other outputs with --output",
+            remedy="write a .h5 or .npz file, or select other outputs with --output",
         )
     forms = steps.forms.values()
     size = sum(form.rows * math.prod(form.shape) * np.dtype(form.dtype).itemsize for form in forms)

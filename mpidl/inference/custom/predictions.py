@@ -106,7 +106,7 @@ def output_error(name: str, what: str, where: str, remedy: str = DEFINE) -> Conf
 
 
 def has_rows(batched: NDArray[Any], samples: int, singles: Sequence[NDArray[Any]]) -> bool:
-    """Return whether an output's first axis is the batch axis, with a fixed shape per sample.
+    """Return whether an output's first axis is the batch axis and its other axes are fixed.
 
     Args:
         batched: The output for a batch of `samples` samples.
@@ -130,7 +130,7 @@ class OutputForm:
             samples' outputs are padded to a common length within the batch.
         shape: For "rows", the shape of one sample's output. For the other kinds, that shape without
             its variable-length first axis.
-        rows: For variable-size outputs, the mean length of the first axis in the trial samples.
+        rows: For variable-size outputs, the mean length of the first axis over a few probe samples.
     """
 
     kind: Kind
@@ -140,13 +140,15 @@ class OutputForm:
 
 
 class StepPredictions:
-    """Computes per-sample outputs, after a trial on a few samples to find each `OutputForm`.
+    """Computes a module's outputs and splits them by sample.
+
+    The constructor runs a few samples, alone and batched, to find the layout of each output.
 
     Args:
         wanted: Names of the outputs to keep; empty for all.
 
     Attributes:
-        forms: The form of each output that is kept.
+        forms: The layout of each output that is kept.
         batch: Samples per call: the micro-batch size of the run, or 1 if batched outputs cannot be
             split into samples.
 
@@ -230,7 +232,10 @@ class StepPredictions:
         }
 
     def _separate(self, name: str, output: Any, samples: range) -> list[NDArray[Any]]:
-        """Return a fixed-size output as one array, or else as one array per sample."""
+        """Validate a batch's output and return it as a list of arrays.
+
+        The list has one array for a fixed-size output, and otherwise one array per sample.
+        """
         form, count = self.forms[name], len(samples)
         if isinstance(output, list) != (form.kind == "list"):
             raise output_error(name, "is a list in some batches only", self._layer.title)

@@ -49,7 +49,8 @@ class PeftAdapter(Exporter):
         adapted = find_submodule(predictor.model, lambda part: isinstance(part, kind), "PeftModel")
         if peft is None or adapted is None:
             raise ConfigError(
-                "a name without a suffix exports a PEFT adapter, but the model has no PeftModel",
+                "an output path without a suffix means a PEFT adapter, but the model has no "
+                "PeftModel",
                 file=self.path,
                 remedy=f"choose a name that ends in {' or '.join(EXPORTERS)}",
             )

@@ -109,7 +109,7 @@ def convert_spectral(graph: OnnxGraph, layer: SpectralConv, x: Value) -> Value:
 def _mix(
     graph: OnnxGraph, layer: SpectralConv, value: str, sizes: tuple[int, int, int, int]
 ) -> str:
-    """Multiply each mode of a (n, 2, kept, modes, channels) tensor by its complex weight matrix."""
+    """Multiply each Fourier mode by its complex weight matrix; `value` is (n, 2, modes..., c)."""
     kept, modes, inputs, outputs = sizes
     real, imaginary = weights(layer, "weight").reshape(2, kept * modes, inputs, outputs)
     matrices = np.block([[real, imaginary], [-imaginary, real]])
@@ -139,7 +139,7 @@ def convert_constant(graph: OnnxGraph, layer: Constant, x: Value) -> Value:
 
 
 def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
-    """Convert a fixed linear map along an axis: a Gather if it only selects, else a MatMul."""
+    """Convert a fixed linear map along one axis to Gather (for a pure selection) or MatMul."""
     matrix, shape = layer.matrix, layer.output_shape(x.shape)
     if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
         index = graph.integers(*matrix.argmax(axis=1).tolist())

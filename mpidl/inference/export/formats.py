@@ -26,7 +26,8 @@ class Exporter(ABC):
 
     Attributes:
         names: Naming scheme of the exported tensors: "module", "mpidl" or "auto".
-        samples: A dataset or file on which the export is verified; None: the data of the run.
+        samples: A dataset or file on which the export is verified; None uses the run's training
+            data.
     """
 
     names = AUTO

@@ -22,7 +22,7 @@ class Value(NamedTuple):
 
     Attributes:
         name: The tensor's name in the graph.
-        shape: Shape of one sample, without the first axis, the batch.
+        shape: Shape of one sample, without the batch axis.
         fields: For a module with several inputs, the names of its input tensors; `name` is then
             unused.
     """
@@ -63,7 +63,7 @@ class OnnxGraph:
         return name
 
     def table(self, layer: Layer, name: str) -> str:
-        """Return the name of an embedding weight's constant, which tied layers share.
+        """Add an embedding weight as a constant, once for all tied layers; return its name.
 
         Args:
             name: Name of the parameter in the model.
@@ -129,11 +129,10 @@ class OnnxGraph:
         self._outputs.append(make(name, self._code(dtype), [BATCH, *value.shape]))
 
     def include(self, program: bytes, inputs: Sequence[str]) -> str:
-        """Inline an ONNX model with inputs "x0", "x1", ... and output "y"; return the output's
-        name.
+        """Inline another ONNX model into this graph, and return the name of its output.
 
         Args:
-            program: The serialized ONNX model.
+            program: The serialized ONNX model, with inputs "x0", "x1", ... and output "y".
             inputs: The tensors of this graph to connect to its inputs.
         """
         onnx, before = self._onnx, self._name("program")

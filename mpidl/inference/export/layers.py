@@ -90,7 +90,7 @@ def convert(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
             f"layers of the class {name} cannot be exported to ONNX",
             where=f"layer {layer.name}",
             remedy=f"add a converter for it: mpidl.inference.export.layers.CONVERTERS[{name}] = "
-            "function; or export the parameters to a file .safetensors",
+            "function; or export the parameters to a .safetensors file",
         )
     outer, graph.scope = graph.scope, layer.name
     y = converter(graph, layer, x)
@@ -135,7 +135,7 @@ def _channels_last(graph: OnnxGraph, name: str, shape: tuple[int, ...]) -> Value
     return Value(graph.transpose(name, 0, *range(2, len(shape) + 1), 1), shape)
 
 
-def _same(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
+def _identity(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
     return x
 
 
@@ -241,10 +241,10 @@ def _layer_norm(graph: OnnxGraph, layer: LayerNorm, x: Value) -> Value:
 
 def _rms_norm(graph: OnnxGraph, layer: RMSNorm, x: Value) -> Value:
     scale = graph.constant(weights(layer, "weight"))
-    return graph.apply("Mul", _by_root(graph, x, layer.eps, -1), scale)
+    return graph.apply("Mul", _divide_by_rms(graph, x, layer.eps, -1), scale)
 
 
-def _by_root(graph: OnnxGraph, x: Value, eps: float, *axes: int) -> Value:
+def _divide_by_rms(graph: OnnxGraph, x: Value, eps: float, *axes: int) -> Value:
     """Compute x / sqrt(mean(x^2) + eps), with the mean taken over `axes`."""
     square = graph.apply("Mul", x, x.name)
     mean = graph.node("ReduceMean", [square.name, graph.integers(*axes)])
@@ -257,7 +257,7 @@ def _group_norm(graph: OnnxGraph, layer: GroupNorm, x: Value) -> Value:
     grouped = (math.prod(x.shape[:-1]), layer.groups, channels // layer.groups)
     wide = graph.as_samples(x, grouped)
     mean = graph.node("ReduceMean", [wide.name, graph.integers(1, 3)])
-    wide = _by_root(graph, graph.apply("Sub", wide, mean), layer.eps, 1, 3)
+    wide = _divide_by_rms(graph, graph.apply("Sub", wide, mean), layer.eps, 1, 3)
     y = graph.as_samples(wide, x.shape)
     y = graph.apply("Mul", y, graph.constant(weights(layer, "weight")))
     return graph.apply("Add", y, graph.constant(weights(layer, "bias")))
@@ -311,13 +311,13 @@ CONVERTERS: dict[type[Layer], Converter] = {
     ConvTranspose2D: _conv_transpose,
     Coordinates: convert_coordinates,
     Dense: _dense,
-    Dropout: _same,  # drops nothing outside training
+    Dropout: _identity,  # drops nothing outside training
     Embedding: convert_embedding,
     Flatten: _reshape,
     GRU: convert_gru,
     GlobalAvgPool: _global_average,
     GroupNorm: _group_norm,
-    Identity: _same,
+    Identity: _identity,
     LSTM: convert_lstm,
     LayerGraph: _layer_graph,
     LayerNorm: _layer_norm,

@@ -50,7 +50,7 @@ class Onnx(Exporter):
         super().check()
         if self.names != AUTO:
             raise ConfigError(
-                "only a .safetensors file has a choice of tensor names",
+                "tensor names can be chosen only for a .safetensors file",
                 option="--names",
                 remedy="omit the option",
             )
@@ -122,11 +122,12 @@ def _stored_fields(folders: tuple[str, ...]) -> Mapping[str, Field]:
 def build_program(
     model: Model, task: Task, dtypes: Mapping[str, str], samples: Arrays | None = None
 ) -> Any:
-    """Return the `onnx.ModelProto` of a model and its task, after comparing their outputs.
+    """Convert a model with its pre- and postprocessing to a verified `onnx.ModelProto`.
 
     Args:
-        dtypes: Dtype of each input, by name of the field.
-        samples: Real samples for the comparison, by field. Random inputs are tried in any case.
+        dtypes: Dtype of each input, by field name.
+        samples: Real samples on which the ONNX outputs are compared with the model's, by field
+            name. Random inputs are always compared too.
 
     Raises:
         ConfigError: A layer, the task or the dtypes cannot be exported, the model is too large, or
@@ -164,7 +165,7 @@ def _too_large(size: int) -> ConfigError:
         f"an ONNX file holds at most 2 GiB, but the constants of this model have "
         f"{size / 2**30:.1f} GiB",
         where="export",
-        remedy="export the parameters to a file .safetensors",
+        remedy="export the parameters to a .safetensors file",
     )
 
 

@@ -41,7 +41,7 @@ def collect_state_dict(model: Model) -> dict[str, NDArray[Any]]:
 
 
 def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any]) -> list[str]:
-    """Load the tensors into a new module, and describe how it differs from the trained one."""
+    """Describe the module state that loading the exported tensors would not restore."""
     from mpidl.nn.torch.tensors import from_numpy
     from mpidl.nn.verify.attributes import find_differences, take_snapshot
 

@@ -62,11 +62,11 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
             f"models of the task {task.spec.task!r} cannot be exported to ONNX",
             setting="task.name",
             remedy="add converters for it in mpidl/inference/export/tasks.py; or export the "
-            "parameters to a file .safetensors",
+            "parameters to a .safetensors file",
         ) from None
 
 
-def _filled(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
+def _impute(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
     """Replace NaN with the field's imputation value."""
     if not field.missing or np.dtype(dtype).kind != "f":
         return raw
@@ -94,7 +94,7 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
         if ids:
             name = graph.cast(raw.name, np.int64)
             return graph.as_samples(Value(name, raw.shape), task.input_shape)
-        raw = _filled(graph, raw, field, dtypes[field.name])
+        raw = _impute(graph, raw, field, dtypes[field.name])
         single = len(task.spec.features) == 1 and not task.spec.apart
         shape = task.input_shape if single else channel_shape(field.shape, task.spec.layout)
         part = graph.as_samples(raw, shape)
@@ -111,7 +111,7 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
 
 
 def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool) -> Value:
-    """Declare the token input. It lacks a stored sample's last token, which is only a target."""
+    """Declare the token input, which is one token shorter than a stored training sample."""
     (field,) = task.spec.features
     raw = graph.input(input_name(field.name, task), task.input_shape, dtypes[field.name])
     if ids:
@@ -131,7 +131,7 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
     count = task.options.history
     shape = (count, *field.shape[1:])
     raw = graph.input(input_name(field.name, task), shape, dtypes[field.name])
-    raw = _filled(graph, raw, field, dtypes[field.name])
+    raw = _impute(graph, raw, field, dtypes[field.name])
     frames = graph.as_samples(raw, (count, *task.frame)).name
     last = len(task.frame)
     joined = graph.transpose(frames, 0, *range(2, last + 1), 1, last + 1)
@@ -158,7 +158,7 @@ def _token(graph: OnnxGraph, task: LanguageModel, outputs: Value) -> Predictions
     return {"token": (Value(name, outputs.shape[:-1]), np.int64)}
 
 
-def _restored(graph: OnnxGraph, y: Value, scales: Sequence[Any]) -> Value:
+def _denormalize(graph: OnnxGraph, y: Value, scales: Sequence[Any]) -> Value:
     mean, std = scales
     y = graph.apply("Mul", y, graph.constant(np.asarray(std, np.float64)))
     return graph.apply("Add", y, graph.constant(np.asarray(mean, np.float64)))
@@ -166,12 +166,12 @@ def _restored(graph: OnnxGraph, y: Value, scales: Sequence[Any]) -> Value:
 
 def _values(graph: OnnxGraph, task: Regression, outputs: Value) -> Predictions:
     scales = task.scales if task.shape else [part[0] for part in task.scales]
-    value = _restored(graph, graph.as_samples(outputs, task.shape), scales)
+    value = _denormalize(graph, graph.as_samples(outputs, task.shape), scales)
     return {"value": (value, np.float32)}
 
 
 def _frame(graph: OnnxGraph, task: Rollout, outputs: Value) -> Predictions:
-    value = _restored(graph, outputs, task.scales)
+    value = _denormalize(graph, outputs, task.scales)
     return {"value": (graph.as_samples(value, task.spec.features[0].shape[1:]), np.float32)}
 
 

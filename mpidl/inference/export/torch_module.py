@@ -69,8 +69,8 @@ class _ChannelsLast(torch.nn.Module):  # type: ignore[misc]
     def forward(self, *x: Any) -> Any:
         """Run the module, and record any data-dependent control flow.
 
-        This is recorded during tracing, not in a normal forward pass, because libraries skip their
-        checks of tensor values while they are traced.
+        Only the traced pass is examined, because libraries skip their checks of tensor values while
+        they are traced. A normal forward pass would report those checks too.
         """
         with watch.ForwardWatch(x) as watcher:
             self.findings = watcher.findings
@@ -132,7 +132,7 @@ def _example(layer: TorchModule, shape: Shape, samples: int) -> tuple[Any, ...]:
 
 
 def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
-    """Return a module's serialized ONNX model, and the Python behavior seen in its forward pass."""
+    """Return a module's serialized ONNX model, and what tracing could not capture."""
     layer.refresh()
     file = io.BytesIO()
     with sandbox(layer.module) as module, warnings.catch_warnings():

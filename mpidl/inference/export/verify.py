@@ -41,7 +41,7 @@ def verify_program(
     Args:
         program: An `onnx.ModelProto`.
         dtypes: Dtype of each input, by name of the field.
-        samples: Fields as a dataset stores them, if there are any.
+        samples: Real samples by field name, unnormalized as in the dataset; or None.
 
     Raises:
         ConfigError: The ONNX model cannot be run, or its outputs differ.
@@ -126,7 +126,7 @@ def _open_runtime(program: Any, task: Task) -> tuple[Any, str]:
 
 
 def _count_ids(model: Model) -> int:
-    """Return the number of ids that every embedding of the model accepts; 0 if it has none."""
+    """Return the smallest vocabulary size of the model's embeddings, or 0 if it takes no ids."""
     sizes = [layer.rows for layer in model.walk() if isinstance(layer, Embedding)]
     if not sizes and (source := find_module_source(model)) is not None:
         sizes = [getattr(layer, "num_embeddings", 0) for layer in source.module.modules()]
@@ -141,7 +141,7 @@ def _draw_samples(
     size: int,
     scale: float,
 ) -> Batch:
-    """Draw raw samples around the statistics of the training data."""
+    """Draw random unnormalized samples with the mean and spread of the training data."""
     ids = min(ids, getattr(task, "vocabulary", ids))
     batch = {}
     for field in task.spec.features:

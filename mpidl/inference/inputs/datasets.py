@@ -29,10 +29,12 @@ class DataChoice:
     """The data of a prediction or an evaluation.
 
     Attributes:
-        name: A path, "data.py:Name", or a number of samples.
+        name: A path, a dataset class or function ("data.py:Name"), or a sample count for a job that
+            generates its own data.
         arguments: Keyword arguments of the class or function that the user has named.
-        split: The run setting that `name` was taken from; empty if the user gave `name` explicitly.
-            Only an explicitly given name counts as consent to run the dataset's code.
+        split: The run's split, such as "test", if `name` comes from the stored settings; empty if
+            the user gave `name`. Only a name that the user gave counts as consent to run the
+            dataset's code.
         dataset: A dataset object that the calling Python program passed.
     """
 
@@ -43,7 +45,7 @@ class DataChoice:
 
     @classmethod
     def held_out(cls, data: DataConfig, where: str) -> DataChoice:
-        """Return the test set of a run, else its validation set.
+        """Return a run's test set, or its validation set if it has no test set.
 
         Raises:
             ConfigError: The run has neither set, or the set was a Python object that existed only
@@ -108,17 +110,17 @@ def open_custom_reader(
         reader.close()
         raise DataError(
             f"{choice.name} must have the same length on all ranks, but has {sorted(lengths)}",
-            remedy="give every rank the whole dataset, which mpidl partitions",
+            remedy="give every rank the whole dataset; mpidl splits it among the ranks",
             agreed=True,
         )
     return reader
 
 
 class DatasetSamples(CheckedReader):
-    """The `SampleSource` of a custom dataset for a built-in task. Collective to construct.
+    """Reads prediction inputs from a user's Python dataset. The constructor is collective.
 
     Args:
-        scored: The labels are needed too.
+        scored: Whether to read the labels too.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The columns that identify each row of a prediction: the sample's index and its key."""
+"""The columns that identify each row of a prediction: the sample's index and its id ("key")."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ Columns = dict[str, NDArray[Any]]
 
 
 def find_key(kinds: Mapping[str, tuple[tuple[int, ...], str]], taken: Collection[str]) -> str:
-    """Return the name of the field that holds the sample keys, or "" if there is none.
+    """Return the name of the field that holds the sample ids, or "" if there is none.
 
-    A key field has a name from `KEY_FIELDS`, and one integer or fixed-length string per sample.
+    Such a field has a name from `KEY_FIELDS`, and one integer or fixed-length string per sample.
 
     Args:
         kinds: Sample shape and dtype of each field.

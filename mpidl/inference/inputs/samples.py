@@ -42,7 +42,9 @@ NAME_IT = MessageText(
 
 
 class RawSamples:
-    """A `SampleSource` over raw files. A single feature or target may have any name.
+    """Reads a trained model's inputs from raw files, such as CSV, NumPy or images.
+
+    If the model has only one input or one target, its name in the files may differ.
 
     Args:
         source: The opened files.
@@ -83,11 +85,11 @@ class RawSamples:
             source_name = names[field.name]
             actual = self._fields.get(source_name)
             if actual is None or actual.shape != field.shape:
-                raise self._misfit(field, source_name)
+                raise self._mismatch_error(field, source_name)
             refuse_other(source_name, actual, field, self._where, "the training data")
         return names
 
-    def _misfit(self, wanted: FieldSpec, source_name: str) -> DataError:
+    def _mismatch_error(self, wanted: FieldSpec, source_name: str) -> DataError:
         """Return the error for an input with missing columns or the wrong shape."""
         columns = self._fields[source_name].columns if source_name in self._fields else ()
         lacking = [name for name in wanted.columns if name not in columns]
@@ -123,7 +125,7 @@ class RawSamples:
         fitting = [name for name in candidates if fields[name].shape == wanted.shape]
         if len(fitting) > 1:
             raise DataError(
-                f"the model takes {wanted.name!r}, which could be any of "
+                f"the model's input {wanted.name!r} is ambiguous: it could be any of "
                 f"{', '.join(map(repr, fitting))}",
                 file=self._where,
                 column=wanted.name,
@@ -133,11 +135,11 @@ class RawSamples:
         return (fitting or candidates or [wanted.name])[0]
 
     def _known_role(self, name: str) -> Role | None:
-        """Return a field's explicitly declared role, if it has one."""
+        """Return whether a field was declared a "feature", "label" or "other"; None if not."""
         return self._source.metadata.get(name, {}).get("role")
 
     def _choose_targets(self) -> dict[str, str]:
-        """Map each target to a source field: the user's choice, else by name, else by role."""
+        """Map each target to a field in the files: the --label field, or by name, or by role."""
         fields, wanted = self._fields, [field.name for field in self._spec.target.fields]
         named = [name for name in self._source.metadata if self._known_role(name) == "label"]
         named = [name for name in named if name in fields]
@@ -183,7 +185,7 @@ class RawSamples:
         return np.array([numbers[word] for word in theirs], np.int64)
 
     def _describe(self) -> dict[str, Field]:
-        """Describe the fields as a manifest would. Class ranges are checked later, on each read."""
+        """Return the fields' metadata in the form of a dataset manifest, without class counts."""
         targets = {field.name: field for field in self._spec.target.fields}
         fields = {}
         for name, source_name in self._names.items():
@@ -196,7 +198,7 @@ class RawSamples:
             fields[name] = replace(
                 field,
                 dtype="float64" if real else field.dtype,
-                shape=_trim(field.shape, targets[name]) if name in targets else field.shape,
+                shape=_target_shape(field.shape, targets[name]) if name in targets else field.shape,
                 role=role,
                 classes=None,
                 class_names=None,
@@ -234,7 +236,7 @@ class RawSamples:
 
     def _target(self, field: FieldSpec, array: NDArray[Any], low: int) -> NDArray[Any]:
         """Validate a target and convert it to the model's shape and class indices."""
-        array = array.reshape(len(array), *_trim(array.shape[1:], field))
+        array = array.reshape(len(array), *_target_shape(array.shape[1:], field))
         classes = self._spec.target.classes
         if classes is None:
             fill = self._fields[self._names[field.name]].fill
@@ -288,8 +290,8 @@ class RawSamples:
         """Do nothing: the importers close their own files."""
 
 
-def _trim(shape: tuple[int, ...], wanted: FieldSpec) -> tuple[int, ...]:
-    """Return the target's shape, treating () and (1,) as interchangeable."""
+def _target_shape(shape: tuple[int, ...], wanted: FieldSpec) -> tuple[int, ...]:
+    """Return `shape`, or the model's target shape if they differ only as () and (1,) do."""
     return wanted.shape if {shape, wanted.shape} <= {(), (1,)} else shape
 
 
@@ -464,7 +466,7 @@ def open_raw(
 def open_as_trained(
     paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any], *, scored: bool = False
 ) -> Source:
-    """Open raw files with the options that a model's training data was read with.
+    """Open raw files with the same reader options as the model's training data.
 
     Collective if `options` contain a context.
 
@@ -484,7 +486,7 @@ def open_as_trained(
 
 
 def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `open_source` for a model's inputs, overridden by `options`."""
+    """Return the reader options of a model's training data, overridden by `options`."""
     target = spec.target
     features, labels = (
         {field.name: field for field in fields} for fields in (spec.features, target.fields)

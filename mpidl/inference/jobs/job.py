@@ -49,11 +49,11 @@ class PredictionSettings:
 
     Attributes:
         outputs: Outputs as NAME or NAME:ARGUMENT; empty for the task's defaults.
-        metrics: Compare with the targets.
+        metrics: Whether to compute metrics against the targets.
         source: Options of `open_source`, for raw files.
         seal_for: Recipients of the results; by default those of the encrypted inputs.
-        ids: Position of the index, key and class name columns in a table: one of `output.IDS`.
-        join: Write the rows of the table again, with the predictions as further columns.
+        ids: Where a CSV file has its index, id and class name columns: "first", "last" or "none".
+        join: Write a copy of the input table with the predictions as additional columns.
         arguments: Keyword arguments of a custom dataset.
     """
 
@@ -119,7 +119,7 @@ class PredictionJob:
             out: The file to write; its suffix is one of `output.SUFFIXES`.
             stop: Reports whether a stop signal has arrived.
             restart: Discard the output of an interrupted prediction.
-            begin: Called before the first sample.
+            begin: Called before the first sample; returns the progress callback.
 
         Raises:
             DataError: Samples cannot be read, or the file cannot be written.
@@ -262,5 +262,5 @@ class PredictionJob:
 
 
 def hdf5_beside(out: Path) -> Path:
-    """Return the HDF5 file that the ranks write; other formats are converted from it."""
+    """Return the path of the HDF5 file that the ranks fill and that is converted to `out`."""
     return out if out.suffix == HDF5 else out.with_name(out.name + HDF5)

@@ -1,5 +1,4 @@
-"""Distributed prediction with dynamic load balancing: an idle rank takes the next chunks of
-samples.
+"""Distributed prediction with dynamic load balancing: idle ranks claim chunks of samples.
 
 Each rank writes its results directly into the shared `PredictionFile`; nothing is gathered. Batch
 boundaries do not depend on the rank, so the file is identical for any number of ranks and after an
@@ -56,7 +55,7 @@ class ChunkCounter:
         self._window = None if fixed else Window(context.comm, int(context.is_root), np.int64)
 
     def open(self, count: int) -> None:
-        """Hand out the numbers below `count`. Collective."""
+        """Reset the counter to hand out the chunk numbers 0 to `count` - 1. Collective."""
         self._count, self._next = count, self._context.rank if self._turns else 0
         if self._window is not None:
             self._context.barrier()
@@ -65,9 +64,7 @@ class ChunkCounter:
             self._context.barrier()
 
     def take(self, most: int = 1) -> range:
-        """Claim up to `most` numbers, and fewer near the end. An empty range means that none are
-        left.
-        """
+        """Claim up to `most` chunk numbers. An empty range means that none are left."""
         if self._turns:
             number, self._next = self._next, self._next + self._context.size
             return range(min(number, self._count), min(number + 1, self._count))
@@ -87,12 +84,12 @@ class ChunkCounter:
 
 
 def how_many(left: int, ranks: int, most: int) -> int:
-    """Return how many of the `left` chunks to claim: about left / (2 * ranks), from 1 to `most`."""
+    """Return how many chunks to claim: half a rank's share of those `left`, from 1 to `most`."""
     return max(1, min(most, left // (2 * ranks)))
 
 
 def join_neighbors(numbers: range, chunks: NDArray[np.int64]) -> Iterator[range]:
-    """Split `numbers`, which index the sorted `chunks`, into runs of consecutive chunks."""
+    """Split a range of indices into `chunks` wherever the chunk numbers are not consecutive."""
     start = numbers.start
     for number in numbers:
         if number + 1 == numbers.stop or chunks[number + 1] != chunks[number] + 1:
@@ -195,7 +192,7 @@ def layout_of(prediction: Prediction, samples: SampleSource, data: str) -> Predi
 
 
 class Prediction:
-    """Computes and writes this rank's chunks. Collective.
+    """Computes and writes the predictions for the samples that this rank claims. Collective.
 
     Args:
         loss: The run's loss function, or None if metrics are not requested.
@@ -222,7 +219,9 @@ class Prediction:
         stop: StopRequest,
         progress: Progress,
     ) -> int:
-        """Compute and write chunks until there are no more, or a signal arrives. Collective.
+        """Predict and write chunks of samples until none are left or a signal arrives.
+
+        Collective.
 
         Args:
             stop: Reports whether a stop signal has arrived.
@@ -292,9 +291,10 @@ def _read_ahead(
     store: PredictionFile,
     pool: ThreadPoolExecutor,
 ) -> Iterator[tuple[range, Arrays]]:
-    """Yield runs of claimed chunks with their samples, prefetching the next run in a thread.
+    """Yield (chunk indices, samples) for the chunks that this rank claims.
 
-    Each run is a range of indices into `store.pending`.
+    The indices are a range of positions in `store.pending`. The next samples are prefetched in a
+    thread.
     """
     waiting: deque[range] = deque()
 
@@ -335,11 +335,11 @@ def predict_chunks(
 
     Args:
         out: The file; while it is incomplete, it has the suffix .partial.
-        layout: The result of `layout_of`.
+        layout: The shapes and chunking of the output file.
         stop: Reports whether a stop signal has arrived.
         restart: Discard the output of an interrupted prediction.
         overwrite: Replace an existing file at `out`.
-        begin: Called before the first sample.
+        begin: Called before the first sample; returns the progress callback.
 
     Raises:
         DataError: Reading or writing fails, or another process has created `out` meanwhile.

@@ -150,7 +150,7 @@ class Inbox:
         return matches and not ours and not hidden and path.is_file()
 
     def record(self, record: FileReport) -> None:
-        """Append a record to the report, so that the file is skipped until it changes.
+        """Log a processed file in predictions.jsonl, so that it is skipped until it changes.
 
         Raises:
             DataError: The report cannot be written.
@@ -161,7 +161,7 @@ class Inbox:
 
 
 def read_report(path: Path) -> list[FileReport]:
-    """Return the records of a report, skipping invalid lines such as a crash may leave.
+    """Return the records of predictions.jsonl, skipping invalid lines (left by a crash).
 
     Raises:
         UnreadableError: The report cannot be accessed.
@@ -177,7 +177,7 @@ def read_report(path: Path) -> list[FileReport]:
 
 
 class Watch:
-    """Scores the files of a folder with all ranks. Collective.
+    """Predicts for each new file in a folder, using all ranks. Collective.
 
     Args:
         inbox: The watched folder on rank 0; None on other ranks.

@@ -35,12 +35,12 @@ def use_int8(layer: Layer, w: Array, known: Int8Weights) -> None:
 
 
 def multiplies_int8(layer: Layer) -> bool:
-    """Whether `use_int8` was called for a layer."""
+    """Return whether a layer uses int8 kernels."""
     return isinstance(layer.ops, Int8Products)
 
 
 class Int8Products:
-    """Wraps a layer's `Ops` to run matmuls with registered weights on int8 kernels.
+    """Wraps a layer's backend so that matmuls with quantized weights use int8 kernels.
 
     Args:
         ops: The backend that handles all other operations.
@@ -124,7 +124,7 @@ class _JoinedConv(Layer):
 
         def backward(dy: Array) -> Array | None:
             raise CheckpointError(
-                "a model for inference has no gradients",
+                "a model for inference has no gradients: its layers are fused",
                 where=f"layer {self.name}",
                 remedy="use a checkpoint of the run that the inference model was made from",
             )
@@ -185,7 +185,7 @@ def fold(model: Model) -> int:
 
 
 def join_convolutions(model: Model, *, norms: bool) -> None:
-    """Replace convolutions and their fusable successors with fused layers, for inference only.
+    """Fuse each convolution with the batch norm and max pooling after it, for inference.
 
     Args:
         norms: Whether the batch norms have been folded.

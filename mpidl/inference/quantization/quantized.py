@@ -83,7 +83,8 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
             rounded = host.astype(kind)
         if not np.isfinite(rounded.astype(np.float32)).all():
             raise CheckpointError(
-                f"{name} is not finite as {kind}, the storage dtype",
+                f"{name} is not finite as {kind}: it has NaN or values too large for that storage "
+                "dtype",
                 option="--storage",
                 remedy="choose float32 or bfloat16, or another checkpoint",
             )
@@ -133,7 +134,7 @@ def _check(saved: ckpt.Checkpoint, model: Model) -> None:
         shapes = {name: slot.spec.shape for name, slot in parameters.slots.items()}
         named = tuple(name for name in shapes if name in about.names)
         if named != about.names or not possible.issuperset(named):
-            raise _misfit(saved)
+            raise _mismatch_error(saved)
         rest = sum(math.prod(shape) for name, shape in shapes.items() if name not in named)
         kind = np.dtype(np.uint16) if about.storage == "bfloat16" else STORAGE[about.storage]
         wanted["parameters"] = rest, kind
@@ -147,18 +148,18 @@ def _check(saved: ckpt.Checkpoint, model: Model) -> None:
         # Releases up to 0.3.0 stored float64 modules in float32.
         dtypes = (np.float32, dtype) if dtype == np.float64 else (dtype,)
         if buffer is None or buffer.shape != (size,) or buffer.dtype not in dtypes:
-            raise _misfit(saved)
+            raise _mismatch_error(saved)
 
 
-def _misfit(saved: ckpt.Checkpoint) -> CheckpointError:
+def _mismatch_error(saved: ckpt.Checkpoint) -> CheckpointError:
     return CheckpointError(
-        "does not fit the model that its own settings describe",
+        "the checkpoint does not fit the model that its own settings describe",
         file=saved.path,
         remedy="use the version of mpidl that wrote this file",
     )
 
 
-def _taker(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
+def _sequential_reader(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
     """Return a function that reads the next `count` elements of a buffer on each call."""
     place = 0
 
@@ -172,7 +173,9 @@ def _taker(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
 
 def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> None:
     """Dequantize all parameters to float32, and enable int8 kernels in "dynamic" mode."""
-    rest, numbers, scales = (_taker(buffers, name) for name in ("parameters", "int8", "scales"))
+    rest, numbers, scales = (
+        _sequential_reader(buffers, name) for name in ("parameters", "int8", "scales")
+    )
     owners = {name: layer for layer, name in matrices(model)}
     fast = about.mode == "dynamic" and model.ops.name == "numpy"
     for name, slot in model.parameters.slots.items():
@@ -192,7 +195,7 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
 
 
 def _runs(layer: Layer) -> int:
-    """Return the number of contiguous input segments per convolution window; 1 for other layers."""
+    """Return how many contiguous memory ranges a convolution window reads; 1 for other layers."""
     if not isinstance(layer, Conv1D | Conv2D | Conv3D):
         return 1
     lines = layer.kernel_size if layer.dilation[-1] > 1 else layer.kernel_size[:-1]

@@ -133,19 +133,19 @@ class PredictedRows:
         self._numbers: Any = file[SAMPLE]
         self._arrays: dict[str, Any] = {column.array: file[column.array] for column in columns}
         self._done = 0
-        if not self._ascend():  # happens with multiple time series, which fit in memory anyway
+        if not self._is_sorted():  # happens with multiple time series, which fit in memory anyway
             order = np.argsort(self._numbers[...], kind="stable")
             self._numbers = self._numbers[...][order]
             self._arrays = {name: array[...][order] for name, array in self._arrays.items()}
 
-    def _ascend(self, rows: int = 1 << 20) -> bool:
+    def _is_sorted(self, rows: int = 1 << 20) -> bool:
         """Return whether the predictions are stored in the row order of the input table."""
         pieces = (self._numbers[low : low + rows + 1] for low in range(0, len(self._numbers), rows))
         return all((piece[1:] > piece[:-1]).all() for piece in pieces)
 
     @property
     def is_done(self) -> bool:
-        """Whether all predictions have been taken."""
+        """Whether `take` has returned all stored predictions."""
         return self._done == len(self._numbers)
 
     def take(self, start: int, stop: int, mark: str = ".") -> list[Any]:
@@ -163,11 +163,13 @@ class PredictedRows:
         at, gap = to_arrow(places), arrow.nulls(1, arrow.int64())[0]
         at = compute.if_else(to_arrow(places < 0), gap, at)
         arrays = {name: array[low:high].reshape(count, -1) for name, array in self._arrays.items()}
-        cells = (_spell(arrays[c.array][:, c.element], c.words, mark) for c in self._columns)
+        cells = (
+            _format_values(arrays[c.array][:, c.element], c.words, mark) for c in self._columns
+        )
         return [compute.fill_null(column.take(at), one("")) for column in cells]
 
 
-def _spell(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
+def _format_values(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
     """Format values as class names if `words` is given, else as shortest round-trip numbers."""
     if words:
         return to_texts(words).take(to_arrow(values.astype(np.int64)))
@@ -175,10 +177,10 @@ def _spell(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
 
 
 class JoinedTable:
-    """Rewrites the files of a table as one CSV stream with additional columns.
+    """Combines the files of an input table and the prediction columns into one CSV stream.
 
     Args:
-        files: The table's files, unfiltered.
+        files: The table's files, with all their rows.
         names: Column renames, from the name in a file to the user's name.
 
     Attributes:
@@ -218,7 +220,7 @@ class JoinedTable:
             start = stop
         if not rows.is_done:
             raise DataError(
-                "the table has fewer rows than predictions: it has changed meanwhile",
+                "the table has fewer rows than predictions: it has changed during the prediction",
                 option="--join",
                 remedy="give the same command again",
             )

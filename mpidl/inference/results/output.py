@@ -54,19 +54,18 @@ def check_size(path: Path, size: int) -> None:
     """Reject CSV or NPZ output that is too large for rank 0 to write alone."""
     if path.suffix != HDF5 and size > MOST_BYTES:
         raise ConfigError(
-            f"{size / 2**20:,.0f} MiB of predictions are too many for a file {path.suffix}, which "
+            f"{size / 2**20:,.0f} MiB of predictions are too many for a {path.suffix} file, which "
             f"rank 0 writes alone (at most {MOST_BYTES >> 20} MiB)",
             file=path,
-            remedy=f"name a file {path.with_suffix(HDF5).name}: all ranks write that format, at "
-            "any size",
+            remedy=f"write to {path.with_suffix(HDF5).name} instead: HDF5 has no size limit",
         )
 
 
 def publish_result(partial: Path, final: Path, kept: Path, *, overwrite: bool) -> None:
-    """Give a complete file its final name.
+    """Rename a completely written prediction file to its final name.
 
     Args:
-        kept: The file that still holds the predictions if `final` already exists.
+        kept: The file to which the error message refers the user for the predictions.
 
     Raises:
         DataError: `final` exists and `overwrite` is false. It is left unchanged.
@@ -100,15 +99,18 @@ def export_predictions(
         names: Names of the datasets.
         class_names: Class names, which a table lists in addition to the class indices.
         seal_for: The recipients, see `choose_protection`.
-        ids: One of `IDS`. If empty, "last", or "first" if an old release started the prediction.
+        ids: Where a table has its index, id and class name columns: "first", "last" or "none". The
+            default is "last", or "first" if an old release started the prediction.
 
     Raises:
         DataError: The file cannot be written, or already exists.
     """
     with hdf5.open_file(source) as file:
         columns = {name: file[name][...] for name in names}
-        ids = ids or ("first" if _began(file) == _BEFORE else "last")
-    named = _named(columns, class_names) if path.suffix == TABLE and class_names else {}
+        ids = ids or ("first" if _writer_version(file) == _BEFORE else "last")
+    named = (
+        _class_name_columns(columns, class_names) if path.suffix == TABLE and class_names else {}
+    )
     columns = _arrange(columns, named, ids)
     buffer = io.BytesIO()  # roughly bounded by `MOST_BYTES`
     WRITERS[path.suffix](buffer, columns)
@@ -143,7 +145,7 @@ def write_result(
             partial.unlink(missing_ok=True)
 
 
-def _began(file: Any) -> str:
+def _writer_version(file: Any) -> str:
     """Return the version of mpidl that started a prediction, or "" if it is unknown."""
     try:
         return str(json.loads(file.attrs[ABOUT])["version"])
@@ -151,7 +153,7 @@ def _began(file: Any) -> str:
         return ""
 
 
-def _named(columns: Columns, class_names: Sequence[str]) -> Columns:
+def _class_name_columns(columns: Columns, class_names: Sequence[str]) -> Columns:
     """Return class name columns, keyed by the name of the matching class index column."""
     words = np.array([name.encode() for name in class_names])
     return {
@@ -181,7 +183,7 @@ def _arrange(columns: Columns, named: Columns, ids: str) -> Columns:
 
 
 def count_labels(source: Path, classes: int) -> list[int] | None:
-    """Count the samples per predicted class in an HDF5 file; None without one class per sample."""
+    """Count the predictions of each class in an HDF5 file; None unless one label per sample."""
     with hdf5.open_file(source) as file:
         if "label" not in file or file["label"].ndim != 1:
             return None

@@ -122,12 +122,12 @@ class PredictionLayout:
     Attributes:
         chunk: Number of samples per chunk.
         columns: Per-sample shape and dtype of each array.
-        sums: Number of metric sums per chunk.
+        sums: Number of metric accumulators that are stored for each chunk.
         about: Identifies the model, data and outputs. It must match for a prediction to resume.
         notes: Descriptive metadata.
         seal_for: Recipients of the encrypted file; empty if it is not encrypted.
-        ragged: For each variable-size output, the shape without its first axis, and the dtype. The
-            per-sample lengths of that axis are in `columns`.
+        ragged: For each variable-size output, its dtype and its shape without the variable first
+            axis. That axis's length for each sample is an entry of `columns`.
     """
 
     samples: int
@@ -274,7 +274,7 @@ class PredictionFile:
         self._describe(file)
 
     def _describe(self, file: Any) -> None:
-        """Write the attributes, units and class names."""
+        """Write the file's HDF5 attributes, the units of its columns, and the class names."""
         notes = self.layout.notes
         for key, value in notes.attributes.items():
             file.attrs[key] = value
@@ -323,7 +323,7 @@ class PredictionFile:
         other = [key for key in wanted if known.get(key) != wanted[key]]
         if other:
             raise OtherPrediction(
-                f"an interrupted prediction is there, with another {', '.join(other)}",
+                f"this file belongs to an interrupted prediction with another {', '.join(other)}",
                 file=self.path,
                 remedy="give the same command as before, or start again with --restart",
             )
@@ -335,7 +335,8 @@ class PredictionFile:
 
         Args:
             chunks: Consecutive chunk numbers.
-            columns: Arrays (samples of the chunks, ...); concatenated rows if they are ragged.
+            columns: The predictions by name, with the samples of all these chunks along the first
+                axis. Variable-size outputs are concatenated.
             sums: The metric sums of each chunk, with shape (chunks, sums).
         """
         low, high = self.layout.rows(int(chunks[0]))[0], self.layout.rows(int(chunks[-1]))[1]
@@ -373,7 +374,7 @@ class PredictionFile:
         return data
 
     def _decode(self, name: str, chunk: int, data: bytes) -> bytes:
-        """Undo `_encode`."""
+        """Decode a chunk's variable-size values from a rank's temporary file."""
         return data
 
     def _write(self, array: NDArray[Any], offset: int) -> None:
@@ -423,7 +424,7 @@ class PredictionFile:
         return rows[0] if name == SUMS else rows
 
     def finish(self, *, overwrite: bool) -> None:
-        """Give the file its final name. For rank 0, once all ranks have closed it.
+        """Rename the file to its final name. Call it on rank 0 after all ranks have closed it.
 
         Raises:
             DataError: Chunks are missing, or the final file exists and `overwrite` is false.
@@ -432,7 +433,8 @@ class PredictionFile:
             missing = np.flatnonzero(self._read_done(file.fileno()) != 1)
         if len(missing):
             raise DataError(
-                f"{len(missing)} chunk(s) are not done, the first is {missing[0]}",
+                f"the prediction is incomplete: {len(missing)} chunk(s) are not done, the first is "
+                f"{missing[0]}",
                 file=self.path,
                 remedy="give the same command again",
             )
@@ -513,7 +515,7 @@ def _lock(handle: int, path: Path) -> None:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         raise DataError(
-            "another prediction writes this file now",
+            "another prediction writes this file at the moment",
             file=path,
             remedy="wait for that prediction to end, or choose another --out",
         ) from error

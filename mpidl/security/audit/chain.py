@@ -43,8 +43,8 @@ class Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         action: Kind of event, such as "checkpoint.saved".
         object: Path or name that the event concerns; may be empty.
         digest: Hexadecimal SHA-256 of the object; may be empty.
-        related: Parent event as "LOG#NUMBER"; may be empty.
-        previous: SHA-256 of the previous record; for the first record, see `beginning`.
+        related: Id of the parent event, as "LOG#NUMBER"; may be empty.
+        previous: SHA-256 of the previous record. The first record has the digest from `beginning`.
     """
 
     log: LogName
@@ -82,14 +82,14 @@ def decode(line: bytes) -> tuple[Record, str]:
     """
     match = _SEALED.fullmatch(line) if len(line) <= LARGEST else None
     if match is None:
-        raise ValueError("is not an audit record")
+        raise ValueError("the line is not an audit record")
     body, digest = match[1] + b"}", match[2].decode()
     if hashlib.sha256(body).hexdigest() != digest:
-        raise ValueError("was altered")
+        raise ValueError("the line was altered: it does not match its checksum")
     try:
         record = msgspec.json.decode(body, type=Record)
     except (ValueError, RecursionError) as error:
-        raise ValueError("is not an audit record") from error
+        raise ValueError("the line is not an audit record") from error
     return record, digest
 
 
@@ -136,8 +136,8 @@ class LogFinding:
     Attributes:
         line: Line number from 1, or 0 if the problem concerns the whole log.
         what: Description of the problem.
-        unfinished: Whether the problem could also be caused by a job that was killed or is still
-            running.
+        unfinished: Whether the problem may be harmless: a job that was killed or is still running
+            causes it too.
     """
 
     log: str
@@ -170,7 +170,7 @@ class ScannedLog:
 
     @property
     def last(self) -> str:
-        """Return the digest that the next record is chained to."""
+        """Return the digest that the next record must store as its `previous` field."""
         return self.digests[-1] if self.digests else beginning(self.name)
 
 
@@ -191,7 +191,7 @@ def scan(path: Path) -> ScannedLog:
         try:
             record, digest = decode(line[:-1])
         except ValueError as error:
-            log.findings.append(LogFinding(log.name, number + 1, f"the line {error}"))
+            log.findings.append(LogFinding(log.name, number + 1, str(error)))
             break
         if wrong := _misplaced(record, log, number):
             log.findings.append(LogFinding(log.name, number + 1, wrong))
@@ -233,7 +233,7 @@ class SignedHeads:
 
 
 def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedHeads:
-    """Read and verify the signed heads of a log.
+    """Read and verify a log's heads: the signed statements of its length and last record.
 
     Args:
         path: The heads file, which may be missing.
@@ -255,7 +255,7 @@ def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedH
         try:
             envelope = Envelope.decode(line[:-1], where)
             if envelope.encode() != line[:-1]:
-                raise ValueError("not as it was written")
+                raise ValueError("the signed head is not in its canonical encoding")
             head = msgspec.json.decode(envelope.payload, type=LogHead)
             if trusted is not None:
                 at = datetime.fromisoformat(head.time)
@@ -276,7 +276,7 @@ def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedH
 
 
 def check(log: ScannedLog, heads: SignedHeads) -> list[LogFinding]:
-    """Compare a log with its signed heads; return the mismatches and any parsing problems."""
+    """Compare an audit log with its signed checkpoints (heads), and return all problems found."""
     name, problems = log.name, [*log.findings, *heads.findings]
     for head in heads.every:
         if head.count > len(log.records):

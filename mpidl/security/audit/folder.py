@@ -22,7 +22,7 @@ class Logs:
 
     Attributes:
         scans: The scanned logs, by name.
-        signatories: Names of everyone who signed a head, as an ordered set.
+        signatories: Names of everyone who has signed a log, as an ordered set.
     """
 
     scans: dict[str, ScannedLog] = field(default_factory=dict)
@@ -40,7 +40,7 @@ def read_logs(folder: Path, heads: Path, trusted: TrustedSigners | None) -> Logs
     """Read all logs in a folder and verify them.
 
     Args:
-        heads: Folder with the signed heads.
+        heads: Folder with the signed heads (checkpoints of each log's hash chain).
         trusted: The trusted signers, or None to read the logs without verifying them.
 
     Raises:
@@ -100,16 +100,16 @@ def _check_witnessed(witness: ScannedLog, scans: dict[str, ScannedLog]) -> Itera
 
 @dataclass(frozen=True)
 class HistoryEvent:
-    """An event in an object's history; `depth` is its distance from the object."""
+    """An audit record in the provenance of a file; `depth` counts the links back from that file."""
 
     depth: int
     record: Record
 
 
 def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
-    """Return the events that created and used the object with this hexadecimal SHA-256.
+    """Return the provenance of a file or dataset, which is identified by its hexadecimal SHA-256.
 
-    The search finds the events that refer to the object, then the runs that wrote those events, and
+    The search finds the audit records with this digest, then the runs that wrote those records, and
     then the files that the runs opened, loaded and wrote. It is repeated for each checkpoint that a
     run loaded. An event's depth grows with each step back in this chain.
     """

@@ -38,7 +38,7 @@ from mpidl.security.signing.signer import Signer, user
 
 @contextmanager
 def writing_log(path: Path) -> Iterator[None]:
-    """Convert an OSError in the block to DataError."""
+    """Convert an OSError in the `with` block to a DataError about the audit log."""
     try:
         yield
     except OSError as error:
@@ -68,7 +68,7 @@ class Lines:
     def append(self, line: bytes, *, sync: bool = False) -> None:
         """Append a line, which must end with a newline. With `sync`, also call fsync."""
         with writing_log(self.path):
-            self._cut()
+            self._truncate_torn_line()
             self._is_torn = True
             try:
                 if os.write(self.handle, line) != len(line):
@@ -77,12 +77,12 @@ class Lines:
                     os.fsync(self.handle)
             except OSError:
                 with suppress(OSError):  # if this fails, it is retried before the next line
-                    self._cut()
+                    self._truncate_torn_line()
                 raise
             self._is_torn = False
             self._size += len(line)
 
-    def _cut(self) -> None:
+    def _truncate_torn_line(self) -> None:
         if self._is_torn:
             os.ftruncate(self.handle, self._size)
             self._is_torn = False
@@ -105,7 +105,7 @@ class AuditLog:
     """The audit log of a job, open for appending. Thread-safe.
 
     Args:
-        heads: Folder for the signed heads.
+        heads: Folder for the heads: signed statements of the log's length and last record.
         every: Number of records between two signed heads.
         name: Name of the log; by default derived from the SLURM job id, or else generated.
 
@@ -125,7 +125,7 @@ class AuditLog:
         for place in (folder, heads):
             with writing_log(place):
                 place.mkdir(mode=0o700, parents=True, exist_ok=True)
-        known = _witness(folder, heads)
+        known = _summarize_other_logs(folder, heads)
         self.name, self.path, handle = _open(folder, name or _new_name())
         self._heads_path = heads / (self.name + HEADS)
         torn = self._resume(handle)
@@ -179,7 +179,7 @@ class AuditLog:
                 digest,
                 decision,
                 related,
-                {name: _value(value) for name, value in (details or {}).items()},
+                {name: _storable_value(value) for name, value in (details or {}).items()},
                 self._last,
             )
             line, digest = encode(record)
@@ -209,7 +209,7 @@ class AuditLog:
         self._head, self._signed = self._head + 1, self._count
 
     def close(self) -> None:
-        """Append the closing record, sign a final head and close the files."""
+        """Append the closing record, sign the final state of the log, and close the files."""
         try:
             self.add(CLOSED)
             self.sign_head()
@@ -238,7 +238,7 @@ def _open(folder: Path, name: str) -> tuple[str, Path, int]:
                     raise
         return candidate, path, handle
     raise DataError(
-        f"{MOST_STEPS} processes write logs of this name already",
+        f"cannot open an audit log: {MOST_STEPS} processes already write logs with this name",
         file=folder / (name + LOG),
         remedy="run fewer job steps of one job at once",
     )
@@ -259,7 +259,7 @@ def _storable(text: str) -> str:
     return whole[:MOST_CHARACTERS]  # escaping may have lengthened it beyond the limit
 
 
-def _value(value: Value) -> Value:
+def _storable_value(value: Value) -> Value:
     if isinstance(value, str):
         return _storable(value)
     if isinstance(value, list):
@@ -267,7 +267,7 @@ def _value(value: Value) -> Value:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _witness(folder: Path, heads: Path) -> list[str]:
+def _summarize_other_logs(folder: Path, heads: Path) -> list[str]:
     """Return the signed length and last digest of other recent logs, each as "LOG:COUNT:DIGEST".
 
     A new log stores these entries, so that verification detects if one of the other logs is later

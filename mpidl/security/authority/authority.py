@@ -97,7 +97,7 @@ class Authority:
         """Archive a certificate chain (leaf first) and copy it to the site's public folder.
 
         Args:
-            role: A key of `mpidl.security.authority.requests.ROLES`.
+            role: The type of certificate, such as "tls-certificate": a key of `requests.ROLES`.
         """
         kept, published = self.folder / "issued" / name.name, published_folder(self.site, name.name)
         keystore.make_folder(kept)
@@ -107,7 +107,7 @@ class Authority:
         keystore.write_public(published / f"{role}.pem", content)
 
     def issued(self, name: str) -> tuple[x509.Certificate, ...]:
-        """Return all certificates ever issued to a name. Raises ConfigError if there are none."""
+        """Return all certificates ever issued to `name`. Raises ConfigError if there are none."""
         files = (
             sorted((self.folder / "issued" / name).glob("*.pem")) if WORD.fullmatch(name) else []
         )
@@ -158,7 +158,7 @@ def authority_folder() -> Path:
 
 
 def published_folder(site: Path, name: str) -> Path:
-    """Return the folder with the public certificates of a name."""
+    """Return the folder with the published certificates of a person, service or node."""
     return site / "certificates" / name
 
 
@@ -177,10 +177,10 @@ def check_new() -> None:
     for path in (authority_folder() / "root.pem", site_folder() / "root.pem"):
         if path.exists():
             raise ConfigError(
-                "there is a root already (a root certificate); replacing it would invalidate "
+                "there is a root already: replacing the site's root certificate would invalidate "
                 "everything it has signed",
                 file=path,
-                remedy="set MPIDL_KEYS and MPIDL_SITE to other folders for another site",
+                remedy="to create a second site, set MPIDL_KEYS and MPIDL_SITE to other folders",
             )
 
 
@@ -221,7 +221,7 @@ def open_authority(passphrase: bytes | None = None) -> Authority:
     folder = authority_folder()
     if not (folder / "root-key.pem").exists():
         raise ConfigError(
-            "there is no authority on this machine",
+            "there is no authority on this machine: the certificate authority's key is missing",
             file=folder,
             remedy="run this on the authority's machine, or create one with 'mpidl keys init'",
         )
@@ -249,19 +249,22 @@ CERTIFICATE, KEY = "browser-root.pem", "browser-root-key.pem"
 
 
 def issue_for_browsers(authority: Authority, wanted: CertificateTemplate) -> Chain:
-    """Issue a server certificate that browsers accept; return it with its issuer's certificate.
+    """Issue a server certificate that web browsers accept; return it with its issuer's certificate.
 
-    The browser root is created if it is missing or would expire before the new certificate.
+    The issuer is a separate ECDSA root, because browsers do not support Ed25519. That root is
+    created if it is missing or would expire before the new certificate.
     """
-    issuer = _open(authority, datetime.now(UTC) + wanted.lifetime)
+    issuer = _browser_issuer(authority, datetime.now(UTC) + wanted.lifetime)
     root, purposes = issuer.chain[0], RULES["servers"].purposes
     left = root.not_valid_after_utc - datetime.now(UTC)
-    above = CertificateTemplate(_name(authority), issuer.key.public_key(), purposes, left)
+    above = CertificateTemplate(
+        _browser_root_name(authority), issuer.key.public_key(), purposes, left
+    )
     return issuer.issue(wanted), authority.issuer.issue(above)
 
 
-def _open(authority: Authority, until: datetime) -> Issuer:
-    """Return the browser root as an issuer, recreating it if it expires before `until`."""
+def _browser_issuer(authority: Authority, until: datetime) -> Issuer:
+    """Return the issuer of browser certificates; renew its root if it expires before `until`."""
     folder = authority.folder
     if (folder / KEY).exists():
         places = folder / KEY, folder / CERTIFICATE
@@ -269,21 +272,21 @@ def _open(authority: Authority, until: datetime) -> Issuer:
         if chain[0].not_valid_after_utc >= until:
             return Issuer(chain, key)
     key = generate_private_key(SECP256R1())
-    root = make_root(_name(authority), key, RULES["servers"].usual)
+    root = make_root(_browser_root_name(authority), key, RULES["servers"].usual)
     keystore.write_private(folder / KEY, keystore.dump_key(key, authority.passphrase))
     for place in (folder, authority.site):
         keystore.write_public(place / CERTIFICATE, dump_chain((root,)))
     return Issuer((root,), key)
 
 
-def _name(authority: Authority) -> Name:
-    """Return the name that browsers show for the browser root certificate."""
+def _browser_root_name(authority: Authority) -> Name:
+    """Return the name of the root certificate that users import into their web browsers."""
     site = authority.name.site
     return Name(site, "servers", site)
 
 
 def change_passphrase(authority: Authority, passphrase: bytes) -> None:
-    """Re-encrypt the key of the browser root, if it exists, with a new passphrase."""
+    """Change the passphrase of the root key that issues certificates for browsers, if it exists."""
     path = authority.folder / KEY
     if path.exists():
         key = keystore.load_key(path, authority.passphrase)
@@ -296,7 +299,7 @@ def succeed(
     lifetime: timedelta | None = None,
     list_days: float = LIST_DAYS,
 ) -> Authority:
-    """Replace the site's root. Certificates under the old root stay valid until `end_former`.
+    """Replace the site's root certificate. The old root stays trusted until `end_former` is called.
 
     Args:
         opened: The CA with the old root.
@@ -309,7 +312,7 @@ def succeed(
     """
     if (opened.site / FILE).exists():
         raise ConfigError(
-            "the certificates of an earlier root are still valid",
+            "cannot renew the root certificate again while an earlier root is still valid",
             file=opened.site / FILE,
             remedy="revoke that root first: 'mpidl keys renew-root --end-former'",
         )

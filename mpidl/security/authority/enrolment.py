@@ -54,13 +54,13 @@ def certify(
     """Issue and publish the certificates for a request.
 
     Args:
-        request: The result of `read_request`. The administrator must check who sent it.
+        request: The parsed certificate request. The administrator must check who sent it.
         lifetime: Validity of the certificates; None selects the default for each kind.
         replaces: Issue even if the name already has valid certificates. The caller must revoke the
             old certificates.
 
     Returns:
-        A certificate chain for each role (a key of `ROLES`, or `BROWSER`).
+        The certificate chains, by type of certificate (a key of `ROLES`, or `BROWSER`).
 
     Raises:
         ConfigError: The name is invalid or taken, or the lifetime is out of range.
@@ -95,7 +95,7 @@ def _issue(
 
 
 def _purposes(request: CertificateRequest, role: str) -> set[Purpose]:
-    """Return the purposes (extended key usages) of the certificate with this role."""
+    """Return the extended key usages for one type of certificate, such as "tls-certificate"."""
     if role == SUBMIT:
         return set(RULES["submit"].purposes)
     if role in SINGLE:
@@ -121,9 +121,9 @@ def _check_free(authority: Authority, name: Name, replaces: bool) -> None:
     if kinds != {name.kind} or (valid and not replaces):
         kind = "".join(kinds - {name.kind}) or name.kind
         raise ConfigError(
-            f"a {kind} has the name {name.name!r}",
+            f"the name is taken: a {kind} has the name {name.name!r}",
             file=authority.folder,
-            remedy="choose another name; 'mpidl keys rotate' gives its holder new keys",
+            remedy="choose another name, or give that holder new keys with 'mpidl keys rotate'",
         )
 
 
@@ -162,7 +162,8 @@ def check_empty(folder: Path) -> None:
     key_files = [path for path in folder.glob("*.pem") if path.is_file()]
     if key_files:
         raise ConfigError(
-            "there are keys already, and files encrypted for them would become unreadable",
+            "there are keys already in this folder; overwriting them would make the files that are "
+            "encrypted for them unreadable",
             file=key_files[0],
             remedy="'mpidl keys rotate' replaces keys, and keeps the old ones for decryption",
         )
@@ -182,7 +183,11 @@ def check_answer(folder: Path, chains: Chains, source: Path) -> None:
         wanted[BROWSER] = wanted["tls-certificate"]
     received = {role: _hex(chain[0]) for role, chain in chains.items()}
     if received != wanted or holder(chains["certificate"][0]).name != asked.name:
-        raise SecurityError("holds certificates of other keys", file=source, remedy=MATCH)
+        raise SecurityError(
+            "holds certificates of other keys than the keys in your certificate request",
+            file=source,
+            remedy=MATCH,
+        )
 
 
 def _hex(certificate: x509.Certificate) -> str:
@@ -252,7 +257,7 @@ def next_folder(folder: Path) -> Path:
 
 
 def put_in_place(folder: Path, following: Path) -> None:
-    """Replace `folder` by the new key folder `following`; keep old decryption keys in `retired`."""
+    """Replace the key folder by the folder `following`, but keep the old decryption keys."""
     _retire(folder, following)
     before = folder.with_name(f".before-{folder.name}.{secrets.token_hex(4)}")
     folder.rename(before)
@@ -260,9 +265,9 @@ def put_in_place(folder: Path, following: Path) -> None:
     shutil.rmtree(before)
 
 
-def _retire(folder: Path, following: Path) -> None:
-    """Copy the current and retired decryption keys of `folder` to `following`/retired."""
-    retired = following / "retired"
+def _retire(folder: Path, new_folder: Path) -> None:
+    """Copy all decryption keys from `folder` to the subfolder "retired" of the new key folder."""
+    retired = new_folder / "retired"
     keystore.make_folder(retired)
     for path in (folder / "retired").glob("*.pem"):
         keystore.write_private(retired / path.name, keystore.read_private(path))

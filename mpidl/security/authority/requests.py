@@ -69,21 +69,21 @@ class CertificateRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     tokens: bool = False
 
     def public(self) -> dict[str, Key]:
-        """Return the public keys by certificate role. Raises ValueError for an invalid key."""
+        """Return the public keys by type of certificate. Raises ValueError for an invalid key."""
         given = {role: (kind, getattr(self, name)) for role, (name, kind) in ROLES.items()}
         return {role: public_key(kind, text) for role, (kind, text) in given.items() if text}
 
 
 class NewKeys(dict[str, PrivateKey]):
-    """The newly generated private keys of one holder, by key name (see `ROLES`).
+    """The newly generated private keys of a person, service, node or job, by key name.
 
-    "key" signs and authenticates; "tls" and "signing" serve programs without Ed25519; "sealing"
-    decrypts files; "submit" issues job certificates.
+    The key named "key" signs and authenticates. "tls" and "signing" are for programs that do not
+    support Ed25519. "sealing" decrypts files, and "submit" issues job certificates.
     """
 
     @classmethod
     def generate(cls, kind: str, *, submits: bool = False) -> NewKeys:
-        """Generate the keys that this kind of holder needs."""
+        """Generate the keys for a `kind` of identity: "person", "service", "node" or "job"."""
         keys = cls(key=Ed25519PrivateKey.generate())
         if kind != "job":
             keys["tls"] = generate_private_key(SECP256R1())
@@ -133,7 +133,7 @@ class Enrolment:
 
 
 def read_request(content: bytes, where: str) -> CertificateRequest:
-    """Parse a request. Raises SecurityError unless it is signed with the key that it contains."""
+    """Parse a certificate request. Raises SecurityError unless the requested key has signed it."""
     message = jws.parse(content.strip(), TYPE, Path(where))
     try:
         request = msgspec.json.decode(message.payload, type=CertificateRequest)

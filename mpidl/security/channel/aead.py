@@ -63,7 +63,7 @@ class _CryptographyKey:
 
 
 def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
-    """Create a key with the faster implementation.
+    """Create a cipher key, using whichever of the available implementations is faster.
 
     Args:
         suite: One of `SUITES`.
@@ -72,14 +72,15 @@ def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
     """
     if suite not in SUITES or len(secret) != KEY:
         raise SecurityError(
-            f"no key for {suite!r}: the cipher suite is unknown, or the key has the wrong length",
+            f"no key for {suite!r} can be created: the cipher is unknown, or the secret is not "
+            f"{KEY} bytes long",
             remedy=f"choose one of {', '.join(SUITES)}",
         )
     return _fastest(suite)(suite, secret, sealing)  # type: ignore[no-any-return]
 
 
 def available() -> list[Any]:
-    """Return the available key classes, each constructed with (suite, secret, sealing)."""
+    """Return the available implementations of `CipherKey`; each takes (suite, secret, sealing)."""
     return [kind for kind in (_Compiled, _CryptographyKey) if kind is not None]
 
 

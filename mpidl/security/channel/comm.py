@@ -56,8 +56,8 @@ class SecureComm(Protected):
         self._children = 0  # number of communicators derived from this one
         self._groups: Counter[str] = Counter()  # calls of `Create_group`, by their members
         self._rank, self._size = comm.Get_rank(), comm.Get_size()
-        messages = Messages(comm, self._child(b"messages"), session, members)
-        self._control = Messages(comm.Clone(), self._child(b"control"), session, members)
+        messages = Messages(comm, self._derive_name(b"messages"), session, members)
+        self._control = Messages(comm.Clone(), self._derive_name(b"control"), session, members)
         self.Isend, self.Irecv = messages.Isend, messages.Irecv
         self.Send, self.Recv, self.Sendrecv = messages.Send, messages.Recv, messages.Sendrecv
         self.Probe, self.Iprobe = messages.Probe, messages.Iprobe
@@ -66,7 +66,8 @@ class SecureComm(Protected):
         if name.startswith("_"):
             raise AttributeError(name)
         raise SecurityError(
-            f"there is no encrypted {name} between ranks",
+            f"there is no encrypted {name}: the encrypted communicator does not implement this MPI "
+            "method",
             setting="security.channel",
             remedy="use mpidl.collectives, or turn the encrypted channel off",
         )
@@ -98,7 +99,7 @@ class SecureComm(Protected):
     def Clone(self) -> SecureComm:
         """Duplicate the communicator. Collective."""
         with recorded(self, "Clone"):
-            return self._next(self._comm.Clone(), b"clone", self._members)
+            return self._wrap_child(self._comm.Clone(), b"clone", self._members)
 
     Dup = Clone
 
@@ -106,7 +107,7 @@ class SecureComm(Protected):
         """Create one communicator for each color. Collective."""
         with recorded(self, "Split"):
             child: Any = self._comm.Split(color, key)
-        return self._part(child, f"split {color}")
+        return self._wrap_split(child, f"split {color}")
 
     def Split_type(self, split_type: int, key: int = 0) -> Any:
         """Split by node. Collective.
@@ -116,25 +117,25 @@ class SecureComm(Protected):
         with recorded(self, "Split_type"):
             child: Any = self._comm.Split_type(split_type, key)
             if child == mpi.load().COMM_NULL:
-                return self._part(child, "")
+                return self._wrap_split(child, "")
             firsts = np.empty(1, np.int64)
-            firsts[0] = self._places(child)[0]
-        members = [self._members[place] for place in self._places(child)]
+            firsts[0] = self._parent_ranks(child)[0]
+        members = [self._members[place] for place in self._parent_ranks(child)]
         if not any(self._session.protects(member) for member in members):
             self._children += 1
             return child
-        return self._part(child, f"node {firsts[0]}")
+        return self._wrap_split(child, f"node {firsts[0]}")
 
     def Create_group(self, group: MPITypes.Group, tag: int = 0) -> SecureComm:
-        """Return a communicator of some ranks. Collective among those ranks only."""
+        """Return a communicator for the ranks in `group`. Only those ranks must call it."""
         comm: Any = self._comm.Create_group(group, tag)
-        members = [self._members[place] for place in self._places(comm)]
+        members = [self._members[place] for place in self._parent_ranks(comm)]
         label = f"group {members}"
         self._groups[label] += 1  # `_children` counts calls that all ranks make
-        name = self._child(f"{label} {self._groups[label]}".encode())
+        name = self._derive_name(f"{label} {self._groups[label]}".encode())
         return SecureComm(comm, name, self._session, members)
 
-    def _places(self, comm: MPITypes.Comm) -> list[int]:
+    def _parent_ranks(self, comm: MPITypes.Comm) -> list[int]:
         """Translate the ranks of `comm` to ranks of this communicator."""
         group = type(self._comm.Get_group())
         there = comm.Get_group()
@@ -142,18 +143,20 @@ class SecureComm(Protected):
             group.Translate_ranks(there, list(range(comm.Get_size())), self._comm.Get_group())
         )
 
-    def _part(self, child: MPITypes.Intracomm, label: str) -> Any:
+    def _wrap_split(self, child: MPITypes.Intracomm, label: str) -> Any:
         if child == mpi.load().COMM_NULL:
             self._children += 1
             return child
-        return self._next(child, label.encode(), [self._members[p] for p in self._places(child)])
+        return self._wrap_child(
+            child, label.encode(), [self._members[p] for p in self._parent_ranks(child)]
+        )
 
-    def _next(self, comm: MPITypes.Intracomm, label: bytes, members: list[int]) -> SecureComm:
+    def _wrap_child(self, comm: MPITypes.Intracomm, label: bytes, members: list[int]) -> SecureComm:
         self._children += 1
-        name = self._child(b"%d " % self._children + label)
+        name = self._derive_name(b"%d " % self._children + label)
         return SecureComm(comm, name, self._session, members)
 
-    def _child(self, label: bytes) -> bytes:
+    def _derive_name(self, label: bytes) -> bytes:
         return hashlib.sha256(self._name + b" " + label).digest()[:NAME]
 
     def Free(self) -> None:
@@ -204,7 +207,7 @@ class SecureComm(Protected):
         function = next((function for kind, function in known if kind == (op or MPI.SUM)), None)
         if function is None:
             raise SecurityError(
-                "there is no encrypted Allreduce with that operation",
+                "there is no encrypted Allreduce for this reduction operation",
                 setting="security.channel",
                 remedy="use SUM, MIN or MAX, or mpidl.collectives",
             )

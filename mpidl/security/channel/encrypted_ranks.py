@@ -1,4 +1,4 @@
-"""The "tls-like" channel: loads the job's certificate and sets up encryption among all ranks."""
+"""Sets up TLS-like encryption of the messages between ranks, using the job's certificate."""
 
 from __future__ import annotations
 
@@ -104,7 +104,9 @@ class EncryptedRanks:
 
     @classmethod
     def from_environment(cls) -> EncryptedRanks:
-        """Create the channel that `MPIDL_CHANNEL` selects. Raises ConfigError for other values."""
+        """Create the channel with the scope in `MPIDL_CHANNEL`. Raises ConfigError if it is
+        invalid.
+        """
         place = Setting(origin=lambda name: CHANNEL.name, remedy="write nodes, all or off")
         return cls(cls.Options.read({"scope": CHANNEL.value}, place))
 

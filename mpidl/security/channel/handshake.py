@@ -75,7 +75,7 @@ class Credentials:
     Attributes:
         chain: The certificate chain, leaf first, without the root.
         key: The private key of the leaf certificate.
-        job: The job named in the certificate, which must be the same on all ranks.
+        job: The job id in the certificate, which must be the same on all ranks.
         verify: Validates a chain and returns its job; raises SecurityError if it is invalid.
     """
 
@@ -87,7 +87,7 @@ class Credentials:
 
 @dataclass(frozen=True)
 class Participant:
-    """A rank's handshake parameters, as in `Hello`, except that `binding` is not yet hashed."""
+    """A rank's inputs to the handshake. The fields are those of `Hello`; `binding` is unhashed."""
 
     rank: int
     size: int
@@ -127,10 +127,10 @@ class Handshake:
         self._transcript = b""
 
     def sign(self, hellos: Sequence[bytes]) -> bytes:
-        """Check the encoded hellos of all ranks, in rank order, and sign the transcript.
+        """Check the first handshake message of each rank, in rank order, and sign their joint hash.
 
         Raises:
-            SecurityError: A hello is malformed or inconsistent with this rank's.
+            SecurityError: A message is malformed, or its parameters differ from this rank's.
         """
         place = self.place
         if len(hellos) != place.size or hellos[place.rank] != self.hello:
@@ -241,7 +241,7 @@ def _read(raw: bytes, rank: int) -> Hello:
 
 
 def _compare(hello: Hello, mine: Hello, rank: int) -> None:
-    """Reject a `Hello` message with the wrong rank, or with parameters unlike this rank's."""
+    """Reject a handshake message if its rank is wrong or its parameters differ from this rank's."""
     if hello.rank != rank:
         raise refused(rank, f"it claims to be rank {hello.rank}")
     for what, actual, expected in (

@@ -44,7 +44,7 @@ def as_bytes(buffer: Any) -> Raw:
 
 
 class Requests:
-    """Completes encrypted and plain requests together, like the class methods of `MPI.Request`."""
+    """Waits for or tests lists that mix encrypted and plain requests, like `MPI.Request` does."""
 
     @staticmethod
     def Waitall(requests: list[Any]) -> None:
@@ -78,7 +78,7 @@ class SealedRequest:
     """A nonblocking send or receive of an encrypted message.
 
     Attributes:
-        parts: The MPI requests of the records that are still incomplete.
+        parts: The incomplete MPI requests, one for each encrypted chunk (record) of the message.
     """
 
     def __init__(self, messages: Messages, memory: Raw) -> None:
@@ -88,13 +88,17 @@ class SealedRequest:
         self._opens: dict[int, Any] = {}  # id of a request -> argument of `opening`
 
     def add(self, part: Any, opens: Any = None) -> None:
-        """Add the MPI request of one record. For a receive, `opens` describes how to decrypt it."""
+        """Add the MPI request for one chunk. For a receive, `opens` has the arguments to decrypt
+        it.
+        """
         self.parts.append(part)
         if opens is not None:
             self._opens[id(part)] = opens
 
     def done(self, part: Any) -> None:
-        """Mark a record as complete; decrypt it for a receive. The last record frees the buffer."""
+        """Mark a chunk as transferred and decrypt it if it was received. Free the buffer at the
+        end.
+        """
         opens = self._opens.pop(id(part), None)
         self.parts = [other for other in self.parts if other is not part]
         if opens is not None:
@@ -112,8 +116,8 @@ class SealedRequest:
 class Messages:
     """Encrypted point-to-point messages among the ranks of a communicator.
 
-    The record counters have no lock: only one thread at a time may use a communicator. State that
-    communicators share (keys, nonces, the memory pool) is locked in `Session`.
+    Only one thread at a time may use a communicator, because its sequence numbers have no lock.
+    `Session` locks the state that communicators share (keys, nonces and the memory pool).
 
     Args:
         comm: An MPI communicator reserved for this object.
@@ -136,7 +140,7 @@ class Messages:
         self._sent: defaultdict[tuple[int, int], int] = defaultdict(int)
         self._received: defaultdict[tuple[int, int], int] = defaultdict(int)
         # Messages whose first record a probe has consumed: (source, tag) -> length, first record
-        self._taken: dict[tuple[int, int], tuple[int, Raw]] = {}
+        self._probed: dict[tuple[int, int], tuple[int, Raw]] = {}
 
     # --- sending ---
     def Isend(self, buffer: Any, dest: int, tag: int = 0) -> Any:
@@ -144,7 +148,7 @@ class Messages:
         if dest == self._nobody or not self._sealed[dest]:
             return self.comm.Isend(buffer, dest, tag)
         plain = as_bytes(buffer)
-        return self._post(plain, plain.size, dest, tag)
+        return self._start_send(plain, plain.size, dest, tag)
 
     def Send(self, buffer: Any, dest: int, tag: int = 0) -> None:
         if dest == self._nobody or not self._sealed[dest]:
@@ -161,7 +165,7 @@ class Messages:
             self.session.pool.give(sealed)
             return
         for start in range(0, max(1, total), step):
-            request = self._post(plain[start : start + step], total, dest, tag)
+            request = self._start_send(plain[start : start + step], total, dest, tag)
             if before is not None:
                 before.Wait()
             before = request
@@ -169,14 +173,14 @@ class Messages:
             before.Wait()
 
     def _seal(self, plain: Raw, dest: int, tag: int) -> Raw:
-        """Encrypt a single-record message into a buffer from the pool."""
+        """Encrypt a message that fits into one chunk, and return it in a buffer from the pool."""
         sealed, number = self.session.pool.take(plain.size + OVERHEAD), self._sent[dest, tag]
         self._sent[dest, tag] = number + 1
         sender = self.session.sender(self.members[dest])
         self.session.guarded(sender.seal, (self.name, tag, number), plain.size, plain, sealed)
         return sealed
 
-    def _post(self, plain: Raw, total: int, dest: int, tag: int) -> SealedRequest:
+    def _start_send(self, plain: Raw, total: int, dest: int, tag: int) -> SealedRequest:
         """Encrypt `plain`, which is part of a message of `total` bytes, and start sending it."""
         count = max(1, -(-plain.size // RECORD))
         memory = self.session.pool.take(plain.size + count * OVERHEAD)
@@ -204,7 +208,7 @@ class Messages:
             )
         if not self._sealed[source]:
             return self.comm.Irecv(buffer, source, tag)
-        if (source, tag) in self._taken:  # a probe has its first part: the rest is on its way
+        if (source, tag) in self._probed:  # a probe has its first part: the rest is on its way
             self.Recv(buffer, source, tag)
             return SealedRequest(self, np.empty(0, np.uint8))
         target = as_bytes(buffer)
@@ -236,7 +240,7 @@ class Messages:
             self.comm.Recv(buffer, source, tag, status)
             return
         target = as_bytes(buffer)
-        if source >= 0 and self._sealed[source] and tag >= 0 and not self._taken:
+        if source >= 0 and self._sealed[source] and tag >= 0 and not self._probed:
             # Fast path: a single MPI call, without a probe
             sealed = self.session.pool.take(min(target.size, RECORD) + OVERHEAD)
             self.comm.Recv(sealed, source, tag, status)
@@ -246,7 +250,7 @@ class Messages:
                 status.Set_elements(self._byte, total)
             return
         known = MPI.Status() if status is None else status
-        first = self._first(source, tag, known)
+        first = self._receive_first(source, tag, known)
         source, tag = known.Get_source(), known.Get_tag()
         if first is None:
             self.comm.Recv(buffer, source, tag, known)
@@ -255,62 +259,64 @@ class Messages:
         if total > target.size:
             self.session.fail(_too_long(source, total, target.size))
         target[: head.size] = head
-        self._rest(target, head.size, total, source, tag)
+        self._receive_rest(target, head.size, total, source, tag)
         known.Set_elements(self._byte, total)
 
-    def _first(self, source: int, tag: int, status: MPITypes.Status) -> tuple[int, Raw] | None:
-        """Wait for a message; return its length and first record, or None if unencrypted."""
-        key = next((key for key in self._taken if _fits(key, source, tag)), None)
+    def _receive_first(
+        self, source: int, tag: int, status: MPITypes.Status
+    ) -> tuple[int, Raw] | None:
+        """Wait for a message; return its length and first chunk, or None if it is unencrypted."""
+        key = next((key for key in self._probed if _fits(key, source, tag)), None)
         if key is not None:
             status.Set_source(key[0])
             status.Set_tag(key[1])
-            return self._taken.pop(key)
+            return self._probed.pop(key)
         self.comm.Probe(source, tag, status)
         source, tag = status.Get_source(), status.Get_tag()
         if not self._sealed[source]:
             return None  # the plaintext message stays in MPI's queue
         sealed = np.empty(status.Get_count(self._byte), np.uint8)
         self.comm.Recv(sealed, source, tag, status)
-        total = self._total(sealed, source)
+        total = self._claimed_length(sealed, source)
         part = np.empty(min(sealed.size - OVERHEAD, RECORD), np.uint8)
-        self._open(sealed, part, total, source, tag)
+        self._decrypt_next(sealed, part, total, source, tag)
         return total, part
 
-    def _total(self, sealed: Raw, source: int) -> int:
-        """Return the message length claimed by a first record. Decryption later verifies it."""
+    def _claimed_length(self, sealed: Raw, source: int) -> int:
+        """Return the message length from a chunk's header. Decryption authenticates it later."""
         return self.session.guarded(self.session.receiver(self.members[source]).total, sealed)
 
-    def _open(self, sealed: Raw, piece: Raw, total: int, source: int, tag: int) -> None:
-        """Decrypt the next record from `source` with `tag` into `piece`."""
+    def _decrypt_next(self, sealed: Raw, piece: Raw, total: int, source: int, tag: int) -> None:
+        """Decrypt the next chunk of the message stream (`source`, `tag`) into `piece`."""
         number = self._received[source, tag]
         self._received[source, tag] = number + 1
         receiver = self.session.receiver(self.members[source])
         self.session.guarded(receiver.open, (self.name, tag, number), total, sealed, piece)
 
     def _receive(self, sealed: Raw, target: Raw, source: int, tag: int) -> int:
-        """Receive a message whose first record is at the start of `sealed`; return its length."""
-        total = self._total(sealed, source)
+        """Decrypt a message's first chunk from `sealed` and receive the rest; return its length."""
+        total = self._claimed_length(sealed, source)
         if total > target.size:
             self.session.fail(_too_long(source, total, target.size))
         size = min(total, RECORD)
-        self._open(sealed[: size + OVERHEAD], target[:size], total, source, tag)
-        self._rest(target, size, total, source, tag)
+        self._decrypt_next(sealed[: size + OVERHEAD], target[:size], total, source, tag)
+        self._receive_rest(target, size, total, source, tag)
         return total
 
-    def _rest(self, target: Raw, start: int, total: int, source: int, tag: int) -> None:
-        """Receive and decrypt the records after the first."""
+    def _receive_rest(self, target: Raw, start: int, total: int, source: int, tag: int) -> None:
+        """Receive and decrypt the chunks of a message from byte `start` on."""
         for at in range(start, total, RECORD):
             piece = target[at : min(at + RECORD, total)]
             sealed = self.session.pool.take(piece.size + OVERHEAD)
             self.comm.Recv(sealed, source, tag)
-            self._open(sealed, piece, total, source, tag)
+            self._decrypt_next(sealed, piece, total, source, tag)
             self.session.pool.give(sealed)
 
     def opening(self, record: tuple[int, int, int, int, Raw, Raw]) -> None:
-        """Decrypt a record given as (source, tag, number, total, ciphertext, destination)."""
+        """Decrypt a received chunk: (source, tag, sequence number, message size, input, output)."""
         source, tag, number, total, sealed, piece = record
         receiver = self.session.receiver(self.members[source])
-        claimed = self._total(sealed, source)
+        claimed = self._claimed_length(sealed, source)
         if claimed != total:
             self.session.fail(_too_long(source, claimed, total))
         place = self.name, tag, number
@@ -326,7 +332,7 @@ class Messages:
             or source < 0
             or not (self._sealed[dest] and self._sealed[source])
             or max(plain.size, target.size) > RECORD
-            or self._taken
+            or self._probed
         ):
             request = self.Isend(sends, dest, sendtag)
             self.Recv(receives, source, recvtag)
@@ -344,7 +350,7 @@ class Messages:
     ) -> bool:
         """Return whether a message has arrived, and store its plaintext length in `status`."""
         known = mpi.load().Status() if status is None else status
-        if not any(_fits(key, source, tag) for key in self._taken) and not self.comm.Iprobe(
+        if not any(_fits(key, source, tag) for key in self._probed) and not self.comm.Iprobe(
             source, tag, known
         ):
             return False
@@ -354,15 +360,15 @@ class Messages:
     def Probe(self, source: int = -1, tag: int = -1, status: MPITypes.Status | None = None) -> bool:
         """Wait for a message and store its plaintext length in `status`."""
         known = mpi.load().Status() if status is None else status
-        first = self._first(source, tag, known)
+        first = self._receive_first(source, tag, known)
         if first is not None:
-            self._taken[known.Get_source(), known.Get_tag()] = first
+            self._probed[known.Get_source(), known.Get_tag()] = first
             known.Set_elements(self._byte, first[0])
         return True
 
 
 def _fits(key: tuple[int, int], source: int, tag: int) -> bool:
-    """Return whether the pair `key` matches `source` and `tag`, for which -1 is a wildcard."""
+    """Return whether `key`, a (source, tag) pair, matches the arguments, where -1 is a wildcard."""
     return source in (-1, key[0]) and tag in (-1, key[1])
 
 

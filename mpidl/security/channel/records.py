@@ -1,10 +1,10 @@
-"""The record layer: encrypts messages from one rank to another, with periodic rekeying.
+"""The record layer, as in TLS: encrypts chunks of messages from one rank to another.
 
-A record consists of the epoch and counter (the nonce), the length of the whole message, the
-ciphertext and the tag. The associated data is the communicator, the MPI tag and the record's
-sequence number for that tag, so a replayed, dropped, reordered or misdirected record fails
-authentication. After `KeyLimits` records or bytes, the sender ratchets to the next key, from which
-earlier keys cannot be computed.
+An encrypted chunk (record) consists of a nonce (key number and counter), the length of the whole
+message, the ciphertext and the authentication tag. The associated data is the communicator, the MPI
+tag and the record's sequence number for that MPI tag. A replayed, dropped, reordered or misdirected
+record therefore fails authentication. At the limits in `KeyLimits`, the sender ratchets to the next
+key, from which earlier keys cannot be computed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class KeyLimits:
     """The limits at which a key is replaced.
 
     Attributes:
-        records: Maximum number of records per key.
+        records: Maximum number of message chunks encrypted with one key.
         nbytes: Maximum number of bytes per key; 2^34 is far below the limit of AES-GCM (NIST SP
             800-38D).
     """
@@ -47,7 +47,7 @@ class KeyLimits:
 
 
 def forged(peer: int) -> SecurityError:
-    """Return the error for a record that fails authentication. It deliberately gives no cause."""
+    """Return the error for a message that fails authentication. It deliberately omits the cause."""
     return SecurityError(
         FORGED,
         where=f"message of rank {peer}",
@@ -67,7 +67,7 @@ class _Chain:
         self.advance()
 
     def advance(self) -> None:
-        """Derive the key of the next epoch, and drop the oldest retained key."""
+        """Derive the next key of the ratchet, and drop the oldest retained key."""
         secret = self._next
         self.epoch += 1
         self.keys[self.epoch] = make_key(
@@ -77,7 +77,9 @@ class _Chain:
         self.keys.pop(self.epoch - KEPT, None)
 
     def at(self, epoch: int) -> _Chain:
-        """Return a copy advanced to key number `epoch`; return self if `epoch` is out of range."""
+        """Return a copy advanced to key number `epoch`, or self if `epoch` is past or too far
+        ahead.
+        """
         if epoch <= self.epoch or epoch > self.epoch + AHEAD:
             return self
         ahead = copy.copy(self)
@@ -95,7 +97,7 @@ def _expand(secret: bytes, info: bytes) -> bytes:
 
 
 class Sender:
-    """Encrypts records for one peer. Thread-safe.
+    """Encrypts chunks of messages (records) for one other rank. Thread-safe.
 
     Args:
         suite: The cipher, one of `SUITES`.
@@ -139,7 +141,7 @@ class Sender:
 
 
 class Receiver:
-    """Decrypts records from the rank `peer`. See `Sender` for the other arguments."""
+    """Decrypts chunks of messages (records) from the rank `peer`, using the shared `secret`."""
 
     def __init__(self, suite: str, secret: bytes, peer: int) -> None:
         self._chain = _Chain(suite, secret, sealing=False)

@@ -83,7 +83,7 @@ class Outbox:
 class Session:
     """The keys of one rank, shared by all its communicators and threads.
 
-    The session, its pool, its outbox and each `Sender` have a lock, so no nonce is used twice.
+    Locks protect all shared state, so concurrent threads never use the same nonce.
 
     Args:
         rank: This rank in the job.
@@ -106,7 +106,7 @@ class Session:
         self._secrets = secrets
         self._limits = limits
         self._abort = abort or _abort
-        self._ends: dict[int, tuple[Sender, Receiver]] = {}
+        self._ciphers: dict[int, tuple[Sender, Receiver]] = {}
         self._lock = threading.Lock()
 
     @property
@@ -120,23 +120,23 @@ class Session:
         return member != self.rank and not near
 
     def sender(self, member: int) -> Sender:
-        return (self._ends.get(member) or self._begin(member))[0]
+        return (self._ciphers.get(member) or self._derive_keys(member))[0]
 
     def receiver(self, member: int) -> Receiver:
-        return (self._ends.get(member) or self._begin(member))[1]
+        return (self._ciphers.get(member) or self._derive_keys(member))[1]
 
-    def _begin(self, member: int) -> tuple[Sender, Receiver]:
+    def _derive_keys(self, member: int) -> tuple[Sender, Receiver]:
         with self._lock:
-            if member not in self._ends:
+            if member not in self._ciphers:
                 to, back = self._secrets.pair(member)
-                self._ends[member] = (
+                self._ciphers[member] = (
                     Sender(self.suite, to, self._limits),
                     Receiver(self.suite, back, member),
                 )
-            return self._ends[member]
+            return self._ciphers[member]
 
     def guarded(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function; a record that cannot be encrypted or authenticated ends the job."""
+        """Call `function`, and abort the job if it raises SecurityError."""
         try:
             return function(*args)
         except SecurityError as error:

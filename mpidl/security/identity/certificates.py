@@ -52,9 +52,9 @@ def integer(number: int) -> bytes:
 def signed_der(content: bytes, signature: bytes) -> bytes:
     """Return the canonical DER encoding of a certificate or CRL with an Ed25519 signature.
 
-    A DER bit string states how many of its final bits are unused. If a signature ends in zero bits,
-    `cryptography` also accepts a nonzero count, so two different files could carry the same valid
-    signature.
+    Callers compare it with a file to reject other encodings. A DER bit string states how many of
+    its final bits are unused. If a signature ends in zero bits, `cryptography` also accepts a
+    nonzero count, so two different files could carry the same valid signature.
     """
     return tlv(0x30, content + _ED25519 + tlv(3, _NO_SPARE_BITS + signature))
 
@@ -101,7 +101,7 @@ class CertificateTemplate:
 
 @dataclass(frozen=True)
 class Issuer:
-    """A certificate issuer: a root, or a submitter of jobs.
+    """A certificate issuer: a root CA, or a user who issues certificates for their jobs.
 
     Attributes:
         chain: The issuer's chain, leaf first and without the root; for a root, the root itself.
@@ -112,7 +112,7 @@ class Issuer:
     key: IssuerKey = field(repr=False)
 
     def issue(self, wanted: CertificateTemplate) -> x509.Certificate:
-        """Issue a certificate. Raises ConfigError if validation would reject it."""
+        """Issue a certificate from a template. Raises ConfigError if the template is invalid."""
         check_wanted(wanted)
         above = self.chain[0]
         builder = _builder(wanted, self.key).issuer_name(above.subject)
@@ -133,7 +133,12 @@ def _sign(builder: x509.CertificateBuilder, key: IssuerKey) -> x509.Certificate:
 
 
 def check_wanted(wanted: CertificateTemplate) -> None:
-    """Raise ConfigError if a template's lifetime, purposes or hosts are invalid for its kind."""
+    """Check the contents of a certificate before it is issued.
+
+    Raises:
+        ConfigError: The lifetime, key usages or host names are not allowed for this kind of holder
+            (person, service, node, job).
+    """
     rules, kind = RULES[wanted.name.kind], wanted.name.kind
     if not timedelta(0) < wanted.lifetime <= rules.longest:
         raise ConfigError(
@@ -143,12 +148,12 @@ def check_wanted(wanted: CertificateTemplate) -> None:
     wrong = sorted(set(wanted.purposes) - rules.purposes)
     if wrong or (not wanted.purposes and kind != "site"):
         raise ConfigError(
-            f"{wanted.name}: a {kind} certificate cannot be for {', '.join(wrong) or 'nothing'}",
-            remedy=f"choose among {', '.join(sorted(rules.purposes))}",
+            f"{wanted.name}: a {kind} certificate cannot be for {', '.join(wrong) or 'no purpose'}",
+            remedy=f"choose its purposes from {', '.join(sorted(rules.purposes))}",
         )
     if (wanted.hosts and "server" not in wanted.purposes) or len(wanted.hosts) > MOST_HOSTS:
         raise ConfigError(
-            f"{wanted.name}: cannot have {len(wanted.hosts)} hosts",
+            f"{wanted.name}: the certificate cannot have {len(wanted.hosts)} hosts",
             remedy=f"give at most {MOST_HOSTS} hosts, and only for services and nodes",
         )
 
@@ -191,7 +196,7 @@ def key_usage(name: Name, key: object) -> x509.KeyUsage:
 
 
 def basic_constraints(name: Name) -> x509.BasicConstraints:
-    """Return the basic constraints (CA flag and path length) for this kind of name."""
+    """Return the X.509 basic constraints (CA flag and path length) for the holder `name`."""
     return x509.BasicConstraints(name.kind in ISSUERS, ISSUERS.get(name.kind))
 
 
@@ -248,7 +253,7 @@ def load_chain(content: bytes, where: str) -> tuple[x509.Certificate, ...]:
             chain = ()
     if not chain or dump_chain(chain) != content:
         raise SecurityError(
-            "holds no certificates, or was changed",
+            "holds no certificates in PEM format, or was changed after it was written",
             file=where,
             remedy="copy the original file again, or request a new certificate",
         )

@@ -138,7 +138,7 @@ class SiteTrust:
         return (self.root,) if self.former is None else (self.root, self.former)
 
     def root_of(self, chain: Sequence[x509.Certificate]) -> x509.Certificate:
-        """Return the previous root if it issued the chain, and otherwise the current root."""
+        """Return the site's previous root certificate if it issued `chain`, else the current."""
         if self.former is not None and chain and is_issued(chain[-1], self.former):
             return self.former
         return self.root
@@ -149,12 +149,12 @@ class SiteTrust:
 
     @property
     def seen(self) -> revocation.Seen:
-        """Return the highest CRL and policy numbers this user has seen under the current root."""
+        """Return the rollback protection for the revocation list and policy of the current root."""
         return self.seen_of(self.root)
 
     @staticmethod
     def seen_of(root: x509.Certificate) -> revocation.Seen:
-        """Return the highest CRL and policy numbers this user has seen under `root`."""
+        """Return the highest version numbers of the CRL and the policy seen so far under `root`."""
         return revocation.Seen(keystore.keys_folder() / ".seen.json", fingerprint(root))
 
     def verify(
@@ -173,9 +173,9 @@ class SiteTrust:
             chain: The chain, leaf first, without the root.
             purpose: The use for which the chain is presented.
             at: Timezone-aware time at which the certificates must be valid; by default now. A
-                revoked certificate is rejected at any time, since the age of a signature cannot be
-                proved.
-            now: The current time, at which the CRL must not be stale.
+                revoked certificate is rejected regardless of this time, because nothing proves that
+                a signature was made before the revocation.
+            now: The current time, used to check that the revocation list has not expired.
 
         Raises:
             SecurityError: The chain is invalid.
@@ -192,7 +192,7 @@ def key_folder(name: str) -> Path:
 
 
 def named_folder(named: str) -> Path:
-    """Return the folder of an identity, given as a path with a slash or as a name."""
+    """Return an identity's key folder. `named` is a path if it has a slash, and else a name."""
     folder = Path(named).expanduser()
     return folder if len(folder.parts) > 1 else key_folder(named)
 
@@ -219,7 +219,8 @@ def load_published(name: str, role: str = "sealing-certificate") -> tuple[x509.C
     """Return the published certificate chain of a member of the site, without validating it.
 
     Args:
-        role: "certificate", or "sealing-certificate" to encrypt files for `name`.
+        role: The type of certificate: "certificate" for authentication, or "sealing-certificate" to
+            encrypt files for `name`.
 
     Raises:
         SecurityError: The chain is missing, names someone else, or is writable by others.
@@ -227,7 +228,7 @@ def load_published(name: str, role: str = "sealing-certificate") -> tuple[x509.C
     path = keystore.site_folder() / "certificates" / name / f"{role}.pem"
     if not WORD.fullmatch(name) or not path.exists():
         raise SecurityError(
-            f"there is no {role} of {name[:80]!r}",
+            f"there is no {role} of {name[:80]!r} among the site's published certificates",
             file=keystore.site_folder(),
             remedy="correct the name, or fetch the site's certificates from its authority",
         )

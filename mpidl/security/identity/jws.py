@@ -64,7 +64,7 @@ class Message:
 
 
 def malformed(where: str | Path) -> SecurityError:
-    """Return the single error used for malformed, modified and wrongly signed messages."""
+    """Return the error for an invalid signed message. It is the same whichever check failed."""
     file = where if isinstance(where, Path) else ""
     return SecurityError(
         "is malformed, or its signature is wrong", where=str(where), file=file, remedy=REMEDY

@@ -73,7 +73,7 @@ def read_private(path: Path, limit: int = MOST_KEY_BYTES) -> bytes:
 
 
 def read_public(path: Path, limit: int) -> bytes:
-    """Read a file like `read_private`, but allow others to read it and to own its folder."""
+    """Read a file that others may read but not modify. Its folder may belong to another user."""
     return _read(path, limit, private=False)
 
 
@@ -177,12 +177,12 @@ def ask_passphrase(what: str, *, new: bool = False) -> bytes:
         raise SecurityError(
             f"the passphrase of {what} cannot be prompted for: there is no terminal",
             where="passphrase",
-            remedy="start it in a terminal, or set MPIDL_PASSPHRASE_FILE to a file of mode 0600 or "
-            "MPIDL_PASSPHRASE_COMMAND to a command that prints it",
+            remedy="run the command in a terminal, or set MPIDL_PASSPHRASE_FILE to a file of mode "
+            "0600 or MPIDL_PASSPHRASE_COMMAND to a command that prints it",
         )
     if new and len(passphrase) < LEAST_PASSPHRASE:
         raise SecurityError(
-            f"has less than {LEAST_PASSPHRASE} characters",
+            f"the new passphrase has less than {LEAST_PASSPHRASE} characters",
             where="passphrase",
             remedy="choose a longer passphrase, such as five unrelated words",
         )
@@ -191,7 +191,7 @@ def ask_passphrase(what: str, *, new: bool = False) -> bytes:
 
 @cache
 def _ask_command(command: str, what: str) -> bytes:
-    """Run the passphrase command, once per key, with MPIDL_KEY set to `what`."""
+    """Run the passphrase command, with `what` (the key's name) in MPIDL_KEY. Results are cached."""
     try:
         done = subprocess.run(
             shlex.split(command),
@@ -202,7 +202,7 @@ def _ask_command(command: str, what: str) -> bytes:
         )
         passphrase = done.stdout.rstrip(b"\r\n")
         if not 0 < len(passphrase) <= MOST_PASSPHRASE:
-            raise ValueError(f"it printed {len(passphrase)} bytes")
+            raise ValueError(f"it printed {len(passphrase)} bytes, expected 1 to {MOST_PASSPHRASE}")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         # the text of the error may hold what was printed
         reason = str(error) if isinstance(error, (OSError, ValueError)) else type(error).__name__
@@ -234,8 +234,7 @@ def load_key(path: Path, passphrase: bytes | None = None) -> PrivateKey:
             "the passphrase is wrong, or the file is damaged",
             file=path,
             remedy="type it again; a forgotten passphrase cannot be recovered: 'mpidl keys issue' "
-            "makes "
-            "new keys",
+            "makes new keys",
         )
     return key
 
@@ -323,4 +322,6 @@ def check_pair(key: PrivateKey, certificate: x509.Certificate, where: Path) -> N
 
 def mismatch(where: Path) -> SecurityError:
     """Return the error for a private key that does not match its certificate."""
-    return SecurityError("is not the key of its certificate", file=where, remedy=MATCH)
+    return SecurityError(
+        "this private key is not the key of its certificate", file=where, remedy=MATCH
+    )

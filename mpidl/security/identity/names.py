@@ -34,10 +34,10 @@ PURPOSES: dict[Purpose, ObjectIdentifier] = {
 
 @dataclass(frozen=True)
 class CertificateRules:
-    """The limits for certificates of one kind.
+    """The limits for the certificates of one kind of holder, such as a person or a job.
 
     Attributes:
-        purposes: The purposes that such a certificate may have.
+        purposes: The uses (extended key usages) that such a certificate may allow.
         longest: Maximum lifetime.
         usual: Default lifetime.
     """
@@ -141,16 +141,16 @@ def check_name(site: str, kind: Kind, name: str = "", submitter: str = "") -> Na
         raise ConfigError(
             f"{kind} {' '.join(repr(word[:80]) for word in words)}: not a valid name",
             remedy="use 1 to 64 lowercase letters, digits, '.', '-', '_'; begin and end with a "
-            "letter "
-            "or "
-            "digit, no two dots in a row",
+            "letter or digit, no two dots in a row",
         )
     return checked
 
 
 def check_kind(kind: str) -> Kind:
-    """Return `kind` as a `Kind`. Raises ConfigError if it is unknown."""
+    """Validate a kind of certificate holder, such as "person". Raises ConfigError if unknown."""
     for known in RULES:
         if kind == known:
             return known
-    raise ConfigError(f"there is no kind of name {kind[:80]!r}", remedy=nearest(kind, RULES))
+    raise ConfigError(
+        f"there is no kind of certificate holder called {kind[:80]!r}", remedy=nearest(kind, RULES)
+    )

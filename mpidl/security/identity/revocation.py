@@ -107,7 +107,7 @@ def load_list(content: bytes, root: x509.Certificate, where: str) -> Revocations
         crl = x509.load_pem_x509_crl(content)
         whole = crl.public_bytes(Encoding.PEM) == content
         canonical = signed_der(crl.tbs_certlist_bytes, crl.signature)
-        signed = crl.public_bytes(Encoding.DER) == canonical and _is_by(crl, root)
+        signed = crl.public_bytes(Encoding.DER) == canonical and _is_signed_by(crl, root)
         extensions = {each.oid: each.value for each in crl.extensions}
         plain = set(extensions) == {
             ExtensionOID.CRL_NUMBER,
@@ -118,14 +118,14 @@ def load_list(content: bytes, root: x509.Certificate, where: str) -> Revocations
         # An entry extension could weaken a revocation, so such entries invalidate the list
         serials = frozenset(each.serial_number for each in crl if not len(each.extensions))
     except (*MALFORMED, KeyError) as error:
-        raise _not_ours(where) from error
+        raise _invalid_list(where) from error
     if not (whole and signed and plain and until) or len(serials) != len(crl):
-        raise _not_ours(where)
+        raise _invalid_list(where)
     assert isinstance(number, x509.CRLNumber)
     return Revocations(number.crl_number, crl.last_update_utc, until, serials)
 
 
-def _is_by(crl: x509.CertificateRevocationList, root: x509.Certificate) -> bool:
+def _is_signed_by(crl: x509.CertificateRevocationList, root: x509.Certificate) -> bool:
     key = root.public_key()
     return (
         crl.issuer == root.subject
@@ -134,7 +134,7 @@ def _is_by(crl: x509.CertificateRevocationList, root: x509.Certificate) -> bool:
     )
 
 
-def _not_ours(where: str) -> SecurityError:
+def _invalid_list(where: str) -> SecurityError:
     return SecurityError(
         "is not a certificate revocation list signed by this site, or was changed",
         file=where,
@@ -143,7 +143,7 @@ def _not_ours(where: str) -> SecurityError:
 
 
 class Seen:
-    """Rollback protection: the highest CRL and policy numbers that this user has seen.
+    """Rollback protection: stores the highest version of the CRL and the policy seen so far.
 
     Args:
         file: The private state file, which must be stored apart from the files it protects.
@@ -155,10 +155,11 @@ class Seen:
         self.root = root
 
     def check(self, what: str, number: int, where: str) -> None:
-        """Reject a number lower than the highest seen so far, and store a higher one.
+        """Reject a file whose version is older than the newest version seen; store a newer version.
 
         Args:
-            what: "revoked", "policy" or "roots after it".
+            what: The versioned item: "revoked" (the revocation list), "policy", or "roots after it"
+                (the number of known successors of the root certificate).
             number: The number in a file whose signature has been verified.
 
         Raises:
@@ -172,7 +173,7 @@ class Seen:
                 remedy="find out who put the old file there, and fetch the newest one",
             )
         if number > self._known(what):
-            self._keep(what, number)
+            self._store(what, number)
 
     def _known(self, what: str) -> int:
         return self._read().get(self._key(what), 0)
@@ -193,7 +194,7 @@ class Seen:
                 remedy="find out who changed it; then remove it to start again",
             ) from error
 
-    def _keep(self, what: str, number: int) -> None:
+    def _store(self, what: str, number: int) -> None:
         """Store a number under a file lock, because other processes may do so concurrently."""
         try:
             make_folder(self.file.parent)
@@ -210,6 +211,6 @@ class Seen:
             raise SecurityError(
                 "the rollback protection state cannot be written",
                 file=self.file,
-                remedy="run 'mpidl keys show' once where that file can be written, or set "
-                "MPIDL_KEYS to such a folder",
+                remedy="set MPIDL_KEYS to a writable folder, or run 'mpidl keys show' once on a "
+                "machine that can write this file",
             ) from error

@@ -12,7 +12,7 @@ class Subject:
 
     Attributes:
         site: The site that certified the subject.
-        kind: The kind of certificate holder, or "token".
+        kind: The kind of certificate holder ("person", "service", "node", "job"), or "token".
         submitter: For a job, the person or service that submitted it; otherwise empty.
         serial: Hexadecimal serial number of the certificate, or id of the token.
         expires: Expiry time of the certificate or token.

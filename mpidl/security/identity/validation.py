@@ -74,7 +74,7 @@ def check_path(
     """
     if not 1 <= len(chain) <= MOST_CERTIFICATES:
         raise SecurityError(
-            f"has {len(chain)} certificates, which is too few or too many",
+            f"has {len(chain)} certificates, but must have 1 to {MOST_CERTIFICATES}",
             where="chain of certificates",
             remedy=REISSUE,
         )
@@ -158,7 +158,7 @@ def _issuer_key(certificate: x509.Certificate) -> bytes | None:
 
 
 def check_profile(certificate: x509.Certificate, *, authority: bool) -> Name:
-    """Check a certificate against mpidl's profile and return its holder's name.
+    """Check that a certificate has exactly the fields that mpidl issues; return its holder's name.
 
     Args:
         authority: True requires a CA certificate; False requires a leaf certificate.
@@ -213,7 +213,7 @@ def holder(certificate: x509.Certificate) -> Name:
 
 
 def _holder(certificate: x509.Certificate, extensions: Extensions) -> Name:
-    """Parse the single URI among the alternative names; it must match the subject name."""
+    """Return the holder's name from a certificate's SAN URI, which must agree with its subject."""
     alternative = _value(extensions, ExtensionOID.SUBJECT_ALTERNATIVE_NAME)
     names = list(alternative) if isinstance(alternative, x509.SubjectAlternativeName) else []
     uris = [each.value for each in names if isinstance(each, x509.UniformResourceIdentifier)]
@@ -238,10 +238,10 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
 
 
 def check_issuer(certificate: x509.Certificate, name: Name, above: Name) -> None:
-    """Check that the issuer `above` may certify `name`.
+    """Check that the issuer named `above` may issue a certificate to the holder `name`.
 
-    Both must belong to the same site. A job must be certified by its own submitter, and a submitter
-    may certify only jobs.
+    Both must belong to the same site. A job's certificate must be issued by the user who submits
+    the job, and such a user may issue only job certificates.
     """
     if name.site != above.site:
         raise refuse(f"belongs to the site {name.site}, not to {above.site}", certificate)
@@ -252,7 +252,7 @@ def check_issuer(certificate: x509.Certificate, name: Name, above: Name) -> None
 
 
 def check_purpose(certificate: x509.Certificate, name: Name, purpose: Purpose) -> None:
-    """Check that both the certificate and its kind allow `purpose`. Applies to issuers too."""
+    """Check that a certificate and its kind of holder allow `purpose`, such as "sign"."""
     usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     if PURPOSES[purpose] not in usages or purpose not in RULES[name.kind].purposes:
         raise refuse(f"is not for {purpose}", certificate)

@@ -33,7 +33,7 @@ RESIGN = "find out who changed it; then sign it with 'mpidl policy sign'"
 
 
 class PolicyStatement(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The signed payload for a policy; `sha256` is the hexadecimal digest of its file."""
+    """The data that is signed for a policy file: its hexadecimal SHA-256, site and version."""
 
     sha256: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
     site: Annotated[str, msgspec.Meta(max_length=64)]
@@ -117,19 +117,20 @@ PAUSE = 1.0  # seconds between checks of the site's files
 
 
 def open_access(folder: Path, passphrase: bytes | None = None) -> Callable[..., Decision]:
-    """Return a function (right, object) that checks the policy for the identity in `folder`.
+    """Return a function `check(right, object)` that enforces the policy for the keys in `folder`.
 
     Args:
         passphrase: Passphrase of the key. If None and the key is encrypted, it is prompted for.
 
     Raises:
         SecurityError: The identity or the policy's signature is invalid.
-        ConfigError: This kind of identity cannot be a subject, or the policy is malformed.
+        ConfigError: The identity is not a person, service, node or job, or the policy is malformed.
     """
     identity = load_identity(folder, passphrase)
     if identity.kind not in PURPOSE:
         raise ConfigError(
-            f"a {identity.kind} certificate does not identify a subject",
+            f"a {identity.kind} certificate does not identify a subject to whom the policy can "
+            "grant permissions",
             file=folder,
             remedy="name the folder of a person, a service, a node or a job",
         )

@@ -44,8 +44,8 @@ _SPECIAL = set("*?[]\\")
 
 
 def check_object(name: str) -> str:
-    """Return a dataset or model name. Raises SecurityError unless it is in canonical form."""
-    if not _is_plain(name) or _SPECIAL & set(name):
+    """Validate and return a dataset or model name. Raises SecurityError if it is not canonical."""
+    if not _is_canonical(name) or _SPECIAL & set(name):
         raise SecurityError(
             f"{name[:100]!r} is not a valid dataset or model name",
             where="policy",
@@ -55,10 +55,10 @@ def check_object(name: str) -> str:
 
 
 def check_pattern(pattern: str, where: str) -> str:
-    """Return a pattern of names. Raises ConfigError unless it is in canonical form."""
+    """Validate and return a glob pattern for datasets or models. Raises ConfigError if invalid."""
     parts = pattern.split("/")
     stars = any("**" in part and part != "**" for part in parts) or "**/**" in pattern
-    if not _is_plain(pattern) or (_SPECIAL - {"*"}) & set(pattern) or stars:
+    if not _is_canonical(pattern) or (_SPECIAL - {"*"}) & set(pattern) or stars:
         raise ConfigError(
             f"{pattern[:100]!r} is not a valid pattern of datasets or models",
             where=where,
@@ -68,7 +68,7 @@ def check_pattern(pattern: str, where: str) -> str:
     return pattern
 
 
-def _is_plain(text: str) -> bool:
+def _is_canonical(text: str) -> bool:
     """Return whether a name or pattern is canonical: printable NFC without ".", ".." or "//"."""
     parts = text.removeprefix("/").split("/")
     return (
@@ -91,19 +91,19 @@ def matches(pattern: str, name: str) -> bool:
             reached = [first <= count for count in range(len(reached))]
         else:
             reached = [False] + [
-                before and _is_like(part, want)
+                before and _matches_component(part, want)
                 for before, part in zip(reached, parts, strict=False)
             ]
     return reached[-1]
 
 
-def _is_like(part: str, want: str) -> bool:
-    """Match one path component. The empty component before a leading '/' matches only itself."""
+def _matches_component(part: str, want: str) -> bool:
+    """Match one path component with a glob. An empty component (the root) matches only itself."""
     return bool(part) == bool(want) and fnmatch.fnmatchcase(part, want)
 
 
 def data_object(folder: Path) -> str:
-    """Return the policy name of an existing dataset: its absolute path with links resolved."""
+    """Return the name that the policy uses for a dataset: its absolute path with links resolved."""
     try:
         return check_object(str(folder.resolve(strict=True)))
     except OSError as error:
@@ -155,11 +155,12 @@ class Grant(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tru
     """Gives a role to subjects if all its conditions hold.
 
     Attributes:
-        subjects: Patterns "kind:name" of who gets the role; `*` matches any characters.
+        subjects: Patterns of the form "kind:name", such as "person:ada", that select who gets the
+            role. `*` matches any characters.
         data: Patterns that narrow the role's datasets; empty: no further restriction.
         models: Patterns that narrow the role's models; empty: no further restriction.
         sites: Sites that the subjects may belong to; empty: the policy's site.
-        submitters: Patterns of who must have submitted a job; empty: anyone.
+        submitters: Patterns for the name of the user who submitted the job; empty: anyone.
         issuers: Who must have signed a token, such as "service:portal"; empty: any valid signer.
         since: Start of the grant, with time zone.
         until: End of the grant (exclusive), with time zone.
@@ -221,7 +222,8 @@ class Policy:
     """A parsed and validated policy.
 
     Attributes:
-        roles: Role name -> right -> object patterns ("" for rights without an object).
+        roles: For each role and permission, the patterns of the datasets or models that it applies
+            to ("" if the permission applies to neither).
     """
 
     rules: Rules
@@ -247,7 +249,7 @@ class Policy:
             check_object(object)
         near = []
         for number, grant in enumerate(self.rules.grants, 1):
-            lacks = self._lacks(grant, subject, known, object, at or datetime.now(UTC))
+            lacks = self._denial_reason(grant, subject, known, object, at or datetime.now(UTC))
             rule = f"grant {number} (role {grant.role})"
             if lacks is None:
                 return Decision(True, subject, known, object, rule)
@@ -268,7 +270,7 @@ class Policy:
             )
         return decision
 
-    def _lacks(
+    def _denial_reason(
         self, grant: Grant, subject: Subject, right: Right, object: str, at: datetime
     ) -> str | None:
         """Return the reason why a grant does not allow an action, or None if the grant allows it.
@@ -284,7 +286,7 @@ class Policy:
         for patterns in (granted, narrowed or granted):
             if object and not any(matches(pattern, object) for pattern in patterns):
                 return f"{object} is not among {', '.join(patterns[:MOST_NEAR])}"
-        return _unmet(grant, subject, self.rules.site, at)
+        return _unmet_condition(grant, subject, self.rules.site, at)
 
 
 MOST_NEAR = 8  # grants or patterns that an explanation names
@@ -294,12 +296,15 @@ def check_right(right: str, has_object: bool) -> Right:
     """Validate the name of a permission, and return it as a `Right`.
 
     Raises:
-        ConfigError: The permission is unknown, or it applies to a dataset or model and `has_object`
-            is false, or the reverse.
+        ConfigError: The permission is unknown, or `has_object` is wrong: it must be true exactly
+            for the permissions that apply to a dataset or model.
     """
     known = next((each for each in RIGHTS if each == right), None)
     if known is None:
-        raise ConfigError(f"there is no right {right[:80]!r}", remedy=nearest(right, RIGHTS))
+        raise ConfigError(
+            f"there is no right {right[:80]!r} among the permissions that a policy can grant",
+            remedy=nearest(right, RIGHTS),
+        )
     if has_object != (known in OBJECTS):
         what = OBJECTS.get(known, "data")
         lacks = (
@@ -317,7 +322,7 @@ def is_subject(pattern: str, subject: Subject) -> bool:
     return kind == subject.kind and fnmatch.fnmatchcase(subject.name, name)
 
 
-def _unmet(grant: Grant, subject: Subject, site: str, at: datetime) -> str | None:
+def _unmet_condition(grant: Grant, subject: Subject, site: str, at: datetime) -> str | None:
     """Describe the first condition of a grant that does not hold, or return None."""
     when = at.astimezone(UTC)
     if subject.site not in (grant.sites or (site,)):
@@ -393,7 +398,9 @@ def _rights(entries: tuple[str, ...], where: str) -> dict[Right, tuple[str, ...]
 def _check_grant(grant: Grant, roles: dict[str, Any], where: str) -> None:
     if grant.role not in roles:
         raise ConfigError(
-            f"there is no role {grant.role!r}", where=where, remedy=nearest(grant.role, roles)
+            f"there is no role {grant.role!r} in the policy",
+            where=where,
+            remedy=nearest(grant.role, roles),
         )
     for pattern in (*grant.data, *grant.models):
         check_pattern(pattern, where)
@@ -405,7 +412,9 @@ def _check_grant(grant: Grant, roles: dict[str, Any], where: str) -> None:
                 remedy="write names in lowercase, with '*' for any characters",
             )
     if grant.since is not None and grant.until is not None and grant.since >= grant.until:
-        raise ConfigError("ends before it begins", where=where, remedy="correct since or until")
+        raise ConfigError(
+            "the grant ends before it begins", where=where, remedy="correct 'since' or 'until'"
+        )
 
 
 _NAMES = re.compile(r"(?:(?:person|service):)?[a-z0-9*][a-z0-9._*-]{0,63}")

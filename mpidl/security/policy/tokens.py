@@ -66,7 +66,8 @@ def make_token(
     """Create and sign a token.
 
     Args:
-        signer: The signing identity. Verifiers require its certificate to be for "tokens".
+        signer: The signing identity. Its certificate must allow the purpose "tokens", or servers
+            reject the token.
         audience: The name of the server that accepts the token.
         lifetime: Validity from `at`, between 1 second and 24 hours.
         at: Timezone-aware time of issue; by default now.
@@ -100,7 +101,9 @@ def make_token(
 
 @dataclass(frozen=True)
 class Known:
-    """A cached valid token. `until` is the earliest expiry in its signer's chain."""
+    """A verified token in the cache. `until` is when the first of its signer's certificates
+    expires.
+    """
 
     subject: Subject
     claims: Claims

@@ -133,7 +133,7 @@ def _detach(path: Path) -> None:
 def encrypt_anew(
     path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()
 ) -> tuple[str, ...]:
-    """Like `rewrap`, but re-encrypt and replace the whole file under a new data key."""
+    """Change a file's recipients and re-encrypt all its content with a new data key."""
     with reading(path), SealedFile(path) as file:
         current = file.header.recipients
     envelope = rewrapped(current, [find_recipient(name) for name in add], remove)
@@ -142,7 +142,7 @@ def encrypt_anew(
 
 
 def _complete(handle: int, path: Path, journal: Path) -> None:
-    """Copy the header from the journal into the file, if a journal exists, and delete it."""
+    """Finish a change of recipients: copy the new header from the journal file, if it exists."""
     try:
         with open(journal, "rb") as file:
             stored = file.read(ROOM + 1)
@@ -154,7 +154,11 @@ def _complete(handle: int, path: Path, journal: Path) -> None:
     with suppress(DataError):  # the file's header may be half overwritten
         others |= open_header(os.pread(handle, ROOM, 0), path)[0].identity != new.identity
     if others:
-        raise DataError("belongs to another file", file=journal, remedy="remove it")
+        raise DataError(
+            "this journal of an interrupted rewrap belongs to another file",
+            file=journal,
+            remedy="remove it",
+        )
     os.pwrite(handle, stored, 0)
     os.fsync(handle)
     # The content is unchanged: restore the mtime so that jobs reading the file continue

@@ -1,17 +1,17 @@
 """The "sealed" format for encrypted files: a fixed-size header, then separately encrypted segments.
 
-    magic (8 bytes), length of the header's record (4 bytes, little endian), the record (msgpack),
-    zeros up to `ROOM` - 32, HMAC-SHA256 of all before it
-    segment 0, segment 1, ...: each ciphertext of `segment` bytes (the last one fewer) and a tag
+    header: magic (8 bytes), length of the metadata (4 bytes, little endian), metadata (msgpack),
+            zero padding to `ROOM` - 32 bytes, HMAC-SHA256 of all preceding bytes
+    segments: ciphertext of `segment` bytes (fewer in the last segment), then its tag
 
-Segments follow streaming AES-GCM-HKDF from Google's Tink: the key is derived from the data key
-and a salt; a nonce is a prefix, the number of the segment and whether it is the last one; the
-associated data are the identity of the file. A segment therefore cannot be moved within or between
-files. A segment that is rewritten gets a new prefix, listed in the header, so no nonce is reused.
+Segments follow streaming AES-GCM-HKDF from Google's Tink. Their key is derived from the data key
+and a salt. A nonce consists of a prefix, the segment number and a flag for the last segment. The
+associated data is the file's random id. A segment therefore cannot be moved within or between
+files. A rewritten segment gets a new prefix, listed in the header, so no nonce is reused.
 
-The data key is wrapped by a key-encryption key (AES key wrap, RFC 3394), and that one for each
-recipient (HPKE, RFC 9180: X25519, HKDF-SHA256, AES-256-GCM). The header's HMAC has a key that is
-derived from the data key: it covers sizes, recipients and generation, and commits to the key.
+The data key is wrapped by a key-encryption key (AES key wrap, RFC 3394). The key-encryption key is
+wrapped for each recipient (HPKE, RFC 9180: X25519, HKDF-SHA256, AES-256-GCM). The header's HMAC
+uses a key derived from the data key, so it authenticates the metadata and commits to the data key.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Wrapped(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class Rewritten(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A segment that was written more than once, and the prefix of its last nonce."""
+    """An overwritten segment of an encrypted file, and the nonce prefix that it now uses."""
 
     number: Annotated[int, Meta(ge=0, lt=1 << 32)]
     prefix: Annotated[bytes, Meta(min_length=PREFIX, max_length=PREFIX)]
@@ -125,7 +125,9 @@ def decode_header(stored: bytes, where: Any) -> Header:
     magic, length = _HEAD.unpack_from(stored)
     end = _HEAD.size + length
     if magic != MAGIC:
-        raise DataError("is not a sealed file", file=where, remedy="check the path")
+        raise DataError(
+            "is not a sealed file (a file encrypted by mpidl)", file=where, remedy="check the path"
+        )
     if end > ROOM - MAC or any(stored[end : ROOM - MAC]):
         raise damaged_file(where, "its header is damaged")
     try:

@@ -107,19 +107,19 @@ def load_recipient(name: str, folder: Path) -> tuple[str, X25519PublicKey]:
     if (keystore.site_folder() / "root.pem").exists():
         holder = identity.SiteTrust.load().verify(chain, "seal").name
     else:
-        holder = _check_alone(chain[0], path)
+        holder = _check_without_site(chain[0], path)
     if not is_path and holder != name:
         raise SecurityError(f"belongs to {holder}, not to {name}", file=path, remedy="replace it")
     return holder, public_key(chain[0], path)
 
 
-def _check_alone(certificate: Certificate, path: Path) -> str:
-    """Check only a certificate's validity period and return its name; used without a site."""
+def _check_without_site(certificate: Certificate, path: Path) -> str:
+    """Check a certificate's validity period and return its holder's name; used without a CA."""
     now = datetime.now(UTC)
     if not certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc:
         remedy = "name a valid sealing-certificate.pem"
         error = ExpiredError if now > certificate.not_valid_after_utc else SecurityError
-        raise error("is not valid now", file=path, remedy=remedy)
+        raise error("the certificate is not valid now", file=path, remedy=remedy)
     common = load_extra("cryptography.x509", ACTIVITY).NameOID.COMMON_NAME
     names = [
         str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(common)
@@ -128,10 +128,10 @@ def _check_alone(certificate: Certificate, path: Path) -> str:
 
 
 def read_generations(folder: Path) -> dict[str, int]:
-    """Return the latest header generation that this user has written, for each file.
+    """Return, for each encrypted file, the newest header version that this user has written.
 
     Raises:
-        SecurityError: The generations file is damaged.
+        SecurityError: The file that stores these versions is damaged.
     """
     path, generations = folder / GENERATIONS, dict[str, int]()
     if not path.exists():
@@ -149,7 +149,7 @@ def read_generations(folder: Path) -> dict[str, int]:
 
 
 def append_generation(folder: Path, identity: str, generation: int) -> None:
-    """Record a change of recipients with one short append, which is safe under concurrency."""
+    """Record a file's new header version. One short append is safe with concurrent writers."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
     handle = os.open(folder / GENERATIONS, flags, 0o600)
     try:

@@ -63,12 +63,16 @@ def resolve_names(names: Iterable[str], skip: Skip) -> list[Recipient]:
 
 
 def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
-    """Return the recipients of an existing file whose certificates are still valid.
+    """Return the recipients of an encrypted file for whom new files may still be encrypted.
 
-    A file header lists names and public keys, but no certificates. A recipient is kept if this
-    machine has no certificate for that name. Otherwise the certificate must have the key from the
-    header, or a rotated successor of that key. A matching name is not enough, because another site
-    may use the same name.
+    A file header lists each recipient's name and public key, but no certificate. There are two
+    cases:
+
+    - This machine has no certificate for the name. Nothing can be checked, so the recipient is
+      kept.
+    - This machine has a certificate. It must be valid, and must contain either the key from the
+      header or the key that replaced it in a key rotation. A matching name is not enough, because
+      another site may use the same name.
     """
     valid, ring = [], keyring()
     for recipient in recipients:
@@ -84,10 +88,11 @@ def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
 
 
 def update_names(names: Sequence[str], path: Path) -> list[str]:
-    """Update the `seal_for` setting stored in an encrypted file to match its current recipients.
+    """Return the recipient list `names`, updated to match the header of an encrypted file.
 
-    `mpidl rewrap` may have changed the recipients. Removed recipients are dropped from the returned
-    list, and added recipients are appended if their certificates are available.
+    `names` is the `seal_for` setting stored inside the file, but `mpidl rewrap` may have changed
+    the recipients since. Removed recipients are dropped from the list, and added recipients are
+    appended if their certificates are available.
     """
     with reading(path), open(path, "rb") as file:
         remaining = {
@@ -207,7 +212,7 @@ class Keyring:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.expanduser()
-        self._paths = {self._id(path): path for path in self._find()}
+        self._paths = {self._public_key_of(path): path for path in self._find()}
         self._keys: dict[bytes, X25519PrivateKey] = {}
         self._has_retired = False
         self._generations = read_generations(self.folder)
@@ -227,8 +232,10 @@ class Keyring:
             if (self.folder / name / PRIVATE).exists():
                 yield self.folder / name / PRIVATE
 
-    def _id(self, path: Path) -> bytes:
-        """Return a key file's public key. Reading it from the certificate avoids a passphrase."""
+    def _public_key_of(self, path: Path) -> bytes:
+        """Return the public key of a key file, from its certificate if possible (needs no
+        passphrase).
+        """
         certificate = path.with_name(CERTIFICATE)
         known = certificate.exists()
         public = load_public(certificate) if known else load_private(path).public_key()
@@ -257,7 +264,8 @@ class Keyring:
         return self._keys[key]
 
     def unwrap(self, header: Header, where: Any) -> FileKeys:
-        """Return a file's keys, using the first of its recipients whose key is in this ring.
+        """Decrypt a file's keys with the private key of the first recipient that is in this
+        keyring.
 
         Raises:
             SecurityError: The ring has no key for any recipient.
@@ -285,8 +293,8 @@ class Keyring:
             raise SecurityError(
                 f"is sealed for {names}, but {self.folder} has none of their keys",
                 file=where,
-                remedy="set MPIDL_KEYS or security.key_folder to your key folder, or have "
-                "the file re-wrapped: mpidl rewrap --add",
+                remedy="set MPIDL_KEYS or security.key_folder to your key folder, or ask a "
+                "recipient to add you: mpidl rewrap --add",
             )
         private = self._private(usable[0].key)
         key: bytes = _suite().decrypt(usable[0].sealed, private, info=_INFO + usable[0].key)
@@ -294,7 +302,7 @@ class Keyring:
         return key
 
     def is_rotation(self, old: bytes, new: bytes) -> bool:
-        """Return whether this keyring has `old` as a retired key of the owner of `new`."""
+        """Return whether the public key `new` replaced `old` in a key rotation of one identity."""
         with _keys_lock:
             before, now = self._paths.get(old), self._paths.get(new)
         return before is not None and now is not None and before.parent == now.parent / RETIRED
@@ -308,8 +316,8 @@ class Keyring:
         known = max(self._generations.get(entry, 0) for entry in entries)
         if header.generation < known:
             raise SecurityError(
-                f"the header has recipient change {header.generation - 1}, but you have made "
-                f"change {known - 1}: an earlier header was put back",
+                f"an earlier header was put back: it reflects {header.generation - 1} change(s) of "
+                f"the recipients, but you have made {known - 1}",
                 file=where,
                 remedy="find out who put the earlier header back; re-wrap the file with --new-key",
             )
@@ -336,7 +344,7 @@ _keys_lock = RLock()  # for `_known` and the private keys of every `Keyring`
 
 
 def _remember(wrapped: bytes, key: bytes) -> None:
-    """Cache a key-encryption key, so that other files that use it need no private key to open."""
+    """Cache a decrypted key-encryption key, so that later files need no private-key operation."""
     with _keys_lock:
         while len(_known) >= MOST_KNOWN:
             del _known[next(iter(_known))]
@@ -369,11 +377,11 @@ def find_recipient(name: str) -> Recipient:
     """Return the recipient for an identity name or a certificate path; see `load_recipient`."""
     folder = _chosen[0] if _chosen else Path(environment.KEYS.value)
     holder, public = load_recipient(name, folder.expanduser())
-    return Recipient(_plain(holder), public.public_bytes_raw())
+    return Recipient(_header_name(holder), public.public_bytes_raw())
 
 
-def _plain(name: str) -> str:
-    """Replace the characters that a header does not allow in a name, and truncate it."""
+def _header_name(name: str) -> str:
+    """Replace special characters in a recipient's name and truncate it, for a file header."""
     kept = "".join(c if c.isascii() and (c.isalnum() or c in "_.@+-") else "-" for c in name)
     return kept[:64] or "-"
 

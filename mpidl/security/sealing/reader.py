@@ -87,7 +87,7 @@ class SealedFile(io.RawIOBase):
             self.header, self.keys = open_header(os.pread(self._file, ROOM, 0), path)
             stored = os.fstat(self._file).st_size
             if stored != self.header.stored:
-                what = f"is truncated or extended: it has {stored:,} bytes, and "
+                what = f"is truncated or extended: it has {stored:,} bytes, but "
                 raise damaged_file(path, f"{what}{self.header.stored:,} are expected")
         except BaseException:
             self.close()
@@ -108,7 +108,9 @@ class SealedFile(io.RawIOBase):
         """
         view, each = memoryview(memory).cast("B"), self.header.segment
         if offset < 0 or offset + len(view) > self.size:
-            raise OSError(f"the file ends at byte {self.size}, before the end of its data")
+            raise OSError(
+                f"the file ends at byte {self.size}, before the end of the requested range"
+            )
         while view:
             number, within = divmod(offset, each)
             whole = 0 if within else self._whole_segments(number, len(view))
@@ -122,7 +124,7 @@ class SealedFile(io.RawIOBase):
             view, offset = view[count:], offset + count
 
     def _whole_segments(self, number: int, count: int) -> int:
-        """Count the whole segments in `count` bytes from segment `number`, up to `TOGETHER`."""
+        """Return how many whole segments (at most `TOGETHER`) a read of `count` bytes covers."""
         end = number * self.header.segment + count
         last = self.header.segments if end >= self.size else end // self.header.segment
         return min(last - number, TOGETHER)

@@ -39,7 +39,7 @@ class ChunkCipher:
     """AES-256-GCM with a random nonce for each chunk. Ciphertext is as long as plaintext.
 
     Args:
-        secret: The key and the identity of the file, from `open_secret`.
+        secret: The AES key and the file's random id, as returned by `open_secret`.
     """
 
     SEAL_BYTES = NONCE + TAG  # stored apart from the ciphertext
@@ -50,19 +50,19 @@ class ChunkCipher:
 
     @staticmethod
     def create_header(key: SealingKey) -> bytes:
-        """Return a header that wraps a new secret for the recipients of `key`."""
+        """Generate a new file key, and return a header from which the recipients can decrypt it."""
         header, keys = new_header(key)
         encoded = encode_header(header)
         return encoded + keys.mac(encoded)
 
     @staticmethod
     def open_secret(stored: bytes, path: Path) -> tuple[tuple[bytes, bytes], set[bytes]]:
-        """Return the secret in a header, and the public keys of its recipients."""
+        """Decrypt a file header; return (AES key, file id) and the recipients' public keys."""
         header, keys = open_header(stored, path)
         return (keys.segments, header.identity), {wrapped.key for wrapped in header.recipients}
 
     def encrypt(self, plain: memoryview, place: str) -> tuple[memoryview, bytes]:
-        """Return the ciphertext, and its nonce and tag. `place` is the chunk's position."""
+        """Encrypt the chunk at position `place`; return the ciphertext, and nonce plus tag."""
         nonce = os.urandom(NONCE)
         sealed = memoryview(self._aead.encrypt(nonce, plain, self._identity + place.encode()))
         return sealed[:-TAG], nonce + bytes(sealed[-TAG:])
@@ -134,11 +134,11 @@ class SealedWriter:
         self._open: OrderedDict[int, _Segment] = OrderedDict()  # in memory
         self._stored: set[int] = set()  # on disk
         self._prefixes = self._cipher.prefixes
-        self._bounce = bytearray(TOGETHER * (self._each + TAG))
+        self._bounce = bytearray(TOGETHER * (self._segment_bytes + TAG))
         self.file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
 
     @property
-    def _each(self) -> int:
+    def _segment_bytes(self) -> int:
         return self._header.segment
 
     def start(self) -> None:
@@ -152,23 +152,23 @@ class SealedWriter:
         touched = {self._last}
         self.size = max(self.size, offset + len(view))
         while view:
-            number, within = divmod(offset, self._each)
-            whole = 0 if within else self._fresh(number, len(view) // self._each)
+            number, within = divmod(offset, self._segment_bytes)
+            whole = 0 if within else self._count_direct(number, len(view) // self._segment_bytes)
             if whole:
-                count = whole * self._each
+                count = whole * self._segment_bytes
                 self._seal(number, view[:count])
             else:
-                count = min(len(view), self._each - within)
+                count = min(len(view), self._segment_bytes - within)
                 self._in_memory(number).write(within, view[:count])
                 touched.add(number)
             view, offset = view[count:], offset + count
         self._evict(touched)
 
-    def _fresh(self, number: int, most: int) -> int:
-        """Count the consecutive segments, starting at `number`, that can be encrypted unbuffered.
+    def _count_direct(self, number: int, most: int) -> int:
+        """Return how many segments, starting at `number`, can be encrypted and written immediately.
 
-        The first and last segments of the file, and segments that were written before, must be
-        buffered.
+        The count stops at a segment that must be buffered in memory: the first or last segment of
+        the file, or a segment that was written before.
         """
         count, last = 0, self._last
         while count < min(most, TOGETHER):
@@ -180,13 +180,13 @@ class SealedWriter:
 
     @property
     def _last(self) -> int:
-        return max(0, -(-self.size // self._each) - 1)
+        return max(0, -(-self.size // self._segment_bytes) - 1)
 
     def _in_memory(self, number: int) -> _Segment:
         """Return a segment in memory, loading it if it is on disk."""
         segment = self._open.get(number)
         if segment is None:
-            segment = self._open[number] = _Segment(self._each)
+            segment = self._open[number] = _Segment(self._segment_bytes)
             if number in self._stored:
                 self._load(number, segment)
         self._open.move_to_end(number)
@@ -194,19 +194,21 @@ class SealedWriter:
 
     def _load(self, number: int, segment: _Segment) -> None:
         """Decrypt a segment from disk, and assign it a new nonce prefix for its next write."""
-        stored = os.pread(self.file, self._each + TAG, self._place(number))
+        stored = os.pread(self.file, self._segment_bytes + TAG, self._offset(number))
         self._cipher.decrypt_into(number, stored, memoryview(segment.data))
-        segment.ranges = [(0, self._each)]
+        segment.ranges = [(0, self._segment_bytes)]
         self._stored.discard(number)
         self._prefixes[number] = secrets.token_bytes(PREFIX)
         if len(self._prefixes) > MOST_REWRITTEN:
             raise OSError(f"more than {MOST_REWRITTEN} segments were written again")
 
-    def _place(self, number: int) -> int:
-        return ROOM + number * (self._each + TAG)
+    def _offset(self, number: int) -> int:
+        return ROOM + number * (self._segment_bytes + TAG)
 
     def _evict(self, touched: set[int]) -> None:
-        """Write out the touched segments that are complete, and the oldest if memory is full."""
+        """Write the `touched` segments that are full to disk, and the oldest if too many are
+        buffered.
+        """
         kept = {0, self._last}
         free = [n for n in touched - kept if n in self._open and self._open[n].is_full]
         excess = len(self._open) - len(free) - MOST_PARTIAL
@@ -221,7 +223,7 @@ class SealedWriter:
         Args:
             last: The nonce to use if this is the file's final segment.
         """
-        each = self._each
+        each = self._segment_bytes
         out, count = memoryview(self._bounce), -(-len(data) // each)
         for index in range(count):
             start = index * (each + TAG)
@@ -229,7 +231,7 @@ class SealedWriter:
             sealed = out[start : start + len(plain) + TAG]
             self._cipher.encrypt_into(number + index, plain, sealed, last)
         try:
-            self._put(out[: len(data) + count * TAG], self._place(number))
+            self._put(out[: len(data) + count * TAG], self._offset(number))
         except BaseException:
             # Part of the ciphertext may be on disk, so a retry must not reuse these nonces
             for here in range(number, number + count):
@@ -248,14 +250,14 @@ class SealedWriter:
         view = memoryview(memory).cast("B")[: max(0, self.size - offset)]
         done = 0
         while done < len(view):
-            number, within = divmod(offset + done, self._each)
-            count = min(len(view) - done, self._each - within)
-            data: Any = bytes(self._each)
+            number, within = divmod(offset + done, self._segment_bytes)
+            count = min(len(view) - done, self._segment_bytes - within)
+            data: Any = bytes(self._segment_bytes)
             if number in self._open:
                 data = self._open[number].data
             elif number in self._stored:
-                stored = os.pread(self.file, self._each + TAG, self._place(number))
-                data = bytearray(self._each)
+                stored = os.pread(self.file, self._segment_bytes + TAG, self._offset(number))
+                data = bytearray(self._segment_bytes)
                 self._cipher.decrypt_into(number, stored, memoryview(data))
             view[done : done + count] = memoryview(data)[within : within + count]
             done += count
@@ -264,10 +266,10 @@ class SealedWriter:
     def truncate(self, size: int) -> None:
         """Set the size of the plaintext; new bytes are zeros."""
         if size < self.size:
-            number, within = divmod(size, self._each)
+            number, within = divmod(size, self._segment_bytes)
             if within:
                 segment = self._in_memory(number)
-                segment.data[within:] = bytes(self._each - within)
+                segment.data[within:] = bytes(self._segment_bytes - within)
             beyond = number + bool(within)
             for other in [n for n in self._open if n >= beyond]:
                 del self._open[other]
@@ -284,7 +286,7 @@ class SealedWriter:
             if number in self._stored and number != count - 1:
                 continue
             data = memoryview(self._in_memory(number).data)
-            length = min(self._each, self.size - number * self._each)
+            length = min(self._segment_bytes, self.size - number * self._segment_bytes)
             last = header.nonce(number, self._prefixes.get(number, b""))
             self._seal(number, data[:length], last if number == count - 1 else b"")
             del self._open[number]
@@ -301,7 +303,7 @@ class SealedWriter:
         self._put(encoded + self._keys.mac(encoded), 0)
 
     def close(self) -> None:
-        """Close the file; without `finish` it can never be opened."""
+        """Close the file. It is unreadable unless `finish` was called first."""
         if self.file >= 0:
             os.close(self.file)
             self.file = -1

@@ -73,8 +73,9 @@ class Envelope:
     Attributes:
         payload_type: Media type of the payload.
         signature: Signature over the result of `encode_for_signing`.
-        hint: Hexadecimal SHA-256 of the public key's PEM text; empty if there is a chain.
-        chain: DER certificates, leaf first; empty if there is a hint.
+        hint: Identifies the signer's public key by the hexadecimal SHA-256 of its PEM text; empty
+            if `chain` identifies the signer.
+        chain: The signer's DER certificates, leaf first; empty if `hint` identifies the signer.
     """
 
     payload: bytes
@@ -84,7 +85,7 @@ class Envelope:
     chain: tuple[bytes, ...] = ()
 
     def encode(self) -> bytes:
-        """Return the bundle as one line of JSON, without a newline."""
+        """Serialize the envelope as a Sigstore bundle: one line of JSON, without a newline."""
         chain = None
         if self.chain:
             chain = _Chain(
@@ -112,7 +113,7 @@ class Envelope:
         if len(raw) > MOST_BYTES:
             raise _malformed(where, f"has more than {MOST_BYTES >> 20} MiB")
         try:
-            json.loads(raw, object_pairs_hook=_once)
+            json.loads(raw, object_pairs_hook=_reject_duplicates)
             bundle = msgspec.json.decode(raw, type=_Bundle)
             material, dsse = bundle.verificationMaterial, bundle.dsseEnvelope
             key, chain = material.publicKey, material.x509CertificateChain
@@ -137,7 +138,7 @@ def encode_for_signing(payload: bytes, payload_type: str) -> bytes:
     return b"DSSEv1 %d %s %d %s" % (len(kind), kind, len(payload), payload)
 
 
-def _once(pairs: list[tuple[str, Any]]) -> None:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> None:
     """Reject duplicate JSON keys, because parsers disagree on which value wins."""
     if len({name for name, _ in pairs}) < len(pairs):
         raise ValueError("a JSON key occurs twice")

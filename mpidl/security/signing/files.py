@@ -64,7 +64,7 @@ def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None =
 
 
 def verify(path: Path, trusted: TrustedSigners, signature: Path | None = None) -> Verified:
-    """Like `read_signature`, but also check that every file matches its signed digest."""
+    """Verify the signature of a file or a folder, and that every file matches its signed digest."""
     verified = read_signature(path, trusted, signature)
     statement.compare(path, verified.statement)
     return verified
@@ -90,7 +90,7 @@ def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
         raise SecurityError(
             "was replaced or changed while it was read",
             file=path,
-            remedy="let no program write to it, then start again",
+            remedy="make sure that no program writes to it, then start again",
         )
 
 

@@ -34,7 +34,8 @@ class Signer:
 
     Attributes:
         key: An ECDSA key (P-256, P-384 or P-521), which model-signing can verify, or Ed25519.
-        chain: The chain, leaf first, without the root. Empty if the bare key is trusted.
+        chain: The certificate chain, leaf first, without the root. Empty if verifiers trust the
+            public key directly.
     """
 
     key: PrivateKey = field(repr=False)
@@ -61,7 +62,7 @@ def user() -> str:
 
 
 def key_hint(key: PublicKey) -> str:
-    """Return a key's id in bundles: the hexadecimal SHA-256 of its PEM text."""
+    """Return a public key's id in a Sigstore bundle: the hexadecimal SHA-256 of its PEM text."""
     pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(pem).hexdigest()
 
@@ -89,7 +90,8 @@ def find_folder(identity: str) -> Path:
     """Return the key folder of the identity that this process acts as.
 
     Args:
-        identity: An identity name or a folder. If empty, the job's identity or else the user name.
+        identity: An identity name or a folder. If empty, `MPIDL_JOB_CERTIFICATE` is used, or else
+            the user name.
     """
     named = identity or JOB_CERTIFICATE.value or user()
     folder = key_folder(named)
@@ -100,8 +102,8 @@ def load_signer(identity: str) -> Signer:
     """Load the signing key of an identity.
 
     Args:
-        identity: An identity name, a folder, or the PEM file of a private key. If empty, the job's
-            identity or else the user name.
+        identity: An identity name, a folder, or the PEM file of a private key. If empty,
+            `MPIDL_JOB_CERTIFICATE` is used, or else the user name.
 
     Raises:
         ConfigError: There is no such identity or file.

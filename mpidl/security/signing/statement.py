@@ -30,7 +30,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=4096)]
 
 
 class Resource(msgspec.Struct, frozen=True):
-    """A file, or a range of its bytes: "NAME:START:END"."""
+    """The digest of a signed file, or of a byte range, which is then named "NAME:START:END"."""
 
     name: Name
     algorithm: Annotated[str, Meta(max_length=64)]
@@ -38,11 +38,11 @@ class Resource(msgspec.Struct, frozen=True):
 
 
 class Serialization(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How files are mapped to resources and hashed.
+    """How signed files are split for hashing, and which hash function is used.
 
     Attributes:
-        method: "files": one resource per file (a single file is named "."); "shards": one resource
-            per range of `shard_size` bytes.
+        method: "files": one digest per file (a single signed file is named "."); "shards": one
+            digest per range of `shard_size` bytes.
         allow_symlinks: Whether the signer followed symbolic links. mpidl always rejects them.
         ignore_paths: Paths, relative to the folder, that are not signed.
         shard_size: Bytes in each range except a file's last; None for the method "files".
@@ -70,7 +70,7 @@ class SignedSubject(msgspec.Struct, frozen=True):
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """An in-toto statement."""
+    """The signed list of file digests, in the in-toto attestation format."""
 
     kind: Literal["https://in-toto.io/Statement/v1"] = msgspec.field(name="_type")
     subject: Annotated[tuple[SignedSubject, ...], Meta(min_length=1, max_length=1)]
@@ -84,7 +84,7 @@ class Statement(msgspec.Struct, frozen=True):
 
 
 def describe(path: Path, *, signature: Path) -> bytes:
-    """Hash a file or a folder and return its statement as JSON.
+    """Hash a file or a folder, and return the list of digests to sign (an in-toto JSON statement).
 
     Args:
         signature: Path of the future signature file, which is excluded.
@@ -139,7 +139,7 @@ def compare(path: Path, signed: Statement) -> None:
 
 
 def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
-    """Hash a file or a folder and return its resources, sorted by name."""
+    """Hash a file or a folder, and return the digest of each file or byte range, sorted by name."""
     files = sorted(_files(path, how.ignore_paths), key=lambda pair: pair[0].parts)
     if len(files) > MOST_FILES:
         remedy = "sign its folders one by one"

@@ -31,7 +31,8 @@ class Signatory:
     """The verified signer of an envelope.
 
     Attributes:
-        name: The name in the certificate, or the first digits of the key's hint.
+        name: The name in the signer's certificate, or else the first digits of the key's
+            fingerprint.
         fingerprint: Hexadecimal SHA-256 of the certificate or of the key's PEM text.
     """
 
@@ -99,14 +100,19 @@ class TrustedSigners:
 
         Args:
             payload_type: The media type that the payload must have.
-            at: Time at which the certificates must be valid. By default the start of the signer's
-                certificate, as in model-signing, because a signature has no trusted timestamp.
+            at: Time at which the certificates must be valid. The default is the start of the
+                validity period of the signer's certificate, as in model-signing, because a
+                signature has no trusted timestamp.
 
         Raises:
             SecurityError: The signature is invalid or untrusted, or the payload has another type.
         """
         if envelope.payload_type != payload_type:
-            raise SecurityError("is a signature of something else", file=where, remedy=AGAIN)
+            raise SecurityError(
+                "is a signature of something else: its payload type is wrong",
+                file=where,
+                remedy=AGAIN,
+            )
         if envelope.chain:
             key, signatory = self._key_of_chain(envelope.chain, where, at)
         else:
@@ -183,7 +189,7 @@ class TrustedSigners:
 
 
 def _inspect(certificate: x509.Certificate, issuer: x509.Certificate, depth: int) -> None:
-    """Check one link of a chain from an external authority; the callback for `check_chain`."""
+    """Check that `issuer`, an external certificate authority, has validly issued `certificate`."""
     if not _issued(certificate, issuer):
         raise refuse("does not lead to a root that is trusted", certificate)
     limits = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value

@@ -55,7 +55,7 @@ class RecentEntries(Generic[V]):
 
 @dataclass
 class _Bucket:
-    """A token bucket: `left` requests were available at time `at`."""
+    """The state of a rate limiter: the client had `left` requests left at time `at`."""
 
     left: float
     at: float
@@ -87,7 +87,7 @@ class RateLimit:
 
 @dataclass
 class _Failures:
-    """The failures of an address since time `since`, and the end of its lockout, `until`."""
+    """The failed logins of a client address since time `since`; it is locked until `until`."""
 
     since: float
     count: int = 0
@@ -112,7 +112,7 @@ class Lockout:
         return failures is not None and now < failures.until
 
     def fail(self, address: str, now: float) -> bool:
-        """Count a failure, and return whether it triggers a lockout."""
+        """Count a failed authentication, and return whether it triggers a lockout."""
         failures = self._addresses.get(address)
         if failures is None or now - failures.since > self._seconds:
             failures = _Failures(now)
@@ -161,7 +161,7 @@ class AccessRules(Protocol):
         """Return whether a subject has a permission; `name` is the model it applies to, if any."""
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
-        """Like `may`, but raise `Forbidden` if the right is missing."""
+        """Raise `Forbidden` unless a subject has a permission, for the model `name` if given."""
 
 
 class OpenAccess:
@@ -176,11 +176,11 @@ class OpenAccess:
         return True
 
     def require(self, subject: Subject | None, right: str, name: str = "") -> None:
-        """See `AccessRules`."""
+        """Allow the action."""
 
 
 def sees(access: AccessRules, subject: Subject | None, name: str) -> bool:
-    """Return whether a subject may know that a model exists."""
+    """Return whether a client may see that a model exists: if it may use or load the model."""
     return access.may(subject, "infer", name) or access.may(subject, "load", name)
 
 
@@ -190,7 +190,7 @@ class AccessControl:
 
     Attributes:
         tls: TLS for both REST and gRPC; None if connections are not encrypted.
-        token_file: A token file that clients may use, or "".
+        token_file: Path of a file with a bearer token that local clients may use, or "".
     """
 
     access: AccessRules

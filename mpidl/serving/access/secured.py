@@ -52,7 +52,7 @@ class ServerTls:
     Args:
         folder: The folder of the server's identity.
         passphrase: Passphrase of the server's keys, or None if they are not encrypted.
-        clients: The accepted client credentials; see `SecuritySettings`.
+        clients: The accepted client credentials: "certificates", "tokens" or "either".
 
     Attributes:
         context: The SSL context for REST.
@@ -69,13 +69,13 @@ class ServerTls:
         self._folder = folder
         self._passphrase = passphrase
         self._clients = clients
-        trust, self._state = self._look()
+        trust, self._state = self._snapshot()
         self._current, self._pem, self.fingerprint = self._load(trust)
         self.context = self._current
         self.context.sni_callback = self._select
 
-    def _look(self) -> tuple[SiteTrust, object]:
-        """Return the `SiteTrust`, and a value that changes when the TLS files or roots change."""
+    def _snapshot(self) -> tuple[SiteTrust, object]:
+        """Return the site's trust anchors, and a snapshot that detects changed TLS files."""
         trust = self._site.load()[0]
         return trust, (trust.roots, file_states([self._folder / name for name in FILES]))
 
@@ -102,7 +102,7 @@ class ServerTls:
         Raises:
             MpidlError: The files are invalid; the previous configuration stays in use.
         """
-        trust, state = self._look()
+        trust, state = self._snapshot()
         if state == self._state:
             return
         current, pem, shown = self._load(trust)
@@ -118,8 +118,8 @@ class ServerTls:
     def credentials(self) -> Any:
         """Return the gRPC server credentials.
 
-        If clients may use either certificates or tokens, gRPC accepts only tokens, because it
-        cannot request a client certificate without requiring one.
+        With `clients = "either"`, gRPC clients must use tokens, because gRPC cannot make a client
+        certificate optional.
         """
         grpc = load_extra("grpc", "serving over gRPC")
 
@@ -149,7 +149,7 @@ def load_server_pair(
     """
     if not (folder / KEY).exists():
         remedy = "have a new one issued: 'mpidl keys rotate'"
-        raise SecurityError("has no key for TLS", file=folder, remedy=remedy)
+        raise SecurityError("the server's identity has no key for TLS", file=folder, remedy=remedy)
     places = folder / KEY, folder / PLAIN
     key, chain = load_pair(*places, EllipticCurvePrivateKey, passphrase)
     trust.verify(chain, "server")
@@ -166,7 +166,7 @@ def _certificates(folder: Path) -> Path:
 
 
 async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> None:
-    """Call `ServerTls.refresh` once a second, and report errors that persist."""
+    """Reload renewed TLS certificates once a second, and log errors that persist."""
     last = told = ""
     while True:
         await asyncio.sleep(PAUSE)
@@ -259,7 +259,9 @@ class SecuredAccess:
             ) from None
         if not self._rates.take(str(subject), now):
             rate = self.settings.requests_per_second
-            raise TooMany(f"more than {rate:g} requests a second", remedy="wait")
+            raise TooMany(
+                f"rate limit exceeded: more than {rate:g} requests a second", remedy="wait"
+            )
         return subject
 
     def _identify(self, peer: Peer) -> Subject:
@@ -314,12 +316,12 @@ def _verify(trust: SiteTrust, der: bytes) -> Subject:
     try:
         certificate = x509.load_der_x509_certificate(der)
     except MALFORMED as error:
-        raise SecurityError("a malformed certificate") from error
+        raise SecurityError("the client presented a malformed certificate") from error
     return trust.verify((certificate,), "login")
 
 
 def open_secured(settings: SecuritySettings, record: Record) -> AccessControl:
-    """Create the access control for a server with an identity; see `control_access`."""
+    """Set up TLS and authentication for a server that has a certificate."""
     folder = named_folder(settings.identity)
     passphrase = keystore.passphrase_of(folder / "key.pem", str(folder))
     identity, site = load_identity(folder, passphrase), SiteFiles()

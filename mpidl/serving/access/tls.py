@@ -78,7 +78,8 @@ class PinnedConnection(http.client.HTTPSConnection):
         if not hmac.compare_digest(actual, self._fingerprint):
             self.close()
             raise SecurityError(
-                "the server has another certificate than its endpoint.json says",
+                "the server presented another certificate than the one recorded in its "
+                "endpoint.json",
                 where=f"https://{self.host}:{self.port}",
                 remedy="check which program listens on that port; nothing was sent to it",
             )
@@ -99,7 +100,7 @@ def refuse_old_tls() -> None:
 def client_context(
     trust: SiteTrust, folder: Path | None, passphrase: bytes | None
 ) -> ssl.SSLContext:
-    """Return the SSL context of a REST client. It trusts the site's services on any host.
+    """Return a REST client's SSL context. It verifies the server's CA, but not its host name.
 
     Args:
         folder: The folder of the client's identity; None for no client certificate.

@@ -45,7 +45,8 @@ class FolderClient:
     def models(self) -> list[ModelDescription]:
         """Return the served models.
 
-        Their batch limit is large, because the server itself splits each request file into batches.
+        Their `max_batch_size` is replaced by a large value, because the server itself splits each
+        request file into batches.
         """
         models: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
         return [msgspec.structs.replace(model, max_batch_size=MOST_SAMPLES) for model in models]

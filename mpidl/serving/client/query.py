@@ -37,13 +37,13 @@ class InferenceClient(Protocol):
     """A connection to a server, used by a single thread."""
 
     def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> Arrays:
-        """See `Client.infer`."""
+        """Run the model `name` on named input arrays and return its outputs."""
 
     def malformed(self, what: str) -> PlatformError:
-        """See `Client.malformed`."""
+        """Return the error to raise for an invalid response."""
 
     def close(self) -> None:
-        """See `Client.close`."""
+        """Close the connection."""
 
 
 def _read_npy(path: Path) -> Arrays:
@@ -68,9 +68,9 @@ READERS: dict[str, Callable[[Path], Arrays]] = {".npy": _read_npy, ".npz": read_
 
 
 def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
-    """Read the inputs of a model from a file, in the same way as its training data was read.
+    """Read a model's inputs from a file, with the same parsing as for its training data.
 
-    If that fails for an array file or a plain CSV file, the values are used as they are stored. The
+    If that fails for a NumPy file or a plain CSV file, the stored values are used directly. The
     file may then hold a single sample without a batch axis, or one flattened sample per row.
 
     Raises:
@@ -160,14 +160,14 @@ def _fit_one(
         array = array[np.newaxis]
     if array.shape[1:] != spec.shape or array.ndim != len(spec.shape) + 1:
         raise DataError(
-            f"has samples of another shape: {list(array.shape)}, where {spec.name!r} takes "
+            f"has samples of another shape: {list(array.shape)}, but the input {spec.name!r} takes "
             f"{['n', *spec.shape]}".replace("'n'", "n"),
             file=path,
             remedy=f"{describe(model)}; reshape the array",
             column=spec.name,
         )
     if array.dtype.kind not in "biuf":
-        what = f"has elements of the dtype {array.dtype}, where {spec.name!r} takes {spec.datatype}"
+        what = f"has elements of the dtype {array.dtype}, but {spec.name!r} takes {spec.datatype}"
         raise DataError(what, file=path, remedy=_SAVE_AGAIN, column=spec.name)
     return array
 
@@ -183,7 +183,7 @@ def describe(model: ModelDescription) -> str:
 
 
 def convert_input(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
-    """Cast an array to the model's dtype, unless it can be sent as it is in no more bytes."""
+    """Cast an array to the input's dtype, unless its own dtype is supported and no larger."""
     small = array.dtype in NAMES and array.dtype.itemsize <= spec.dtype.itemsize
     if array.dtype.kind == "b" or not small:
         with np.errstate(over="ignore"):
@@ -245,8 +245,8 @@ def reach(endpoint: Endpoint) -> tuple[str, int]:
     job = f"srun --jobid={endpoint.job} --overlap --ntasks=1 --nodelist={endpoint.host}"
     inside = f"run this command there ({job} mpidl query ...), or " if endpoint.job else ""
     raise PlatformError(
-        f"the server on {endpoint.host} listens on {endpoint.address}, which only that machine "
-        "reaches",
+        f"the server on {endpoint.host} listens on {endpoint.address}, which is reachable from "
+        "that machine only",
         where=f"port {endpoint.http_port}",
         remedy=f"{inside}open a tunnel ({endpoint.tunnel}) and add "
         f"--address 127.0.0.1:{endpoint.http_port}",
@@ -275,8 +275,8 @@ def infer_all(
     Requests run concurrently on several connections to keep all ranks of the server busy.
 
     Args:
-        connect: Opens a connection, even if the server has moved to another node.
-        inputs: The result of `fit_inputs`.
+        connect: Opens a connection to the server at its current address.
+        inputs: One array of shape (n, ...) for each input of the model, by name.
         attempts: Maximum number of tries per request, each on a new connection.
     """
     total = len(next(iter(inputs.values())))

@@ -86,7 +86,8 @@ class ModelDescription(msgspec.Struct, frozen=True):
     Attributes:
         max_batch_size: Maximum number of samples per request.
         ranks: Number of ranks that serve the model.
-        spec: The model's `InputSpec` as JSON, used to read input files; "" if not provided.
+        spec: The model's input schema (`InputSpec`) as JSON, which clients use to parse input
+            files; "" if not provided.
     """
 
     name: str
@@ -219,7 +220,7 @@ class Client:
     def _ask(
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> tuple[bytes, int | None]:
-        """Send a request, retrying while the server is busy; return the body and its JSON size."""
+        """Send a request, retrying while the server is busy; return (body, JSON header size)."""
         status, text, size = self._send(method, path, body, headers)
         for pause in PAUSES:
             if status != BUSY:
@@ -256,8 +257,7 @@ class Client:
                 f"no server answers: {error or type(error).__name__}",
                 where=self.where,
                 remedy="check that the server still runs (squeue); a server that was killed leaves "
-                "its "
-                "endpoint.json behind. Start it again, or wait for it with --wait",
+                "its endpoint.json behind. Start it again, or wait for it with --wait",
             ) from error
         if len(text) > MOST_ANSWER:
             self._connection.close()

@@ -42,11 +42,11 @@ class FileEndpoint:
     def __init__(self, server: Server, folder: Path) -> None:
         self._server = server
         self._folder = folder
-        self._known = b""
+        self._models_json = b""
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._attempts: dict[Path, int] = {}
         self._batches = asyncio.Semaphore(MOST_BATCHES)
-        self._said = ""
+        self._last_error = ""
         self._prepare(describe_models(server))
 
     def _prepare(self, models: list[ModelDescription]) -> None:
@@ -57,9 +57,9 @@ class FileEndpoint:
                 for model in models:
                     (self._folder / kind / model.name).mkdir(0o700, parents=True, exist_ok=True)
             text = msgspec.json.encode(models)
-            if text != self._known:
+            if text != self._models_json:
                 write_file(self._folder / MODELS, text)
-        self._known = text
+        self._models_json = text
 
     async def run(self) -> None:
         """Poll for requests and answer them until canceled."""
@@ -71,17 +71,17 @@ class FileEndpoint:
                 for path, model in await asyncio.to_thread(self._list):
                     if len(self._tasks) < MOST_FILES and path not in in_progress:
                         self._start(path, model)
-                self._said = ""
+                self._last_error = ""
             except (OSError, DataError) as error:  # the file system may recover
-                if str(error) != self._said:
-                    self._said = str(error)
+                if str(error) != self._last_error:
+                    self._last_error = str(error)
                     logger.error(f"the channel {self._folder}: {error}")
             await asyncio.sleep(POLL)
 
     def _list(self) -> list[tuple[Path, str]]:
         """Return the waiting request files with their model names, oldest first."""
         requests = []
-        for model in msgspec.json.decode(self._known, type=list[ModelDescription]):
+        for model in msgspec.json.decode(self._models_json, type=list[ModelDescription]):
             with os.scandir(self._folder / "in" / model.name) as entries:
                 for entry in entries:
                     if entry.name.endswith(SUFFIX) and not entry.name.startswith("."):
@@ -96,7 +96,7 @@ class FileEndpoint:
         task.add_done_callback(lambda _: self._tasks.pop(path))
 
     async def _answer(self, path: Path, model: str) -> None:
-        """Answer one request. If the server is temporarily unavailable, leave it for a retry."""
+        """Write the response to a request file; keep the request if it should be retried."""
         out = self._folder / "out" / model / path.name
         try:
             try:

@@ -56,7 +56,7 @@ class TextPiece(msgspec.Struct):
     Attributes:
         version: The model version that generates the completion.
         id: The id from the request.
-        text: The text generated since the previous piece.
+        text: The text generated since the previous increment.
         reason: Finish reason, "length" or "stop"; "" if the completion continues.
         tokens: Number of tokens generated so far.
         seed: The sampling seed, which reproduces the completion.
@@ -125,7 +125,10 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
     """
     model, coder, most = version.model, version.coder, version.about.context
     if not most:
-        raise InvalidRequest(f"model {model!r} does not generate text", remedy="use infer")
+        raise InvalidRequest(
+            f"model {model!r} does not generate text",
+            remedy="use infer, not generate",
+        )
     if coder is None:
         what = f"the server does not know the tokenizer of model {model!r}"
         raise InvalidRequest(
@@ -259,7 +262,7 @@ def format_piece(piece: TextPiece) -> bytes:
 
 
 async def collect_text(pieces: AsyncGenerator[TextPiece, None]) -> TextPiece:
-    """Concatenate all pieces of a completion into one."""
+    """Join the streamed increments of a completion into a single result."""
     text = ""
     async with aclosing(pieces):
         async for piece in pieces:

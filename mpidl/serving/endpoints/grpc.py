@@ -27,11 +27,12 @@ SHARE = 4  # one client may hold at most 1 / SHARE of the slots
 
 
 class MessageIntake:
-    """Limits how many gRPC messages are read concurrently, and how long each may take.
+    """Limits how many gRPC messages are read concurrently, and how long each read may take.
 
-    gRPC delivers a message whole and reveals neither its size nor its progress, so each read counts
-    as a request of maximum size: there are `max_pending_bytes // max_request_bytes` slots. An
-    unread message stays at the client, except for its HTTP/2 flow control window.
+    gRPC reveals neither the size nor the progress of a message until it is complete. Each read is
+    therefore assumed to have the maximum size, which allows `max_pending_bytes //
+    max_request_bytes` concurrent reads. A message that must wait stays at the client, except for
+    its HTTP/2 flow control window.
     """
 
     def __init__(self, settings: ServerSettings) -> None:
@@ -43,7 +44,7 @@ class MessageIntake:
         self._end = load_extra("grpc.aio", "serving over gRPC").EOF
 
     async def read(self, context: Any, client: str) -> bytes:
-        """Read the single message of a call. One `client` can hold only a fraction of the slots.
+        """Read a call's request message. Each `client` gets only a share of the concurrent reads.
 
         Raises:
             Unavailable: The message did not arrive in time.
@@ -154,7 +155,7 @@ def _read_contents(tensor: Any, shape: list[int]) -> Any:
     if field is None:
         raise invalid_input(
             tensor.name,
-            f"is {tensor.datatype[:20]!r}, which has no typed contents",
+            f"has the datatype {tensor.datatype[:20]!r}, which has no typed contents field",
             "use raw_input_contents",
         )
     if any(descriptor.name != field for descriptor, _ in tensor.contents.ListFields()):
@@ -310,7 +311,10 @@ class Service:
         try:
             subject = self._admit("ModelInfer", context)
             if self._streams >= STREAMS:
-                raise Unavailable(f"{STREAMS} streams are open already", remedy="try again later")
+                raise Unavailable(
+                    f"the limit is reached: {STREAMS} streams are open already",
+                    remedy="try again later",
+                )
         except ServingError as error:
             await self._abort(error, context)
 
@@ -336,10 +340,10 @@ class Service:
                     task.cancel()
 
     async def _stream_one(self, data: bytes, context: Any, subject: Subject | None) -> bytes:
-        """Return the response to one streamed request; errors go into its `error_message` field.
+        """Return the encoded response to one streamed request, which may carry an error.
 
         Args:
-            subject: The sender if already authenticated; None authenticates the request again.
+            subject: The authenticated sender, or None to authenticate the request now.
         """
         answer, reserved = self.messages.ModelStreamInferResponse(), 0
         try:

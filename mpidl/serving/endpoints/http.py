@@ -62,7 +62,7 @@ def _json(value: Any) -> Answer:
 
 
 def _state(ready: bool, **more: str) -> Answer:
-    """Return a readiness response, which is encoded in both the status code and the body."""
+    """Return a readiness response: status 200 or 503, and a JSON body with "ready"."""
     return Answer(msgspec.json.encode({**more, "ready": ready}), 200 if ready else 503)
 
 
@@ -173,7 +173,7 @@ class Application:
                 return _json(server.model_config(name, version))
             case ["stats"]:
                 return _json({"model_stats": server.statistics(name, version)})
-        raise NotFound(f"a model has no {'/'.join(rest)[:200]!r}")
+        raise NotFound(f"a model has no {'/'.join(rest)[:200]!r} endpoint")
 
     async def _infer(
         self, served: Version, version: str, body: bytearray, header: int | None, receive: Receive
@@ -197,7 +197,7 @@ class Application:
         receive: Receive,
         reservation: _Reservation,
     ) -> Answer:
-        """Handle an inference or generation request; `what` is the last part of its path."""
+        """Handle a request to the endpoint `what`: "infer", "generate" or "generate_stream"."""
         served = self.server.repository.find(name, version)  # before anything is read
         body = await reservation.read(scope, receive)
         if what == "infer":

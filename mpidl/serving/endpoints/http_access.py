@@ -66,7 +66,7 @@ class AnswerSender:
 
     def __init__(self, scope: dict[str, Any], send: Send, limit: float) -> None:
         self._connection = scope.get("state", {}).get(CONNECTION)
-        self._waits = any(name == b"expect" for name, _ in scope.get("headers", ()))
+        self._expects_continue = any(name == b"expect" for name, _ in scope.get("headers", ()))
         self._send = send
         self._limit = limit
 
@@ -75,20 +75,20 @@ class AnswerSender:
         try:
             async with asyncio.timeout(self._limit) as left:
                 if answer.events is None:
-                    await self._take_body(answer, left)
+                    await self._send_body(answer, left)
                 else:
-                    await self._take_events(answer, answer.events, left)
+                    await self._send_events(answer, answer.events, left)
         except TimeoutError:
             if self._connection is not None:
                 cut_off(self._connection)
                 await asyncio.sleep(0)  # let the protocol class see the disconnect first
 
-    async def _take_body(self, answer: Answer, left: asyncio.Timeout) -> None:
+    async def _send_body(self, answer: Answer, left: asyncio.Timeout) -> None:
         headers = [(b"content-type", answer.kind), (b"content-length", b"%d" % len(answer.body))]
         headers += answer.headers
         if answer.json_size is not None:
             headers.append((HEADER_LENGTH, b"%d" % answer.json_size))
-        if self._waits and answer.status >= 400:
+        if self._expects_continue and answer.status >= 400:
             headers.append((b"connection", b"close"))  # the client may or may not send the body
         await self._start(answer, headers)
         body = memoryview(answer.body)
@@ -97,10 +97,10 @@ class AnswerSender:
             await self._send(
                 {"type": "http.response.body", "body": bytes(piece), "more_body": not last}
             )
-            await self._taken()
+            await self._flushed()
             self._extend(left)
 
-    async def _take_events(
+    async def _send_events(
         self, answer: Answer, parts: AsyncGenerator[bytes, None], left: asyncio.Timeout
     ) -> None:
         await self._start(answer, [(b"content-type", answer.kind), (b"cache-control", b"no-cache")])
@@ -109,7 +109,7 @@ class AnswerSender:
             async for part in events:
                 self._extend(left)
                 await self._send({"type": "http.response.body", "body": part, "more_body": True})
-                await self._taken()
+                await self._flushed()
                 left.reschedule(None)
             await self._send({"type": "http.response.body", "body": b""})
 
@@ -120,7 +120,7 @@ class AnswerSender:
     def _extend(self, left: asyncio.Timeout) -> None:
         left.reschedule(asyncio.get_running_loop().time() + self._limit)
 
-    async def _taken(self) -> None:
+    async def _flushed(self) -> None:
         """Wait until the connection's write buffer is empty."""
         while self._connection is not None and self._connection.get_write_buffer_size():
             if self._connection.is_closing():
@@ -191,12 +191,17 @@ def is_known(host: str, allowed: Collection[str]) -> bool:
 
 
 def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, Any]) -> None:
-    """Raise Forbidden for a browser request with an unknown Host header (DNS rebinding).
+    """Reject a browser request with an unknown Host header, to prevent DNS rebinding.
 
-    The check applies only to servers without authentication, and only to browsers, which are
-    recognized by an Accept-Language or Origin header. Requests with a Sec-Fetch-Site header are
-    accepted, because browsers send that header only to local or HTTPS addresses. This server has no
-    TLS, so an HTTPS request has come through a proxy that holds a certificate for the host name.
+    Only servers without authentication (and thus without TLS) need this check. A request counts as
+    coming from a browser if it has an Accept-Language or Origin header.
+
+    Requests with a Sec-Fetch-Site header are accepted. Browsers send that header only to local or
+    HTTPS addresses, and an HTTPS request must have passed a proxy with a certificate for the host
+    name.
+
+    Raises:
+        Forbidden: The host name is not allowed.
     """
     headers = dict(scope["headers"])
     browser = b"accept-language" in headers or b"origin" in headers
@@ -224,8 +229,9 @@ def check_origin(access: AccessRules, allowed: Collection[str], scope: dict[str,
         accepted = accepted and is_known(host.decode("latin-1"), allowed)  # hubs share one origin
     if not accepted:
         raise Forbidden(
-            f"a page of {origin.decode('latin-1')[:200]} may not ask this server for that",
-            remedy="use the page of the server itself, or a program",
+            f"a page of {origin.decode('latin-1')[:200]} may not ask this server: cross-origin "
+            "POST requests are forbidden",
+            remedy="use the server's own web page, or a client that is not a browser",
         )
 
 
@@ -254,9 +260,9 @@ class _HeaderTimeout:
 
 
 class _Heads:
-    """Buffers request headers and renames the Upgrade field, so that the HTTP parser ignores it.
+    """Buffers HTTP request headers and hides their Upgrade field from the HTTP parser.
 
-    The parser would otherwise treat the request body as data of the protocol that Upgrade names,
+    If the parser saw that field, it would treat the request body as data of the upgraded protocol,
     contrary to RFC 9110, 7.8.
     """
 

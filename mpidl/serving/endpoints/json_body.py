@@ -114,17 +114,17 @@ def whole_number(parameters: Mapping[str, Any], name: str) -> int:
 
 
 def check_json(version: Version, size: int) -> None:
-    """Reject `size` bytes of JSON if no valid request for the model could be that long.
+    """Raise TooLarge if a JSON body of `size` bytes is longer than any valid request for the model.
 
-    Parsing it would block the event loop.
+    This is checked first, because parsing a huge body would block the event loop.
     """
     most = version.settings.max_batch_size
     numbers = most * sum(math.prod(spec.shape) for spec in version.about.inputs)
     columns = version.table.json_bytes(most) if version.table else 0
     if size > numbers * NUMBER_BYTES + columns + OTHER_BYTES:
         raise TooLarge(
-            f"the request has {size} bytes of JSON, more than {most} samples of model "
-            f"{version.model!r} (max_batch_size) take",
+            f"the request has {size} bytes of JSON, which is too much for a batch of {most} "
+            f"samples (max_batch_size) of model {version.model!r}",
             remedy="send fewer samples at once",
             where="",
             setting=f"models.{version.model}.max_batch_size",
@@ -149,7 +149,9 @@ def parse_infer(
     """
     view = memoryview(body)
     if header is not None and not 0 <= header <= len(view):
-        raise InvalidRequest(f"Inference-Header-Content-Length is {header} of {len(view)} bytes")
+        raise InvalidRequest(
+            f"Inference-Header-Content-Length is {header}, but the body has {len(view)} bytes"
+        )
     size = len(view) if header is None else header
     with parsing_json():
         parsed = _BODY.decode(view[:size])
@@ -217,7 +219,9 @@ def _flatten(tensor: _Input, numbers: list[Any], depth: int) -> list[Any]:
     """Flatten nested lists, checking each length against the tensor's shape."""
     for size in tensor.shape[1:depth]:
         if any(len(inner) != size for inner in numbers):
-            raise invalid_input(tensor.name, "has nested lists of another shape")
+            raise invalid_input(
+                tensor.name, "has nested lists of another shape than its declared shape"
+            )
         numbers = [element for inner in numbers for element in inner]
     return numbers
 

@@ -37,10 +37,10 @@ class Questions(Protocol):
     """A client that queries model metadata."""
 
     def models(self) -> list[str]:
-        """See `Client.models`."""
+        """Return the names of the models that are ready."""
 
     def tensors(self, name: str) -> tuple[Specs, Specs]:
-        """See `Client.tensors`."""
+        """Return the input and output specs of a model."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -79,7 +79,7 @@ def read_address(text: str, protocol: str) -> Address:
         if server.target is None:
             what, remedy = f"the server can be reached on {server.host} only", server.tunnel
             raise ConfigError(
-                what, where=text, remedy=f"{remedy}, then name 127.0.0.1 and the port"
+                what, where=text, remedy=f"run '{remedy}', then use the address 127.0.0.1:PORT"
             )
         return Address(server.target, server.grpc_port if protocol == "grpc" else server.http_port)
     try:

@@ -83,7 +83,7 @@ def arrivals(rate: float, seconds: float, seed: int) -> NDArray[np.float64]:
 
 
 async def closed_loop(sends: Sequence[Send], seconds: float) -> LoadResult:
-    """Run one closed-loop client for each function in `sends`, for `seconds` seconds."""
+    """Call each function in `sends` repeatedly for `seconds` seconds, all concurrently."""
     loop, outcome = asyncio.get_running_loop(), LoadResult()
     begin = loop.time()
 

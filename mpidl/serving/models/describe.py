@@ -30,7 +30,7 @@ def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any
 
 
 def describe_schema(version: Version) -> dict[str, Any]:
-    """Return a model's input table "columns" and its "classes", omitting keys that do not apply."""
+    """Return the model's table "columns" and output "classes", if it has them, as a dict."""
     schema: dict[str, Any] = {}
     if version.table is not None:
         schema["columns"] = version.table.describe()
@@ -40,7 +40,7 @@ def describe_schema(version: Version) -> dict[str, Any]:
 
 
 def schema_as_strings(version: Version) -> dict[str, str]:
-    """Return `describe_schema` with JSON values, for protobuf fields that hold only strings."""
+    """Return the model's columns and classes as JSON strings, for protobuf string fields."""
     schema = describe_schema(version)
     return {key: msgspec.json.encode(value).decode() for key, value in schema.items()}
 

@@ -63,12 +63,12 @@ def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
     elif settings.version_policy == "specific":
         order = [number for number in order if int(number) in settings.specific]
     if not order:
-        raise NotFound("none of the versions that version_policy selects exists")
+        raise NotFound("none of the versions that version_policy selects exists for this model")
     return {number: paths[number] for number in order}
 
 
 def identify(path: Path, settings: ModelSettings) -> tuple[Any, ...]:
-    """Return the path, inode, size and mtime of a checkpoint, and `settings`, to detect changes."""
+    """Return a tuple that changes whenever a model's checkpoint file or settings change."""
     file = ckpt.find(path)
     stat = file.stat()
     return (str(file.absolute()), stat.st_ino, stat.st_size, stat.st_mtime_ns, settings)
@@ -85,13 +85,13 @@ class Version:
     Attributes:
         number: The version number as a string.
         settings: The model's section of models.toml.
-        identity: The result of `identify` at load time, used to detect changed files.
+        identity: File metadata and settings at load time, used to detect changes.
         about: The model's inputs and outputs, as reported by a worker.
         generation: The active generation requests; None unless this is a language model.
         coder: The tokenizer; None if the model has no tokenizer or its tokenizer is unknown.
         users: Number of requests that are queued or running.
         outliers: The outlier detector, if enabled.
-        table: Encodes raw columns. None unless the model was trained on table rows.
+        table: The encoder of raw table columns; None unless the model was trained on a table.
         classes: Class names, or class numbers, in the order of the outputs.
     """
 
@@ -112,7 +112,7 @@ class Version:
 
 
 def _locate_tokenizer(setting: str, folder: Path) -> Path | None:
-    """Resolve `tokenizer` to a path relative to models.toml, or else to a name on the hub."""
+    """Return the tokenizer's path (relative to models.toml) or its Hugging Face hub name."""
     if not setting:
         return None
     path = folder / setting
@@ -174,7 +174,7 @@ class Repository:
         return versions[version]
 
     def versions(self, name: str = "", version: str = "") -> list[Version]:
-        """Return the loaded versions of the model `name`, or of all models. Raises like `find`."""
+        """Return the loaded versions of the model `name`, or of all models if `name` is empty."""
         if version:
             return [self.find(name, version)]
         if name:
@@ -253,7 +253,7 @@ class Repository:
     async def _open(
         self, name: str, number: str, settings: ModelSettings, identity: tuple[Any, ...]
     ) -> Version:
-        """Load a version on its ranks one at a time, so that the other ranks keep serving."""
+        """Load a model version on one rank after another, so that other ranks keep serving."""
         handle = next(self._handles)
         outputs, size = settings.outputs, settings.max_batch_size
         cache = settings.cache_tokens, settings.cache
@@ -357,7 +357,9 @@ class Repository:
         """Choose the ranks for a new version, preferring ranks with fewer models."""
         alive = self._by_load()
         if not alive:
-            raise Unavailable("all ranks are lost", remedy="start the server again")
+            raise Unavailable(
+                "cannot load a model: all ranks are lost", remedy="start the server again"
+            )
         return alive[: instances or None]
 
     def _by_load(self) -> list[Worker]:
@@ -391,7 +393,9 @@ class Repository:
                 return
             if await self._open_on(others[0], workload.handle, version.load) != version.about:
                 await self._close_on(others[:1], workload.handle)
-                raise Unavailable("the model's files have changed", remedy="load it again")
+                raise Unavailable(
+                    "the model's files have changed since it was loaded", remedy="load it again"
+                )
             workload.workers.append(others[0])
             if version.generation is not None:
                 version.generation.add(others[0])

@@ -56,7 +56,7 @@ class RequestTable(HeldTable):
         self.schema = self._table.schema
 
     def place(self, row: int) -> str:
-        """Return the position of a row for messages, counted from 0."""
+        """Describe a row for error messages, such as "row 0"."""
         return f"row {row}"
 
 

@@ -1,4 +1,4 @@
-"""Raw table columns as request inputs, encoded by the reader that `mpidl predict` uses."""
+"""Converts the raw table columns in a request to model inputs, as `mpidl predict` does."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TENSOR_BYTES = 512  # JSON of one input without its name and data
 
 
 class TableInput:
-    """Turns named columns into the feature vector of a table model. Immutable, so thread-safe.
+    """Encodes named table columns as a tabular model's feature vector. Thread-safe.
 
     Args:
         field: The model's input field that holds the encoded columns.
@@ -73,7 +73,7 @@ class TableInput:
         return described
 
     def json_bytes(self, rows: int) -> int:
-        """Return the JSON size that column names and categories may add to a request."""
+        """Return an upper bound on the JSON bytes for the column names and category values."""
         text_bytes = sum(
             len(name.encode()) + rows * max((len(text.encode()) for text in categories), default=0)
             for name, categories in self.columns.items()
@@ -93,7 +93,7 @@ class TableInput:
         Missing values become NaN, if the model imputes them. Unused columns are ignored.
 
         Returns:
-            The inputs of the model, and notes on what the reader assumed.
+            The inputs of the model, and notes on assumptions made while parsing the columns.
 
         Raises:
             InvalidRequest: A column is absent or malformed, or has a value that is not allowed.
@@ -116,7 +116,7 @@ class TableInput:
     def _check_columns(self, feature_names: Sequence[str]) -> None:
         """Reject columns that differ from the training columns.
 
-        The table reader does not check this if the model has no stored reading plan (column types).
+        The table reader checks this itself only if the checkpoint stores the column types.
         """
         if tuple(feature_names) != self._field.columns:
             raise DataError("has other columns than those that the model was trained on")
@@ -151,7 +151,7 @@ def _group_categories(
 
 
 def open_table_input(spec: InputSpec | None) -> TableInput | None:
-    """Return the column encoder of a model, or None unless each sample is one table row."""
+    """Return the encoder of raw table columns, or None if the model is not a tabular model."""
     if spec is None or Windows.known(field.reference or {} for field in spec.features):
         return None
     for field in spec.features:

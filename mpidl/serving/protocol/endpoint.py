@@ -39,7 +39,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         pid: Process id of rank 0.
         started: Start time in UTC, in ISO 8601 format.
         fingerprint: SHA-256 of the server's certificate; "" if it does not use TLS.
-        token_file: A token file that clients may use, or "".
+        token_file: Path of a file with a bearer token that local clients may use, or "".
     """
 
     host: Host
@@ -90,7 +90,7 @@ def describe_endpoint(
     fingerprint: str = "",
     token_file: str = "",
 ) -> Endpoint:
-    """Return the `Endpoint` of this process."""
+    """Return the host, ports and other connection details of the server in this process."""
     return Endpoint(
         socket.gethostname(),
         address,
@@ -106,7 +106,7 @@ def describe_endpoint(
 
 
 def place_of(path: Path) -> Path:
-    """Return the endpoint file for a models.toml, run folder, checkpoint or endpoint.json.
+    """Return the path of endpoint.json, given that file or the path that is being served.
 
     Raises:
         ConfigError: The path does not exist.
@@ -124,13 +124,15 @@ def place_of(path: Path) -> Path:
 def announced(
     endpoint: Endpoint, served: Path, file: Path | None = None
 ) -> Iterator[Callable[[str], None]]:
-    """Publish the endpoint file for the duration of a block, and print the tunnel command.
+    """Write endpoint.json, which tells clients the server's address; remove it after the `with`
+    block.
 
-    Yields a function that updates the file with the fingerprint of a renewed certificate.
+    Also prints the command for an SSH tunnel. Yields a function that updates the file with the
+    fingerprint of a renewed certificate.
 
     Args:
-        served: The served path; see `place_of`.
-        file: An explicit path for the endpoint file.
+        served: The served models.toml, run folder or checkpoint, next to which the file is written.
+        file: An explicit path for the file.
 
     Raises:
         DataError: `file` cannot be written. If the default path is not writable, only a note is

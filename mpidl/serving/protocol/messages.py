@@ -183,7 +183,10 @@ def unpack(message: Buffer) -> tuple[Head, Buffer]:
         raise MpidlError(f"a message of {message.size} bytes is too short for a header")
     head = Head(*_HEAD.unpack_from(message.data))
     if head.kind not in Kind._value2member_map_ or head.size != message.size - HEAD:
-        raise MpidlError(f"a message of {message.size} bytes has an impossible header {head}")
+        raise MpidlError(
+            f"a message of {message.size} bytes between the server's ranks has an impossible "
+            f"header {head}"
+        )
     return head, message[HEAD:]
 
 
@@ -192,11 +195,11 @@ def unpack_object(body: Buffer, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body.tobytes(), type=kind)
     except UNDECODABLE as error:
-        raise MpidlError(f"a message cannot be read: {error}") from error
+        raise MpidlError(f"a message cannot be read by the receiving rank: {error}") from error
 
 
 def split(body: Buffer, specs: Sequence[TensorSpec], rows: int) -> list[NDArray[Any]]:
-    """Split a body into (rows, ...) arrays, as views if they are aligned.
+    """Split a message body into one (rows, ...) array per tensor spec, without copying if aligned.
 
     Raises:
         MpidlError: The body's size does not match the specs.

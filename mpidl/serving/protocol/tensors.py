@@ -46,7 +46,7 @@ class TensorSpec(msgspec.Struct, frozen=True):
     Attributes:
         datatype: The protocol's name of the dtype, such as "FP32".
         shape: Shape of one sample.
-        missing: The values that replace NaN, one overall or one per channel. If empty, NaN is
+        missing: The values that replace NaN: a single value, or one per channel. If empty, NaN is
             rejected.
     """
 
@@ -131,7 +131,7 @@ def _decode_bytes(name: str, count: int, data: bytes | memoryview) -> NDArray[An
 def convert_numbers(
     name: str, datatype: str, shape: Sequence[int], numbers: Sequence[Any]
 ) -> NDArray[Any]:
-    """Build the input `name` from a flat row-major list, from JSON or gRPC typed contents.
+    """Convert a flat row-major list of values from JSON or gRPC to the input tensor `name`.
 
     Raises:
         InvalidRequest: The count does not match the shape, or a value is out of range.

@@ -31,7 +31,7 @@ class Pending:
         queued: Arrival time in nanoseconds.
         started: Time at which the request's batch was sent to a worker.
         waiting: Whether the request is in the queue.
-        late: Whether the request missed its deadline and was moved after all others.
+        late: Whether the request missed its deadline and was moved to the back of the queue.
         lost: Number of ranks that failed while running the request.
     """
 
@@ -75,7 +75,7 @@ class RequestQueue:
                 remedy="try again later",
             )
         request.queued, request.waiting = now, True
-        self._watch(request)
+        self._add_deadline(request)
         self._levels[self._level(request)].append(request)
         self._count += 1
         self.rows += request.rows
@@ -85,7 +85,7 @@ class RequestQueue:
         wanted = request.priority or self.settings.default_priority_level or levels
         return min(wanted, levels) - 1
 
-    def _watch(self, request: Pending) -> None:
+    def _add_deadline(self, request: Pending) -> None:
         """Add a request's deadline to the heap."""
         if timeout := self._timeout(request):
             entry = (request.queued + timeout, next(self._order), request)
@@ -98,14 +98,14 @@ class RequestQueue:
         return min(requested, default) if requested and default else requested or default
 
     def remove(self, request: Pending) -> None:
-        """Remove a queued request. It is only marked here, and purged later by `_tidy`."""
+        """Cancel a queued request. It is only marked as removed, and purged later."""
         if request.waiting:
             request.waiting, request.inputs = False, ()
             self._count -= 1
             self.rows -= request.rows
-            self._tidy()
+            self._purge()
 
-    def _tidy(self) -> None:
+    def _purge(self) -> None:
         """Purge removed requests once they outnumber the queued requests."""
         for index, level in enumerate(self._levels):
             if len(level) > 2 * self._count + 64:
@@ -115,7 +115,7 @@ class RequestQueue:
             heapq.heapify(self._deadlines)
 
     def expire(self, now: int) -> list[Pending]:
-        """Remove and return timed-out requests; if `timeout_action` is DELAY, requeue them last."""
+        """Remove and return the timed-out requests, or move them to the back if set to DELAY."""
         refused = []
         while self._deadlines and self._deadlines[0][0] <= now:
             request = heapq.heappop(self._deadlines)[2]
@@ -162,7 +162,7 @@ class RequestQueue:
                 self.rows -= first.rows
                 self._count -= 1
                 taken.append(first)
-        self._tidy()
+        self._purge()
         return taken
 
     def give_back(self, requests: Sequence[Pending], now: int) -> None:
@@ -174,7 +174,7 @@ class RequestQueue:
             self._count += 1
             self.rows += request.rows
             if not request.late:
-                self._watch(request)
+                self._add_deadline(request)
 
     def clear(self, error: ServingError) -> None:
         """Fail all queued requests with `error`."""
@@ -256,13 +256,13 @@ class ModelWorkload:
     running: int = 0
 
     def charge(self, batch: Sequence[Pending]) -> None:
-        """Add the expected compute time of a batch to `clock`."""
+        """Advance the model's virtual time by the expected compute time of a batch."""
         rows = sum(request.rows for request in batch)
         self.clock += rows * self.row_time / self.batcher.settings.weight
 
 
 class BatchScheduler:
-    """Weighted fair scheduling: the model with the lowest virtual time runs next.
+    """Shares compute time among models by weight: the model with the least usage runs next.
 
     Args:
         in_flight: Maximum number of outstanding batches per rank.
@@ -273,7 +273,7 @@ class BatchScheduler:
         self.workloads: list[ModelWorkload] = []
 
     def add(self, workload: ModelWorkload) -> None:
-        """Add a model, starting at the lowest virtual time of the existing models."""
+        """Add a model. Its compute usage starts at the lowest usage among the other models."""
         workload.clock = min((other.clock for other in self.workloads), default=0.0)
         self.workloads.append(workload)
 
@@ -281,7 +281,7 @@ class BatchScheduler:
         self.workloads.remove(workload)
 
     def wake(self, workload: ModelWorkload) -> None:
-        """Advance an idle model's virtual time, so that it gets no credit for having been idle."""
+        """Raise an idle model's recorded usage, so that it saves up no credit while idle."""
         if not len(workload.batcher.queue) and not workload.running:
             busy = [o.clock for o in self.workloads if o.running or len(o.batcher.queue)]
             workload.clock = max(workload.clock, min(busy, default=workload.clock))
@@ -298,21 +298,23 @@ class BatchScheduler:
     def _dispatch_one(
         self, first: ModelWorkload, now: int
     ) -> Iterator[tuple[ModelWorkload, Worker, list[Pending]]]:
-        """Yield batches of the model `first`, or of a ready model with a lower virtual time."""
+        """Yield batches of the model `first`, but let models with less usage go ahead of it."""
         while True:
             others = [o for o in self._waiting() if o is not first and o.batcher.size(now)]
-            if any(other.clock < first.clock and self._free(other) for other in others):
-                workload = min((o for o in others if self._free(o)), key=lambda other: other.clock)
+            if any(other.clock < first.clock and self._free_worker(other) for other in others):
+                workload = min(
+                    (o for o in others if self._free_worker(o)), key=lambda other: other.clock
+                )
             else:
                 workload = first
-            worker = self._free(workload)
+            worker = self._free_worker(workload)
             batch = workload.batcher.take(now) if worker is not None else []
             if worker is None or not batch:
                 return
             workload.charge(batch)
             yield workload, worker, batch
 
-    def _free(self, workload: ModelWorkload) -> Worker | None:
+    def _free_worker(self, workload: ModelWorkload) -> Worker | None:
         """Return the least busy rank that can accept a batch of this model, or None."""
         free = [w for w in workload.workers if w.alive and len(w.unanswered) < self.in_flight]
         return min(free, key=lambda worker: len(worker.unanswered), default=None)
@@ -322,6 +324,6 @@ class BatchScheduler:
         workload.row_time += 0.2 * (nanoseconds / max(1, rows) - workload.row_time)
 
     def next_time(self, now: int) -> int | None:
-        """Return the next time to call `dispatch` or `expire` if no request or reply arrives."""
+        """Return the next time at which a queue delay or a request's deadline expires."""
         times = [workload.batcher.next_time(now) for workload in self._waiting()]
         return min((time for time in times if time is not None), default=None)

@@ -49,7 +49,8 @@ class OutlierLimit:
 
     Args:
         normalizations: Mean and standard deviation of each input, in the order of the inputs.
-        distance: Samples at or beyond this distance are outliers.
+        distance: A sample is an outlier if the root mean square of its normalized values is at
+            least this large.
         share: Maximum fraction of outliers among a client's recent samples; 1 never rejects.
     """
 
@@ -89,7 +90,7 @@ class OutlierLimit:
             )
 
     def _distances(self, columns: Sequence[NDArray[np.float32]]) -> NDArray[np.float64]:
-        """Return each sample's largest distance over all inputs, with shape (rows,)."""
+        """Return each sample's outlier score: its largest normalized RMS over all inputs."""
         distances = []
         with np.errstate(over="ignore", invalid="ignore"):
             for values, (mean, scale) in zip(columns, self._scales, strict=True):

@@ -72,12 +72,12 @@ class ModelStatistics:
         success: Count and time of successful requests.
         fail: Count and time of rejected or failed requests.
         queue: Time that requests spent in the queue.
-        parts: Time that requests spent in each of `PARTS`.
+        parts: Time that requests spent in each phase: input, inference and output.
         cancel: Number of requests whose client disconnected.
         inferences: Number of samples processed.
         executions: Number of batches executed.
         last: Time of the last request, in Unix milliseconds.
-        batches: Time spent in each of `PARTS`, by batch size.
+        batches: Time spent in each of these phases, by batch size.
         reasons: Number of failed requests by gRPC status code.
         latency: Latency histogram of successful requests.
         tokens: Number of generated tokens.
@@ -103,7 +103,7 @@ class ModelStatistics:
 
         Args:
             waited: Queue time of each request in nanoseconds.
-            times: Nanoseconds spent in each of `PARTS`.
+            times: Nanoseconds spent on unpacking inputs, on inference and on packing outputs.
         """
         self.executions += 1
         self.inferences += rows

@@ -35,7 +35,7 @@ CHECK = 1.0  # seconds between checks for unresponsive ranks
 
 @dataclass(eq=False)
 class BatchWorkload(ModelWorkload):
-    """A `ModelWorkload` that can encode its batches and decode their replies.
+    """The scheduling state of a model, with methods to encode batches and decode replies.
 
     Attributes:
         stats: The statistics of this model version.
@@ -45,7 +45,7 @@ class BatchWorkload(ModelWorkload):
     stats: ModelStatistics | None = None
 
     def pack(self, number: int, batch: Sequence[Pending]) -> Buffer:
-        """Return the message with id `number` for a batch."""
+        """Encode a batch as a message to a worker, with the message id `number`."""
         columns = list(zip(*(request.inputs for request in batch), strict=True))
         return pack_batch(self.handle, number, columns)
 
@@ -91,10 +91,10 @@ class Dispatcher:
         self.on_idle: list[Callable[[], None]] = []
         self.on_lost: list[Callable[[], None]] = []
         transport.start(
-            lambda rank, message: self._in_loop(self._take, rank, message),
+            lambda rank, message: self._in_loop(self._on_reply, rank, message),
             lambda rank: self._in_loop(self.lose, rank),
         )
-        self._checker = self._loop.call_later(CHECK, self._check)
+        self._checker = self._loop.call_later(CHECK, self._check_timeouts)
 
     def _in_loop(self, function: Callable[..., None], *args: Any) -> None:
         try:
@@ -119,7 +119,7 @@ class Dispatcher:
         self.tell_idle()
 
     def pump_soon(self) -> None:
-        """Schedule batching for the end of this loop iteration, to include all new requests."""
+        """Form batches at the end of this event loop iteration, after all new requests."""
         if not self._pumping:
             self._pumping = True
             self._loop.call_soon(self._pump)
@@ -175,14 +175,14 @@ class Dispatcher:
             ServingError: The worker reported an error or was lost.
         """
         if not worker.alive:
-            raise Unavailable(f"rank {worker.rank} is lost")
+            raise Unavailable(f"the worker rank {worker.rank} is lost")
         number = next(self._numbers)
         reply: asyncio.Future[Buffer] = self._loop.create_future()
         self._launch(number, _SentMessage(worker, reply=reply), make(number))
         return await reply
 
     # --- answers ---
-    def _take(self, rank: int, message: Buffer) -> None:
+    def _on_reply(self, rank: int, message: Buffer) -> None:
         try:
             head, body = unpack(message)
         except MpidlError as broken:
@@ -249,7 +249,7 @@ class Dispatcher:
         self.transport.forget(rank)
         logger.error(f"rank {rank} is lost; the server continues with the others")
         for number in sorted(worker.unanswered, reverse=True):
-            self._return(self._sent.pop(number))
+            self._requeue(self._sent.pop(number))
         worker.unanswered.clear()
         for workload in self.scheduler.workloads:
             if not any(other.alive for other in workload.workers):
@@ -259,7 +259,7 @@ class Dispatcher:
         self.tell_idle()
         self.pump_soon()
 
-    def _return(self, sent: _SentMessage) -> None:
+    def _requeue(self, sent: _SentMessage) -> None:
         error = Unavailable(f"rank {sent.worker.rank} was lost while it computed this request")
         if sent.reply is not None and not sent.reply.done():
             sent.reply.set_exception(error)
@@ -275,7 +275,7 @@ class Dispatcher:
                 request.finish(error)
         sent.workload.batcher.queue.give_back(again, time.monotonic_ns())
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
         """Mark ranks as lost if they have not replied to a batch within `worker_timeout`."""
         limit = time.monotonic_ns() - int(self.settings.worker_timeout * 1e9)
         for worker in self.workers:
@@ -283,7 +283,7 @@ class Dispatcher:
             # Ranks reply in order. A control call, such as loading a model, has no time limit.
             if late and self._sent[min(worker.unanswered)].reply is None:
                 self.lose(worker.rank)
-        self._checker = self._loop.call_later(CHECK, self._check)
+        self._checker = self._loop.call_later(CHECK, self._check_timeouts)
 
     def close(self) -> None:
         """Stop the timers and shut down the workers."""

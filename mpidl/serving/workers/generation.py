@@ -1,8 +1,8 @@
 """Rank 0's side of text generation: assigns sequences to workers and streams their tokens.
 
-A worker with active sequences receives one decoding step after another. Steps go through the
-scheduler, so they share time with batches by weight, and each carries the sequences to add or
-cancel. If a rank fails, its sequences resume on another rank with the same result, because a token
+Rank 0 keeps sending decoding steps to each worker that has active sequences. A step also lists the
+sequences to add or cancel. Steps are scheduled like inference batches, so the models' weights apply
+to both. If a rank fails, its sequences resume on another rank with the same result, because a token
 depends only on the preceding tokens, the seed and its position.
 """
 
@@ -39,7 +39,7 @@ class _Text:
 
     Attributes:
         events: Queue of (new tokens, finish reason) pairs, or an error.
-        workload: The workload of the rank that generates the sequence.
+        workload: The scheduling state of the rank that generates the sequence.
         lost: Number of ranks that failed while generating the sequence.
     """
 
@@ -57,7 +57,7 @@ class _Text:
 
 @dataclass(eq=False)
 class _TextWorkload(BatchWorkload):
-    """The decoding steps of one rank.
+    """The scheduling state of text generation with one model on one rank.
 
     Attributes:
         texts: The sequences that the rank is generating, by id.
@@ -93,7 +93,7 @@ class Generation:
     ) -> None:
         self._dispatcher = dispatcher
         self._handle = handle
-        self._most = settings.max_queue_size
+        self._max_sequences = settings.max_queue_size
         self._settings = ModelSettings(path="-", max_batch_size=1, weight=settings.weight)
         self._stats = stats
         self._workloads: list[_TextWorkload] = []
@@ -106,7 +106,7 @@ class Generation:
         self._dispatcher.scheduler.add(workload)
 
     def close(self) -> None:
-        """Remove the workloads from the scheduler when the model is unloaded."""
+        """Stop scheduling decoding steps, because the model is being unloaded."""
         for workload in self._workloads:
             self._dispatcher.scheduler.remove(workload)
 
@@ -118,7 +118,8 @@ class Generation:
     async def write(
         self, start: TextStart, timeout: float | None = None
     ) -> AsyncGenerator[tuple[Sequence[int], str], None]:
-        """Yield (new tokens, finish reason) as a sequence is generated; the reason is "" at first.
+        """Generate a sequence and yield (new tokens, finish reason); the reason is "" until the
+        end.
 
         Args:
             start: The sequence to generate; its id is assigned here.
@@ -127,14 +128,14 @@ class Generation:
         Raises:
             ServingError: Generation failed or timed out, or there are too many requests.
         """
-        if self.count >= self._most:
+        if self.count >= self._max_sequences:
             raise Unavailable(
-                f"too many concurrent generation requests (limit: {self._most})",
+                f"too many concurrent generation requests (limit: {self._max_sequences})",
                 remedy="try again later",
             )
         start = msgspec.structs.replace(start, text=next(self._numbers))
         text = _Text(start, asyncio.Queue())
-        self._place(text)
+        self._assign(text)
         reason = ""
         try:
             while not reason:
@@ -149,9 +150,9 @@ class Generation:
                 timeout = None
                 yield tokens, reason
         finally:
-            self._leave(text)
+            self._remove(text)
 
-    def _place(self, text: _Text) -> None:
+    def _assign(self, text: _Text) -> None:
         """Assign a sequence to the live rank with the fewest sequences."""
         alive = [workload for workload in self._workloads if workload.workers[0].alive]
         if not alive:
@@ -160,7 +161,7 @@ class Generation:
         text.workload.fresh[text.start.text] = text
         self._queue_step(text.workload)
 
-    def _leave(self, text: _Text) -> None:
+    def _remove(self, text: _Text) -> None:
         """Remove a sequence that has finished or whose client has disconnected."""
         workload, number = text.workload, text.start.text
         if workload is None:
@@ -176,10 +177,10 @@ class Generation:
         if workload.pending or not wanted or not workload.workers[0].alive:
             return
         workload.pending = True
-        request = Pending((), 1, lambda result: self._take(workload, result))
+        request = Pending((), 1, lambda result: self._on_step(workload, result))
         self._dispatcher.submit(workload, request)
 
-    def _take(
+    def _on_step(
         self, workload: _TextWorkload, result: tuple[TextProgress, int] | ServingError
     ) -> None:
         """Distribute the result of a decoding step to its sequences."""
@@ -205,7 +206,7 @@ class Generation:
         self._queue_step(workload)
 
     def _fail(self, workload: _TextWorkload, error: ServingError) -> None:
-        """Handle a failed step: move the sequences of a lost rank elsewhere, or else fail them."""
+        """Handle a failed step: reassign its sequences if their rank died, or else fail them."""
         known, fresh = workload.texts, workload.fresh
         workload.texts, workload.fresh, workload.cancelled = {}, {}, []
         lost = not workload.workers[0].alive
@@ -215,6 +216,6 @@ class Generation:
             try:
                 if text.start.text in known and (not lost or text.lost >= TRIES):
                     raise error
-                self._place(text)
+                self._assign(text)
             except ServingError as reason:
                 text.events.put_nowait(reason)

@@ -102,7 +102,7 @@ class RankConnection:
         return message
 
     def woken(self) -> None:
-        """Consume a wake-up byte, which may arrive before the MPI message that it announces."""
+        """Read one byte from the wake-up socket. The MPI message may not have arrived yet."""
         with suppress(OSError):
             self._socket.recv(1)
         self._since = time.perf_counter()
@@ -114,7 +114,7 @@ class RankConnection:
 
     @property
     def patience(self) -> float:
-        """Return the number of seconds to sleep before polling again without a wake-up."""
+        """Return how many seconds to sleep before polling MPI again."""
         waited = time.perf_counter() - self._since
         if self.wakes and not self._sending:
             return min(IDLE, waited)
@@ -191,21 +191,21 @@ class MpiTransport:
             self._lose(rank)
             return
         connection.unanswered += 1
-        self._look_later(connection)
+        self._schedule_poll(connection)
 
     def _on_wake(self, connection: RankConnection) -> None:
         connection.woken()
-        self._look(connection)
+        self._poll_now(connection)
 
-    def _look(self, connection: RankConnection) -> None:
+    def _poll_now(self, connection: RankConnection) -> None:
         if self._receive(connection):
-            self._look_later(connection)
+            self._schedule_poll(connection)
 
-    def _look_later(self, connection: RankConnection) -> None:
-        """Schedule a poll, since remote replies and rank failures send no wake-up byte."""
+    def _schedule_poll(self, connection: RankConnection) -> None:
+        """Schedule an MPI poll: replies from other nodes and rank failures do not wake us."""
         self._stop_timer(connection)
         delay = max(TICK, connection.patience)
-        connection.timer = self._loop.call_later(delay, self._look, connection)
+        connection.timer = self._loop.call_later(delay, self._poll_now, connection)
 
     def _stop_timer(self, connection: RankConnection) -> None:
         if connection.timer is not None:
@@ -289,7 +289,7 @@ def answer_messages(
 
     Args:
         connection: The connection to rank 0.
-        group: See `WorkerRank`.
+        group: The model-parallel group that this rank leads, or None.
     """
     worker = WorkerRank(context, group)
     while True:

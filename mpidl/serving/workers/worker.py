@@ -48,10 +48,9 @@ from mpidl.task import FieldSpec
 
 
 def settle() -> None:
-    """Collect garbage, then exclude the surviving objects from collection until the next call.
+    """Collect garbage, then freeze the surviving objects so that later collections skip them.
 
-    Without `gc.freeze`, a full collection scans every object, which stalls a loaded server for 40
-    ms each time.
+    Otherwise each full collection scans every object, which stalls a loaded server for 40 ms.
     """
     gc.unfreeze()
     gc.collect()
@@ -65,8 +64,8 @@ class TextWriter:
     """Generates sequences with one language model, using continuous batching.
 
     Args:
-        cache_tokens: See `ModelSettings`.
-        cache: See `ModelSettings`.
+        cache_tokens: Capacity of the KV cache in tokens; 0 means 16 full-length sequences.
+        cache: The dtype of the KV cache, "float" or "int8".
 
     Attributes:
         context: The context length in tokens.
@@ -250,7 +249,7 @@ class ServedModel:
         return compute(self.outputs, Passed(self.predictor, arrays))
 
     def run(self, inputs: Sequence[NDArray[Any]]) -> tuple[list[NDArray[Any]], int]:
-        """Run a batch of one (rows, ...) array per input; return the outputs and the nanoseconds.
+        """Run a batch, given one array per input; return the outputs and the time in ns.
 
         Raises:
             DataError: An output is not finite, or does not have the shape in `about`.
@@ -278,7 +277,7 @@ class ServedModel:
 
 
 def _check_finite(name: str, array: NDArray[Any]) -> None:
-    """Reject NaN and infinity, which JSON cannot represent and clients take for predictions."""
+    """Reject NaN and infinity in an output: JSON cannot encode them, and they are no result."""
     finite = np.isfinite(array)
     if not finite.all():
         sample = int(finite.reshape(len(array), -1).all(axis=1).argmin())

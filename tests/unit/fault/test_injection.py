@@ -72,5 +72,5 @@ def test_a_fault_that_two_threads_reach_together_happens_once(tmp_path: Path) ->
     injector.close()
     injector.waiting = list(injector.faults)
     with pytest.raises(SimulatedError):
-        injector._strike(injector.faults[0])
-    injector._strike(injector.faults[0])  # the second thread had already seen it as pending
+        injector._trigger(injector.faults[0])
+    injector._trigger(injector.faults[0])  # the second thread had already seen it as pending

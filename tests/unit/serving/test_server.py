@@ -224,7 +224,7 @@ def test_a_rank_may_take_any_time_to_open_a_model(tmp_path: Path) -> None:
         while not waiting:
             await asyncio.sleep(0.001)
         made.dispatcher.workers[0].since -= int(1e12)
-        made.dispatcher._check()
+        made.dispatcher._check_timeouts()
         made.transport.answer(*waiting[0])
         await loading
         assert made.dispatcher.workers[0].alive

@@ -109,7 +109,7 @@ def test_answers_are_counted_on_after_an_error_of_the_log(
         monkeypatch.setattr(run, "COUNTING", 0.01)
         made.repository._audit = full = Full()
         assert (await made.infer((1, 1)))[0] == 200
-        counting = asyncio.create_task(run._tell_counts(made.server))
+        counting = asyncio.create_task(run._audit_counts(made.server))
         async with asyncio.timeout(10):
             while len(full.told) < 2:
                 await asyncio.sleep(0.01)
