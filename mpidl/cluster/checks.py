@@ -161,9 +161,8 @@ def check_output(config: Config) -> Path:
     output = Path(config.train.output).absolute()
     existing = next(path for path in (output, *output.parents) if path.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        what = "the output folder cannot be written"
         raise ConfigError(
-            what,
+            "the output folder cannot be written",
             where=str(existing),
             file=existing,
             remedy="choose another train.output",

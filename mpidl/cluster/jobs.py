@@ -230,12 +230,8 @@ def _inspect_script_job(
     """
     status = _tail(submission.notes(task, "status")).strip()
     if state.phase in ("done", "unknown") and status:
-        is_done = status == "0"
-        state = (
-            JobState("done", state.detail)
-            if is_done
-            else JobState("failed", f"exit status {status}")
-        )
+        failed = JobState("failed", f"exit status {status}")
+        state = JobState("done", state.detail) if status == "0" else failed
     saved, progress = read_saved(submission.notes(task, "saved")), RunProgress()
     folder = ""
     if saved is not None:

@@ -70,8 +70,8 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
         all_arrived = all(_entered_collective(other, reported[0]) for other in named)
         return _blame("network" if all_arrived else "hung", named, flights, then)
     raised = [flight for flight in flights if flight.end == "error"]
+    last = max((flight.last for flight in flights), key=lambda event: event.step)
     if raised and all(flight.reason.startswith(SILENCED) for flight in raised):
-        last = max((flight.last for flight in flights), key=lambda event: event.step)
         return _ended(last)
     if first := [other for other in raised if not other.reason.startswith(CONSEQUENCES)]:
         return _error(min(first, key=lambda flight: flight.ended), flights)
@@ -86,7 +86,6 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
         return _blame("frozen", frozen, flights)
     if behind := _missing_from_collective(flights, newest, late):
         return _blame("awaited" if runs else "hung", behind, flights)
-    last = max((flight.last for flight in flights), key=lambda event: event.step)
     if runs:
         return Verdict("running", f"the job runs; it is at step {last.step}", step=last.step)
     if not any(flight.signals for flight in flights):

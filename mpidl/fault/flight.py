@@ -428,10 +428,7 @@ def _collectives(
 
 def _text(raw: bytes) -> str:
     """Decode a NUL-terminated string, replacing control characters."""
-    return _printable(raw.split(b"\0", 1)[0].decode("utf-8", "replace"))
-
-
-def _printable(text: str) -> str:
+    text = raw.split(b"\0", 1)[0].decode("utf-8", "replace")
     return "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
 
 

@@ -11,6 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 import numpy as np
@@ -81,23 +82,6 @@ TICK = 0.02  # polling interval in seconds; one poll takes about 10 us
 TAG = 1  # of messages that nobody sends
 
 
-class Watched(Protocol):
-    """The set of ranks that a `Monitor` watches."""
-
-    @property
-    def comm(self) -> MPITypes.Intracomm:
-        """Communicator of all ranks."""
-
-    def neighbors(self) -> list[int]:
-        """Return the other ranks of `comm` on this node."""
-
-    def end(self, ranks: list[int]) -> None:
-        """Kill the given ranks of `comm`."""
-
-    def patience(self) -> float:
-        """Return the seconds that ranks may take to regroup after a failure."""
-
-
 class Monitor(threading.Thread):
     """Thread that polls for rank failures for the duration of a `with` block.
 
@@ -110,7 +94,7 @@ class Monitor(threading.Thread):
         arrived: Set by the caller when this rank has stopped training and starts the recovery.
     """
 
-    def __init__(self, ranks: Watched) -> None:
+    def __init__(self, ranks: Pool) -> None:
         super().__init__(name="mpidl-monitor", daemon=True)
         self._ranks = ranks
         self._over = threading.Event()
@@ -300,10 +284,7 @@ def agree(comm: Any, outcome: int) -> int:
     MPI = mpi.load()
     comm.Ack_failed()
     request = comm.Iagree(flag)
-    while True:
-        try:
-            if request.Test():
-                return int(flag[0])
-        except MPI.Exception:  # more were lost meanwhile; the ranks agree nevertheless
-            return int(flag[0])
-        time.sleep(NAP)
+    with suppress(MPI.Exception):  # more ranks were lost meanwhile; the result is still valid
+        while not request.Test():
+            time.sleep(NAP)
+    return int(flag[0])

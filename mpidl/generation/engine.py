@@ -238,12 +238,8 @@ class Engine:
         self.pool = BlockPool(blocks, BLOCK)
         if make_decoder is None:
             decoder = Decoder(model, Cache(model, blocks, BLOCK, cache))
-            on_device = model.ops.captures
-            self._passes: DecodingPasses = (
-                DevicePasses(decoder, self.length)
-                if on_device
-                else HostPasses(decoder, self.length)
-            )
+            passes = DevicePasses if model.ops.captures else HostPasses
+            self._passes: DecodingPasses = passes(decoder, self.length)
         else:
             self._passes = HostPasses(make_decoder(blocks, BLOCK, cache), self.length)
         self._last: _Kind = "written"  # of the passes, where there are two
@@ -290,7 +286,6 @@ class Engine:
         """Cancel a request and free its cache blocks."""
         for sequence in [s for s in self._running if s.number == number]:
             self._release(sequence)
-            self._running.remove(sequence)
         self._waiting = deque(s for s in self._waiting if s.number != number)
 
     def run(self) -> Iterator[Finished]:
@@ -324,7 +319,6 @@ class Engine:
                 written.append((sequence.number, token))
             if reason is not None:
                 self._release(sequence)
-                self._running.remove(sequence)
                 ended.append(Finished(sequence.number, tuple(sequence.written), reason))
         return written, ended
 
@@ -422,16 +416,14 @@ class Engine:
             last = self._running[-1]
             if last is sequence or id(last) in busy:
                 return False  # an older sequence will finish, or preempt this one
-            self._preempt(last)
+            self._release(last)
+            self._waiting.appendleft(last)
+            self.preempted += 1
         return True
 
-    def _preempt(self, sequence: _Sequence) -> None:
-        self._release(sequence)
-        self._running.remove(sequence)
-        self._waiting.appendleft(sequence)
-        self.preempted += 1
-
     def _release(self, sequence: _Sequence) -> None:
+        """Remove a sequence from the running ones, and free its cache blocks."""
+        self._running.remove(sequence)
         for number in sequence.blocks:
             self.pool.give_back(number)
         sequence.blocks, sequence.computed = [], 0

@@ -61,7 +61,7 @@ class GroupCommand(msgspec.Struct, frozen=True):
     rows: dict[str, NDArray[Any]] = {}
 
 
-def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
+def read_sizes(text: str) -> ParallelConfig:
     """Parse a --parallel value such as "tensor=2,pipeline=2".
 
     Raises:
@@ -72,7 +72,7 @@ def read_sizes(text: str, where: str = "--parallel") -> ParallelConfig:
     if len(sizes) < len(pairs) or not set(sizes) <= set(AXES):
         raise ConfigError(
             f"expected AXIS=RANKS pairs, got {text!r}",
-            option=where,
+            option="--parallel",
             remedy=f"write tensor=2 or tensor=2,pipeline=2; the axes are {', '.join(AXES)}",
         )
     return ParallelConfig.read(sizes, Place(("parallel",)))
@@ -252,12 +252,11 @@ class _GroupDecoder:
         group._do(GroupCommand("cache", number, cache=(blocks, block, kind)))
 
     def logits(self, rows: TokenRows) -> NDArray[Any]:
-        known = {field.name for field in fields(TokenRows)}  # the others find spans by themselves
-        given = {name: array for name, array in vars(rows).items() if name in known}
+        # The spans of a prefill pass are not sent: each rank derives them from these arrays
         arrays = {
-            name: np.asarray(self.ops.to_host(array))
-            for name, array in given.items()
-            if array is not None
+            field.name: np.asarray(self.ops.to_host(array))
+            for field in fields(TokenRows)
+            if (array := getattr(rows, field.name)) is not None
         }
         logits: NDArray[Any] = self.group._do(GroupCommand("decode", self.number, rows=arrays))
         return logits

@@ -187,11 +187,9 @@ def check_resumed(saved: Guarantee | None, now: PrivateSteps | None, where: str)
     if before == here:
         return
     if before is None or here is None:
-        what = (
-            "not differentially private, but this one is"
-            if here
-            else ("differentially private, but this one is not")
-        )
+        what = "differentially private, but this one is not"
+        if here:
+            what = "not differentially private, but this one is"
         remedy = "keep the section [privacy] as it was, or start a new run"
     else:
         names = [

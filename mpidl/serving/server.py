@@ -145,7 +145,6 @@ class Server:
                 f"the server holds {self.pending_bytes} bytes of requests already "
                 f"(max_pending_bytes is {self.settings.max_pending_bytes})",
                 remedy="try again later",
-                where="",
                 setting="server.max_pending_bytes",
             )
         self.pending_bytes += size
@@ -154,15 +153,22 @@ class Server:
         """Release bytes that `reserve` has counted."""
         self.pending_bytes -= size
 
+    @contextmanager
+    def reserved(self, size: int) -> Iterator[None]:
+        """Count `size` bytes against `max_pending_bytes` for the duration of a `with` block."""
+        self.reserve(size)
+        try:
+            yield
+        finally:
+            self.release(size)
+
     def check_size(self, size: int) -> None:
         """Raise TooLarge if a request exceeds `max_request_bytes`."""
         most = self.settings.max_request_bytes
         if size > most:
-            what = f"the request has more than {most} bytes (max_request_bytes)"
             raise TooLarge(
-                what,
+                f"the request has more than {most} bytes (max_request_bytes)",
                 remedy="send fewer samples at once",
-                where="",
                 setting="server.max_request_bytes",
             )
 
@@ -307,7 +313,6 @@ def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
         raise InvalidRequest(
             f"inference request batch-size must be 1 to {most} for {version.model!r}, got {rows}",
             remedy="send several requests",
-            where="",
             setting=f"models.{version.model}.max_batch_size",
         )
     return [_check_input(spec, given[spec.name], rows, version) for spec in about.inputs]

@@ -89,6 +89,17 @@ class ModelSettings(Section, frozen=True):
     outlier_distance: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0
     outlier_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
 
+    def queue_timeout(self, requested: int, ticks: int = 1) -> int:
+        """Return a request's effective timeout, or 0 for none.
+
+        Args:
+            requested: The timeout that the request specifies, or 0.
+            ticks: The unit of `requested` and of the result, in ticks per microsecond.
+        """
+        default = self.default_timeout_microseconds * ticks
+        requested = requested if self.allow_timeout_override else 0
+        return min(requested, default) if requested and default else requested or default
+
     def check(self, place: Place) -> None:
         """Reject inconsistent settings."""
         if bool(self.path) == bool(self.versions):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
-from mpidl.files import write_atomically, write_file
+from mpidl.files import write_atomically
 from mpidl.storage.operation import Operation, current_operation
 from mpidl.storage.sealed import EncryptedInput, Recipient
 from mpidl.storage.settings import site_security
@@ -154,9 +154,6 @@ def write_sealed(
     path: Path | str, content: bytes | memoryview, envelope: SealingKey | None
 ) -> None:
     """Write a file atomically, encrypted with the key `envelope` unless it is None."""
-    if envelope is None:
-        write_file(path, content)
-        return
     with write_atomically(path) as partial:
         write_stream(partial, [content], envelope)
 

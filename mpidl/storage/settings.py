@@ -211,30 +211,22 @@ class SecurityConfig(Section, frozen=True):
             )
         return TrustedSigners.load(self.trusted or (SITE,))
 
-    @property
-    def is_on(self) -> bool:
-        """Return whether signing, signature verification or auditing is enabled."""
-        return self.require_signatures or self.sign_checkpoints or bool(self.audit.folder)
-
     def within(self, site: SecurityConfig) -> Self:
         """Merge in the site-wide settings, which a run can make stricter but cannot relax."""
         changes: dict[str, Any] = {
             "channel": self.channel.within(site.channel),
             "identity": self.identity or site.identity,
+            "require_sealed": self.require_sealed or site.require_sealed,
+            "enforce_policy": self.enforce_policy or site.enforce_policy,
+            "sign_checkpoints": self.sign_checkpoints or site.sign_checkpoints,
         }
         if site.require_signatures:
             changes |= {"require_signatures": True, "trusted": site.trusted}
-        if site.require_sealed:
-            changes["require_sealed"] = True
         if site.seal_for:
             everybody = tuple(dict.fromkeys((*self.seal_for, *site.seal_for)))
             changes |= {"seal_for": everybody, "key_folder": self.key_folder or site.key_folder}
         if site.require_sealed or site.seal_for:
             changes["plaintext"] = False
-        if site.enforce_policy:
-            changes["enforce_policy"] = True
-        if site.sign_checkpoints:
-            changes["sign_checkpoints"] = True
         if site.audit.folder:
             changes["audit"] = site.audit
         return replace(self, **changes)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import re
-import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median, median_high
 
 from mpidl.cluster.probe.facts import LOCAL, MEMORY, ComputeNode, FileSystem, Report
@@ -126,8 +125,6 @@ def _ucx() -> Iterator[str]:
 
 def _drivers() -> list[str]:
     """Return a list with the NVIDIA driver version, or [] if there is no driver."""
-    if shutil.which("nvidia-smi") is None:
-        return []
     with suppress(PlatformError):
         query = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
         return re.findall(r"^\d[\d.]+$", answer(query).stdout, re.MULTILINE)[:1]
@@ -179,10 +176,7 @@ def advise_cluster(report: Report) -> list[Finding]:
         *_links(report),
         *_clocks(report.nodes),
         *_folders(report.nodes),
-        *(
-            Finding(f"{remark.name} (jobs)", remark.value, remark.state, remark.advice)
-            for remark in report.nodes[0].remarks
-        ),
+        *(replace(remark, name=f"{remark.name} (jobs)") for remark in report.nodes[0].remarks),
     ]
 
 

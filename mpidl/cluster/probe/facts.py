@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 
 from mpidl.cluster.schedulers.base import answer
+from mpidl.doctor.finding import Finding
 from mpidl.errors import ENOTSUPP, PlatformError
 
 Answer = Literal["yes", "no", "unknown"]
@@ -53,15 +54,6 @@ class Interface(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gbit: float = 0.0
 
 
-class Remark(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A `mpidl doctor` finding from a compute node."""
-
-    name: str
-    value: str
-    state: Literal["ok", "note", "problem"]
-    advice: str
-
-
 class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A compute node.
 
@@ -93,7 +85,7 @@ class ComputeNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clock: float = 0.0
     clock_error: float = 0.0
     gflops: float = 0.0
-    remarks: tuple[Remark, ...] = ()
+    remarks: tuple[Finding, ...] = ()
     gpu_vendor: str = ""
 
 

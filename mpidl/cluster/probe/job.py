@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ import numpy as np
 
 from mpidl.backend.select import find_other_gpus
 from mpidl.cluster.probe.advice import find_libraries, find_mpi_library
-from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Remark, Report, look_at_folders
+from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Report, look_at_folders
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.binding import allowed_cores
 from mpidl.comm.context import Context, clock_offset, init
@@ -57,14 +57,12 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
         fast=tuple(sorted(item.name for kind in FAST if kind.is_dir() for item in kind.iterdir())),
         interfaces=find_interfaces(),
         folders=look_at_folders(data, mark),
-        remarks=tuple(Remark(item.name, item.value, item.state, item.advice) for item in findings),
+        remarks=findings,
     )
 
 
 def find_gpus() -> tuple[str, ...]:
     """Return the names of the NVIDIA GPUs visible to this process. Does not need CuPy."""
-    if shutil.which("nvidia-smi") is None:
-        return ()
     with suppress(PlatformError):
         chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
         return visible_gpus(answer(["nvidia-smi", "-L"]).stdout, chosen)
@@ -138,9 +136,7 @@ def measure_links(context: Context) -> list[Link]:
         All links, on every rank.
     """
     local = []
-    for number, turn in enumerate(pairs(context.size)):
-        if number >= MOST_ROUNDS:
-            break
+    for turn in islice(pairs(context.size), MOST_ROUNDS):
         for first, second in turn:
             if context.rank in (first, second):
                 other = first + second - context.rank
@@ -177,16 +173,15 @@ def _one_way(context: Context, other: int, nbytes: int, *, leads: bool) -> float
             return float(np.median(times[1:]))  # the first one connects
 
 
-def gflops(clock: Callable[[], float] = time.perf_counter) -> float:
+def gflops() -> float:
     """Measure float32 matmul throughput in GFLOP/s with this process's BLAS threads."""
     a = np.ones((SIDE, SIDE), np.float32)
     out = np.empty_like(a)
     times: list[float] = []
-    end = clock() + 5 * SECONDS
-    while clock() < end or len(times) < 3:
-        begin = clock()
+    end = time.perf_counter() + 5 * SECONDS
+    while (begin := time.perf_counter()) < end or len(times) < 3:
         np.matmul(a, a, out=out)
-        times.append(clock() - begin)
+        times.append(time.perf_counter() - begin)
     return 2 * SIDE**3 / min(times) / 1e9
 
 

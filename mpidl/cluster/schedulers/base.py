@@ -204,6 +204,7 @@ class Scheduler(ABC):
 
     NAME: ClassVar[str]
     COMMAND: ClassVar[str]  # submit command, also used to detect the scheduler
+    JOB_ID: ClassVar[str]  # regular expression that captures the job ID in that command's output
     LAUNCHER: ClassVar[str] = ""  # the scheduler's own launcher, if it has one
     NODES: ClassVar[str] = ""  # expands to the number of nodes of a job, if supported
     HOSTFILE: ClassVar[str] = ""  # expands to the host file, for MPI libraries that need one
@@ -278,9 +279,10 @@ class Scheduler(ABC):
             after: ID of a job that must end first.
         """
 
-    @abstractmethod
     def job_number(self, output: str) -> str:
         """Extract the job ID from the submit command's output; "" if there is none."""
+        match = re.search(self.JOB_ID, output.strip(), re.MULTILINE)
+        return match[1] if match else ""
 
     def split(self, job: str) -> tuple[str, str]:
         """Split a job ID into its base number and its array index ("" if it has none)."""
@@ -352,6 +354,12 @@ def answer(
             f"{command[0]} does not answer within {ANSWER_SECONDS} s",
             remedy="the batch system is busy or down: try again later",
         ) from error
+
+
+def leading_integer(value: object) -> int:
+    """Return the integer at the start of a value such as 64, "64+" or "1056kb", or 0."""
+    match = re.match(r"\d+", str(value))
+    return int(match[0]) if match else 0
 
 
 def clock(seconds: int) -> str:

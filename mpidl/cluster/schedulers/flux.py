@@ -61,6 +61,7 @@ class Flux(Scheduler):
 
     NAME = "flux"
     COMMAND = "flux"
+    JOB_ID = r"^([ƒf][1-9A-HJ-NP-Za-km-z]+|\d+)$"
     LAUNCHER = "flux"
     TASK = "${MPIDL_TASK:-}"
     SIGNAL = "flux job killall --force --signal=SIGUSR1"  # of this instance: the ranks
@@ -106,10 +107,6 @@ class Flux(Scheduler):
         single = [f"--env=MPIDL_TASK={tasks[0]}"] if tasks else []
         chain = [f"--dependency=afterany:{after}"] if after else []
         return [self.COMMAND, "batch", *single, *chain, script]
-
-    def job_number(self, output: str) -> str:
-        match = re.search(r"^([ƒf][1-9A-HJ-NP-Za-km-z]+|\d+)$", output.strip(), re.MULTILINE)
-        return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
         states = {}

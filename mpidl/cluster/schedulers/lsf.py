@@ -43,6 +43,7 @@ class Lsf(Scheduler):
 
     NAME = "lsf"
     COMMAND = "bsub"
+    JOB_ID = r"Job <(\d+)>"
     HOSTFILE = "$LSB_DJOB_HOSTFILE"
     PREPARE = "export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off"  # for the launcher of a user
     # LSF counts from 1, and says 0 where there is no array
@@ -90,10 +91,6 @@ class Lsf(Scheduler):
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
         array = ["-J", f"mpidl[{','.join(str(task + 1) for task in tasks)}]"] if tasks else []
         return [self.COMMAND, *array, *(["-w", f"ended({after})"] if after else [])]
-
-    def job_number(self, output: str) -> str:
-        match = re.search(r"Job <(\d+)>", output)
-        return match[1] if match else ""
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
         states = {}

@@ -24,6 +24,7 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
+    leading_integer,
     parse_clock,
 )
 from mpidl.errors import PlatformError
@@ -49,6 +50,7 @@ class Pbs(Scheduler):
 
     NAME = "pbs"
     COMMAND = "qsub"
+    JOB_ID = r"^(\d+(?:\[\])?(?:\.[\w.-]+)?)$"
     HOSTFILE = "$PBS_NODEFILE"
     PREPARE = 'cd "$PBS_O_WORKDIR" || exit\nexport I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off'
     # qsub rejects single-task arrays, so a resubmitted task is a plain job with MPIDL_TASK set
@@ -111,10 +113,6 @@ class Pbs(Scheduler):
         chain = ["-W", f"depend=afterany:{after}"] if after else []
         return [self.COMMAND, *array, *single, *chain, script]
 
-    def job_number(self, output: str) -> str:
-        match = re.search(r"^(\d+(?:\[\])?(?:\.[\w.-]+)?)$", output.strip(), re.MULTILINE)
-        return match[1] if match else ""
-
     def split(self, job: str) -> tuple[str, str]:
         """Split IDs of the forms 12, 12.server, 12[].server, 12[3].server and 12[].server_3."""
         match = re.fullmatch(r"(\d+)(?:\[(\d*)\])?(?:\.[\w.-]+?)?(?:_(\d+))?", job)
@@ -160,11 +158,15 @@ def _partition(
     for node in nodes:
         has = node.get("resources_available", {})
         takes = only is None or str(only) in str(has.get("Qlist")).split(",")
-        if takes and node.get("queue", name) == name and (cores := _number(has.get("ncpus"))):
-            kinds[cores, _number(has.get("ngpus"))] += 1
-            memory = max(memory, _number(has.get("mem")))
+        if (
+            takes
+            and node.get("queue", name) == name
+            and (cores := leading_integer(has.get("ncpus")))
+        ):
+            kinds[cores, leading_integer(has.get("ngpus"))] += 1
+            memory = max(memory, leading_integer(has.get("mem")))
     return Partition(
-        nodes=_number(most.get("nodect")),
+        nodes=leading_integer(most.get("nodect")),
         memory_mb=memory >> 10,
         seconds=parse_clock(str(most.get("walltime", ""))),
         default=default,
@@ -198,9 +200,3 @@ def _state(record: dict[str, Any]) -> JobState:
     phase = "time limit" if status == WALLTIME else phase
     phase = "canceled" if status in TERMINATED else phase
     return JobState(phase, f"exit status {status}")
-
-
-def _number(value: Any) -> int:
-    """Return the leading integer of a value such as 64, "64" or "1056kb", or 0."""
-    match = re.match(r"\d+", str(value))
-    return int(match[0]) if match else 0

@@ -21,6 +21,7 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
+    leading_integer,
     parse_clock,
 )
 from mpidl.errors import PlatformError
@@ -59,6 +60,7 @@ class Slurm(Scheduler):
 
     NAME = "slurm"
     COMMAND = "sbatch"
+    JOB_ID = r"^(\d+)"  # of "123" or "123;cluster"
     LAUNCHER = "srun"
     NODES = "$SLURM_JOB_NUM_NODES"
     PREPARE = (
@@ -142,10 +144,6 @@ class Slurm(Scheduler):
         chain = [f"--dependency=afterany:{after}"] if after else []
         return [self.COMMAND, "--parsable", *array, *chain, script]
 
-    def job_number(self, output: str) -> str:
-        match = re.search(r"^(\d+)", output, re.MULTILINE)  # "123", or "123;cluster"
-        return match[1] if match else ""
-
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
         """Query both squeue and sacct, because squeue drops jobs a few minutes after they end."""
         user = getpass.getuser()
@@ -175,14 +173,16 @@ class Slurm(Scheduler):
             if state != "up":
                 continue
             plain = name.rstrip("*")
-            reserved = max(reservations.get((key, count(cores)), 0) for key in (plain, ""))
-            kinds[plain][count(cores) - reserved, gpus_of(gres)] += count(nodes)
+            reserved = max(
+                reservations.get((key, leading_integer(cores)), 0) for key in (plain, "")
+            )
+            kinds[plain][leading_integer(cores) - reserved, gpus_of(gres)] += leading_integer(nodes)
             before = partitions.get(plain, Partition())
             partitions[plain] = Partition(
                 memory_mb=max(before.memory_mb, memory_of(memory)),
                 seconds=parse_clock(limit),
                 default=name.endswith("*"),
-                threads=max(before.threads, threads_of(count(cores), more[0])),
+                threads=max(before.threads, threads_of(leading_integer(cores), more[0])),
                 reserved=max(before.reserved, reserved),
             )
             if gpus_of(gres):
@@ -202,12 +202,12 @@ def read_reserved_cores() -> dict[tuple[str, int], int]:
     with suppress(PlatformError):  # some sites hide the nodes
         for line in ask(["scontrol", "--oneliner", "show", "node"]).splitlines():
             node = defaultdict(str, re.findall(r"(\w+)=(\S*)", line))
-            total = count(node["CPUTot"])
+            total = leading_integer(node["CPUTot"])
             if node["CPUEfctv"]:  # SLURM 22.05 and newer
-                reserved = total - count(node["CPUEfctv"])
+                reserved = total - leading_integer(node["CPUEfctv"])
             elif node["CoreSpecCount"]:
                 layout = f"{node['Sockets']}:{node['CoresPerSocket']}"
-                reserved = count(node["CoreSpecCount"]) * threads_of(total, layout)
+                reserved = leading_integer(node["CoreSpecCount"]) * threads_of(total, layout)
             else:
                 spans = re.findall(r"(\d+)(?:-(\d+))?", node["CPUSpecList"])
                 reserved = sum(int(last or first) - int(first) + 1 for first, last in spans)
@@ -222,15 +222,9 @@ def vendor_of(gres: str) -> str:
     return next((name for name, types in VENDORS.items() if re.search(types, gres.lower())), "")
 
 
-def count(text: str) -> int:
-    """Parse a count such as "64", or "64+" for heterogeneous nodes."""
-    match = re.match(r"\d+", text)
-    return int(match[0]) if match else 0
-
-
 def memory_of(text: str) -> int:
     """Parse a node's memory in MiB. SLURM reports 1 if it is not configured."""
-    megabytes = count(text)
+    megabytes = leading_integer(text)
     return megabytes if megabytes > 1 else 0
 
 
@@ -241,7 +235,7 @@ def threads_of(cores: int, layout: str) -> int:
         cores: SLURM's CPU count of a node.
         layout: "SOCKETS:CORES:THREADS".
     """
-    sockets, each = (*map(count, layout.split(":")), 0, 0)[:2]
+    sockets, each = (*map(leading_integer, layout.split(":")), 0, 0)[:2]
     return max(1, cores // (sockets * each)) if sockets and each else 1
 
 

@@ -351,7 +351,7 @@ class SampleSource(Protocol):
         """Close all files."""
 
 
-class _StoredSamples:
+class _StoredSamples(CheckedReader):
     """A `SampleSource` over a stored dataset. The constructor is collective.
 
     Args:
@@ -359,16 +359,10 @@ class _StoredSamples:
         context: The ranks, which verify the files in parallel.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        names: Sequence[str],
-        task: Task,
-        context: Context,
-    ) -> None:
-        self._reader = open_signed(folder, context, driver="posix")
-        fields = self._reader.manifest.fields
-        self._checked = CheckedReader(self._reader, task.missing_in(fields))
+    def __init__(self, folder: Path, names: Sequence[str], task: Task, context: Context) -> None:
+        reader = open_signed(folder, context, driver="posix")
+        fields = reader.manifest.fields
+        super().__init__(reader, task.missing_in(fields))
         self.units: Mapping[str, str] = {
             name: field.units for name, field in fields.items() if field.units
         }
@@ -378,12 +372,6 @@ class _StoredSamples:
         columns = (self._reader.manifest.plan or OPEN).columns.values()
         form = next((column.form for column in columns if column.kind == "id"), None) or ""
         self._digits = form.count("0") if self._key == "id" else 0
-
-    def __len__(self) -> int:
-        return len(self._reader)
-
-    def read(self, low: int, high: int) -> Arrays:
-        return self._checked.read(low, high)
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
         count = len(next(iter(arrays.values())))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -118,11 +119,7 @@ def _target_columns(spec: InputSpec) -> list[str]:
 def _unique_name(name: str, taken: set[str]) -> str:
     """Return `name`, with a numeric suffix if it is already taken."""
     numbered = (f"{name}_{number}" for number in range(2, len(taken) + 3))
-    return (
-        name
-        if name not in taken
-        else next(candidate for candidate in numbered if candidate not in taken)
-    )
+    return next(candidate for candidate in chain([name], numbered) if candidate not in taken)
 
 
 class PredictedRows:

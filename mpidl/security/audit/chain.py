@@ -98,10 +98,9 @@ def beginning(log: str) -> str:
     return hashlib.sha256(b"mpidl audit log " + log.encode()).hexdigest()
 
 
-def moment(at: datetime | None = None) -> str:
-    """Format a time (default: now) as a record's UTC timestamp."""
-    at = (at or datetime.now(UTC)).astimezone(UTC)
-    return at.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+def moment() -> str:
+    """Return the current time as a record's UTC timestamp."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 LOG, HEADS = ".jsonl", ".heads.jsonl"

@@ -14,10 +14,6 @@ revokes that root in its certificate revocation list (CRL), which is the only CR
 
 from __future__ import annotations
 
-import fcntl
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -83,16 +79,6 @@ class Authority:
     def name(self) -> Name:
         return holder(self.root)
 
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Hold an exclusive lock, so that only one process issues or revokes at a time."""
-        handle = os.open(self.folder, os.O_RDONLY)
-        try:
-            fcntl.flock(handle, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(handle)
-
     def publish(self, name: Name, role: str, chain: tuple[x509.Certificate, ...]) -> None:
         """Archive a certificate chain (leaf first) and copy it to the site's public folder.
 
@@ -108,11 +94,10 @@ class Authority:
 
     def issued(self, name: str) -> tuple[x509.Certificate, ...]:
         """Return all certificates ever issued to `name`. Raises ConfigError if there are none."""
-        files = (
-            sorted((self.folder / "issued" / name).glob("*.pem")) if WORD.fullmatch(name) else []
-        )
+        archive = self.folder / "issued"
+        files = sorted((archive / name).glob("*.pem")) if WORD.fullmatch(name) else []
         if not files:
-            names = [path.name for path in (self.folder / "issued").glob("*")]
+            names = [path.name for path in archive.glob("*")]
             raise ConfigError(
                 f"no certificate was issued to {name[:80]!r}",
                 file=self.folder,
@@ -133,7 +118,7 @@ class Authority:
             days: Validity of the CRL in days, at most 366.
         """
         check_list_days(days)
-        with self.locked():
+        with keystore.locked_folder(self.folder):
             record = _read_record(self.folder)
             record.number += 1
             now = datetime.now(UTC).timestamp()

@@ -66,7 +66,7 @@ def certify(
         ConfigError: The name is invalid or taken, or the lifetime is out of range.
     """
     name = check_name(authority.name.site, request.kind, request.name)
-    with authority.locked():
+    with keystore.locked_folder(authority.folder):
         _check_free(authority, name, replaces)
         chains = _issue(authority, name, request, lifetime)
         for role, chain in chains.items():

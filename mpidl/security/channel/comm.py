@@ -116,15 +116,14 @@ class SecureComm(Protected):
         """
         with recorded(self, "Split_type"):
             child: Any = self._comm.Split_type(split_type, key)
-            if child == mpi.load().COMM_NULL:
-                return self._wrap_split(child, "")
-            firsts = np.empty(1, np.int64)
-            firsts[0] = self._parent_ranks(child)[0]
-        members = [self._members[place] for place in self._parent_ranks(child)]
+        if child == mpi.load().COMM_NULL:
+            return self._wrap_split(child, "")
+        places = self._parent_ranks(child)
+        members = [self._members[place] for place in places]
         if not any(self._session.protects(member) for member in members):
             self._children += 1
             return child
-        return self._wrap_split(child, f"node {firsts[0]}")
+        return self._wrap_split(child, f"node {places[0]}")
 
     def Create_group(self, group: MPITypes.Group, tag: int = 0) -> SecureComm:
         """Return a communicator for the ranks in `group`. Only those ranks must call it."""
@@ -137,11 +136,8 @@ class SecureComm(Protected):
 
     def _parent_ranks(self, comm: MPITypes.Comm) -> list[int]:
         """Translate the ranks of `comm` to ranks of this communicator."""
-        group = type(self._comm.Get_group())
-        there = comm.Get_group()
-        return list(
-            group.Translate_ranks(there, list(range(comm.Get_size())), self._comm.Get_group())
-        )
+        ranks = list(range(comm.Get_size()))
+        return list(mpi.load().Group.Translate_ranks(comm.Get_group(), ranks, self.Get_group()))
 
     def _wrap_split(self, child: MPITypes.Intracomm, label: str) -> Any:
         if child == mpi.load().COMM_NULL:

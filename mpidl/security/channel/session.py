@@ -88,24 +88,15 @@ class Session:
     Args:
         rank: This rank in the job.
         scope: Which messages are encrypted: "nodes" (between nodes) or "all".
-        abort: A function that aborts the job on all ranks and does not return.
     """
 
-    def __init__(
-        self,
-        secrets: Secrets,
-        rank: int,
-        scope: str,
-        limits: KeyLimits,
-        abort: Callable[[int], NoReturn] | None = None,
-    ) -> None:
+    def __init__(self, secrets: Secrets, rank: int, scope: str, limits: KeyLimits) -> None:
         self.rank = rank
         self.scope = scope
         self.pool = MemoryPool()
         self.outbox = Outbox(self.pool)
         self._secrets = secrets
         self._limits = limits
-        self._abort = abort or _abort
         self._ciphers: dict[int, tuple[Sender, Receiver]] = {}
         self._lock = threading.Lock()
 
@@ -146,9 +137,5 @@ class Session:
         """Log an error and abort the job; otherwise the other ranks would wait forever."""
         logger.error(str(error), rank=self.rank)
         sys.stdout.flush()
-        self._abort(1)
-
-
-def _abort(status: int) -> NoReturn:
-    mpi.load().COMM_WORLD.Abort(status)
-    os._exit(status)
+        mpi.load().COMM_WORLD.Abort(1)
+        os._exit(1)

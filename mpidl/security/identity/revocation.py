@@ -6,10 +6,7 @@ A CRL is signed, numbered and expires. Verifiers remember the highest number the
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -23,7 +20,7 @@ from cryptography.x509.oid import ExtensionOID
 
 from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
 from mpidl.security.identity.certificates import MALFORMED, SKEW, signed_der
-from mpidl.security.identity.keystore import make_folder, read_public, write_private
+from mpidl.security.identity.keystore import locked_folder, make_folder, read_public, write_private
 
 MOST_BYTES = 4 << 20
 MOST_STATE = 1 << 16
@@ -165,21 +162,17 @@ class Seen:
         Raises:
             SecurityError: The file was rolled back, or the number cannot be stored.
         """
-        if number < self._known(what):
+        key = f"{what}:{self.root}"
+        highest = self._read().get(key, 0)
+        if number < highest:
             raise SecurityError(
                 f"was rolled back: it has number {number}, but the later number "
-                f"{self._known(what)} was seen before",
+                f"{highest} was seen before",
                 file=where,
                 remedy="find out who put the old file there, and fetch the newest one",
             )
-        if number > self._known(what):
-            self._store(what, number)
-
-    def _known(self, what: str) -> int:
-        return self._read().get(self._key(what), 0)
-
-    def _key(self, what: str) -> str:
-        return f"{what}:{self.root}"
+        if number > highest:
+            self._store(key, number)
 
     def _read(self) -> dict[str, int]:
         if not self.file.exists():
@@ -194,19 +187,14 @@ class Seen:
                 remedy="find out who changed it; then remove it to start again",
             ) from error
 
-    def _store(self, what: str, number: int) -> None:
+    def _store(self, key: str, number: int) -> None:
         """Store a number under a file lock, because other processes may do so concurrently."""
         try:
             make_folder(self.file.parent)
-            lock = os.open(self.file.parent, os.O_RDONLY)
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with locked_folder(self.file.parent):
                 known = self._read()
-                known[self._key(what)] = max(number, known.get(self._key(what), 0))
+                known[key] = max(number, known.get(key, 0))
                 write_private(self.file, msgspec.json.encode(known))
-            finally:
-                with suppress(OSError):
-                    os.close(lock)
         except OSError as error:
             raise SecurityError(
                 "the rollback protection state cannot be written",

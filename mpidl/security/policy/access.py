@@ -58,7 +58,9 @@ def sign_policy(path: Path, authority: Authority) -> Policy:
     content = read_public(path, MOST_BYTES)
     policy = parse_policy(content, str(path))
     _check_site(policy, authority.name.site, path)
-    text = jws.sign(TYPE, msgspec.json.encode(_statement(content, policy)), authority.key)
+    digest = hashlib.sha256(content).hexdigest()
+    statement = PolicyStatement(digest, policy.rules.site, policy.rules.version)
+    text = jws.sign(TYPE, msgspec.json.encode(statement), authority.key)
     write_public(signature_file(path), text.encode())
     return policy
 
@@ -90,11 +92,6 @@ def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
     _check_site(policy, trust.site, path)
     trust.seen.check("policy", policy.rules.version, str(path))
     return policy
-
-
-def _statement(content: bytes, policy: Policy) -> PolicyStatement:
-    digest = hashlib.sha256(content).hexdigest()
-    return PolicyStatement(digest, policy.rules.site, policy.rules.version)
 
 
 def _check_site(policy: Policy, site: str, path: Path) -> None:
@@ -176,15 +173,8 @@ class SiteFiles:
 
 def _state() -> object:
     """Return a value that changes whenever one of the site's files changes."""
-    policy = policy_file()
-    files = [
-        site_folder() / "root.pem",
-        site_folder() / "revoked.crl",
-        site_folder() / FORMER_FILE,
-        policy,
-        signature_file(policy),
-    ]
-    return file_states(files)
+    anchors = [site_folder() / name for name in ("root.pem", "revoked.crl", FORMER_FILE)]
+    return file_states([*anchors, policy_file(), signature_file(policy_file())])
 
 
 def file_states(paths: Sequence[Path]) -> list[tuple[int, ...]]:

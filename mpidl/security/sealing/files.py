@@ -14,7 +14,7 @@ import msgspec
 from mpidl.compat import provide_former_names
 from mpidl.errors import DataError
 from mpidl.files import reading, write_atomically, write_file, writing
-from mpidl.security.sealing.format import ROOM, decode_header, encode_header
+from mpidl.security.sealing.format import ROOM, decode_header
 from mpidl.security.sealing.keys import SealingKey, find_recipient, keyring, rewrapped
 from mpidl.security.sealing.reader import READ_BYTES, SealedFile, open_header
 from mpidl.security.sealing.writer import SealedWriter
@@ -59,8 +59,7 @@ def unseal_file(path: Path, target: Path) -> None:
         partial.unlink(missing_ok=True)
         handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         with open(handle, "wb") as out, SealedFile(path) as file:
-            for piece in file.pieces():
-                out.write(piece)
+            out.writelines(file.pieces())
 
 
 def check_file(path: Path) -> None:
@@ -111,9 +110,8 @@ def rewrap(path: Path, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -
             recipients=envelope.recipients,
             data_key=envelope.wrap(keys.data),
         )
-        encoded = encode_header(changed)
         with writing(path):
-            write_file(journal, encoded + keys.mac(encoded))
+            write_file(journal, keys.authenticated(changed))
             _complete(handle, path, journal)
             keyring().remember_generation(changed, path)
         return tuple(recipient.name for recipient in changed.recipients)

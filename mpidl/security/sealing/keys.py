@@ -24,6 +24,7 @@ from mpidl.security.sealing.format import (
     Wrapped,
     damaged_file,
     decode_header,
+    encode_header,
 )
 from mpidl.security.sealing.key_files import (
     ACTIVITY,
@@ -192,6 +193,11 @@ class FileKeys:
             return derived
 
         return FileKeys(data, derive(b"segments"), derive(b"header"))
+
+    def authenticated(self, header: Header) -> bytes:
+        """Return a header as it is stored: encoded, and followed by its HMAC."""
+        encoded = encode_header(header)
+        return encoded + self.mac(encoded)
 
     def mac(self, encoded: bytes) -> bytes:
         """Return the HMAC of an encoded header."""

@@ -19,15 +19,7 @@ from typing import Any
 import msgspec
 
 from mpidl.extras import load_extra
-from mpidl.security.sealing.format import (
-    MOST_REWRITTEN,
-    PREFIX,
-    ROOM,
-    TAG,
-    Header,
-    Rewritten,
-    encode_header,
-)
+from mpidl.security.sealing.format import MOST_REWRITTEN, PREFIX, ROOM, TAG, Header, Rewritten
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
 from mpidl.security.sealing.keys import FileKeys, SealingKey
 from mpidl.security.sealing.reader import Cipher, open_header
@@ -52,8 +44,7 @@ class ChunkCipher:
     def create_header(key: SealingKey) -> bytes:
         """Generate a new file key, and return a header from which the recipients can decrypt it."""
         header, keys = new_header(key)
-        encoded = encode_header(header)
-        return encoded + keys.mac(encoded)
+        return keys.authenticated(header)
 
     @staticmethod
     def open_secret(stored: bytes, path: Path) -> tuple[tuple[bytes, bytes], set[bytes]]:
@@ -130,16 +121,13 @@ class SealedWriter:
         self.path = path
         self.size = 0
         self._header, self._keys = new_header(envelope)
+        self._segment_bytes: int = self._header.segment
         self._cipher = Cipher(self._header, self._keys)
         self._open: OrderedDict[int, _Segment] = OrderedDict()  # in memory
         self._stored: set[int] = set()  # on disk
         self._prefixes = self._cipher.prefixes
         self._bounce = bytearray(TOGETHER * (self._segment_bytes + TAG))
         self.file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
-
-    @property
-    def _segment_bytes(self) -> int:
-        return self._header.segment
 
     def start(self) -> None:
         """Empty the file."""
@@ -299,8 +287,7 @@ class SealedWriter:
             raise OSError(f"more than {MOST_REWRITTEN} segments were written again")
         header = msgspec.structs.replace(header, rewritten=rewritten)
         os.ftruncate(self.file, header.stored)
-        encoded = encode_header(header)
-        self._put(encoded + self._keys.mac(encoded), 0)
+        self._put(self._keys.authenticated(header), 0)
 
     def close(self) -> None:
         """Close the file. It is unreadable unless `finish` was called first."""

@@ -8,7 +8,6 @@ rejected, so no part of a bundle can change unnoticed.
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal
@@ -86,22 +85,11 @@ class Envelope:
 
     def encode(self) -> bytes:
         """Serialize the envelope as a Sigstore bundle: one line of JSON, without a newline."""
-        chain = None
-        if self.chain:
-            chain = _Chain(
-                tuple(_Certificate(_to_base64(certificate)) for certificate in self.chain)
-            )
-        key = None if self.chain else _PublicKey(self.hint)
-        bundle = _Bundle(
-            MEDIA_TYPE,
-            _Material(key, chain, []),
-            _Dsse(
-                _to_base64(self.payload),
-                self.payload_type,
-                (_Signature(_to_base64(self.signature), ""),),
-            ),
-        )
-        return msgspec.json.encode(bundle)
+        certificates = tuple(_Certificate(_to_base64(der)) for der in self.chain)
+        key, chain = (None, _Chain(certificates)) if certificates else (_PublicKey(self.hint), None)
+        signature = _Signature(_to_base64(self.signature), "")
+        dsse = _Dsse(_to_base64(self.payload), self.payload_type, (signature,))
+        return msgspec.json.encode(_Bundle(MEDIA_TYPE, _Material(key, chain, []), dsse))
 
     @staticmethod
     def decode(raw: bytes, where: str) -> Envelope:
@@ -111,7 +99,7 @@ class Envelope:
             SecurityError: The bundle is malformed or has unexpected fields.
         """
         if len(raw) > MOST_BYTES:
-            raise _malformed(where, f"has more than {MOST_BYTES >> 20} MiB")
+            raise invalid_signature(f"has more than {MOST_BYTES >> 20} MiB", where)
         try:
             json.loads(raw, object_pairs_hook=_reject_duplicates)
             bundle = msgspec.json.decode(raw, type=_Bundle)
@@ -129,7 +117,7 @@ class Envelope:
                 else (),
             )
         except (ValueError, RecursionError) as error:  # msgspec's errors are ValueErrors
-            raise _malformed(where, "is not a Sigstore v0.3 signature bundle") from error
+            raise invalid_signature("is not a Sigstore v0.3 signature bundle", where) from error
 
 
 def encode_for_signing(payload: bytes, payload_type: str) -> bytes:
@@ -150,14 +138,12 @@ def _to_base64(data: bytes) -> str:
 
 def _from_base64(text: str) -> bytes:
     """Decode base64. Raises ValueError unless the encoding is canonical."""
-    try:
-        data = base64.b64decode(text, validate=True)
-    except binascii.Error as error:
-        raise ValueError("invalid base64") from error
+    data = base64.b64decode(text, validate=True)
     if _to_base64(data) != text:
         raise ValueError("base64 that is not canonical")
     return data
 
 
-def _malformed(where: str, what: str) -> SecurityError:
+def invalid_signature(what: str, where: str) -> SecurityError:
+    """Return the error for the signature file `where`, which has the problem `what`."""
     return SecurityError(what, file=where, remedy=AGAIN)

@@ -71,18 +71,12 @@ def verify(path: Path, trusted: TrustedSigners, signature: Path | None = None) -
 
 
 @contextmanager
-def admitted(path: Path, trusted: TrustedSigners | None) -> Iterator[None]:
+def admitted(path: Path, trusted: TrustedSigners) -> Iterator[None]:
     """Verify a file's signature on entering a `with` block; check on exit that it is unchanged.
-
-    Args:
-        trusted: The trusted signers; None skips both checks.
 
     Raises:
         SecurityError: No trusted signer has signed the file, or it changed during the block.
     """
-    if trusted is None:
-        yield
-        return
     before = _state(path)
     verify(path, trusted)
     yield

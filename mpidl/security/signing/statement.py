@@ -18,7 +18,7 @@ from msgspec import Meta
 from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
-from mpidl.security.signing.envelope import AGAIN
+from mpidl.security.signing.envelope import AGAIN, invalid_signature
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://model_signing/signature/v1.0"
@@ -111,12 +111,12 @@ def parse(payload: bytes, where: str) -> Statement:
     try:
         statement = msgspec.json.decode(payload, type=Statement)
     except UNDECODABLE as error:
-        raise _refuse("is not a model-signing v1.0 statement", where) from error
+        raise invalid_signature("is not a model-signing v1.0 statement", where) from error
     resources = statement.predicate.resources
     if len(statement.digests) != len(resources):
-        raise _refuse("names a file twice", where)
+        raise invalid_signature("names a file twice", where)
     if statement.subject[0].digest.get("sha256") != _root_digest(resources):
-        raise _refuse("its digests do not agree", where)
+        raise invalid_signature("its digests do not agree", where)
     return statement
 
 
@@ -208,14 +208,8 @@ def _digest(algorithm: str, path: Path, start: int, stop: int) -> str:
 
 
 def _root_digest(resources: tuple[Resource, ...]) -> str:
-    hasher = hashlib.sha256()
-    for resource in resources:
-        hasher.update(bytes.fromhex(resource.digest))
-    return hasher.hexdigest()
-
-
-def _refuse(what: str, where: str) -> SecurityError:
-    return SecurityError(what, file=where, remedy=AGAIN)
+    digests = b"".join(bytes.fromhex(resource.digest) for resource in resources)
+    return hashlib.sha256(digests).hexdigest()
 
 
 provide_former_names(__name__)

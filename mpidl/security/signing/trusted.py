@@ -16,7 +16,7 @@ from mpidl.errors import SecurityError
 from mpidl.files import reading
 from mpidl.security.identity.identity import SiteTrust
 from mpidl.security.identity.validation import check_chain, refuse
-from mpidl.security.signing.envelope import AGAIN, Envelope, encode_for_signing
+from mpidl.security.signing.envelope import Envelope, encode_for_signing, invalid_signature
 from mpidl.security.signing.signer import PublicKey, is_signature, is_supported, key_hint
 
 SITE = "site"  # entry of security.trusted that stands for the site's root
@@ -108,11 +108,7 @@ class TrustedSigners:
             SecurityError: The signature is invalid or untrusted, or the payload has another type.
         """
         if envelope.payload_type != payload_type:
-            raise SecurityError(
-                "is a signature of something else: its payload type is wrong",
-                file=where,
-                remedy=AGAIN,
-            )
+            raise invalid_signature("is a signature of something else: wrong payload type", where)
         if envelope.chain:
             key, signatory = self._key_of_chain(envelope.chain, where, at)
         else:
@@ -124,7 +120,7 @@ class TrustedSigners:
             key, signatory = public_key, _named_by_key(envelope.hint)
         message = encode_for_signing(envelope.payload, envelope.payload_type)
         if not is_signature(key, envelope.signature, message):
-            raise SecurityError("its signature is wrong", file=where, remedy=AGAIN)
+            raise invalid_signature("its signature is wrong", where)
         return signatory
 
     def _key_of_chain(
@@ -134,7 +130,7 @@ class TrustedSigners:
             chain = [x509.load_der_x509_certificate(der) for der in encoded]
             key = chain[0].public_key()
             at = at or chain[0].not_valid_before_utc
-            if self.site is not None and _names_site(chain, self.site.root):
+            if self.site is not None and chain[-1].issuer == self.site.root.subject:
                 return self._key_of_member(chain, at)
             if isinstance(key, PublicKey) and (hint := key_hint(key)) in self.keys:
                 return self.keys[hint], _named_by_key(hint)
@@ -144,11 +140,9 @@ class TrustedSigners:
         except SecurityError as error:
             raise error.replace(where=f"{where}: {error.where}", file=where) from error
         except Exception as error:  # cryptography raises many types for untrusted certificates
-            raise SecurityError("its certificates are malformed", file=where, remedy=AGAIN) from (
-                error
-            )
+            raise invalid_signature("its certificates are malformed", where) from error
         if not is_supported(key):
-            raise SecurityError("this kind of key is not supported", file=where, remedy=AGAIN)
+            raise invalid_signature("this kind of key is not supported", where)
         assert isinstance(key, PublicKey)
         return key, Signatory(name, chain[0].fingerprint(hashes.SHA256()).hex())
 
@@ -206,11 +200,6 @@ def _usage(certificate: x509.Certificate) -> x509.KeyUsage:
 
 def _named_by_key(hint: str) -> Signatory:
     return Signatory(f"key {hint[:16]}", hint)
-
-
-def _names_site(chain: list[x509.Certificate], root: x509.Certificate) -> bool:
-    """Return whether a chain claims the site's root as its issuer, without verifying that."""
-    return chain[-1].issuer == root.subject
 
 
 def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:

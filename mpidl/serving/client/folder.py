@@ -71,11 +71,9 @@ class FolderClient:
         try:
             with writing(request), write_atomically(request) as partial, open(partial, "wb") as f:
                 np.savez(f, allow_pickle=False, **inputs)
-            if self._await(answer, refusal, "no server answers") == refusal:
-                what = (
-                    f"the server says: {_decode(refusal, dict[str, str]).get('error', '')[:2000]}"
-                )
-                raise ConfigError(what, file=self.where)
+            if self._await(answer, refusal) == refusal:
+                what = _decode(refusal, dict[str, str]).get("error", "")[:2000]
+                raise ConfigError(f"the server says: {what}", file=self.where)
             try:
                 return read_npz(answer)
             except DAMAGED as error:
@@ -92,7 +90,7 @@ class FolderClient:
             f"the response does not fit the request: {what}", file=self.where, remedy=remedy
         )
 
-    def _await(self, path: Path, other: Path, what: str) -> Path:
+    def _await(self, path: Path, other: Path) -> Path:
         """Wait until either of two files exists, and return that file."""
         end = time.monotonic() + self._wait
         while True:
@@ -101,7 +99,7 @@ class FolderClient:
                     return each
             if time.monotonic() >= end:
                 raise PlatformError(
-                    f"{what} within {self._wait:g} s",
+                    f"no server answers within {self._wait:g} s",
                     file=self.where,
                     remedy="check that a server runs with --channel and this folder (squeue), or "
                     "wait longer with --wait",

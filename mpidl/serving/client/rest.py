@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import http.client
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -118,6 +118,11 @@ def encode_request(inputs: Mapping[str, NDArray[Any]]) -> tuple[bytes, int]:
     return b"".join([head, *tails]), len(head)
 
 
+def tensor_specs(tensors: Iterable[Any]) -> tuple[TensorSpec, ...]:
+    """Convert the tensors in a model's metadata to specs, dropping their batch axis."""
+    return tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[1:])) for t in tensors)
+
+
 def model_path(name: str) -> str:
     """Return the URL path of a model."""
     return f"/v2/models/{quote(name, safe='')}"
@@ -176,11 +181,7 @@ class Client:
     def tensors(self, name: str) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
         """Return the input and output specs of a model."""
         about = self._decode(self._ask("GET", model_path(name))[0], _Metadata)
-        inputs, outputs = (
-            tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[1:])) for t in tensors)
-            for tensors in (about.inputs, about.outputs)
-        )
-        return inputs, outputs
+        return tensor_specs(about.inputs), tensor_specs(about.outputs)
 
     def model(self, name: str) -> ModelDescription:
         """Return a model's tensors and serving configuration."""

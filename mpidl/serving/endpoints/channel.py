@@ -125,8 +125,7 @@ class FileEndpoint:
         """Return the outputs for all samples in a request file."""
         most = self._server.settings.max_request_bytes
         size = await asyncio.to_thread(check_archive, path, most)
-        self._server.reserve(size)
-        try:
+        with self._server.reserved(size):
             arrays = await asyncio.to_thread(_read, path)
             about = describe_model(self._server, model)
             inputs, rows = fit_inputs(arrays, about, path), about.max_batch_size
@@ -141,14 +140,13 @@ class FileEndpoint:
                     answer = await self._server.infer(InferRequest(model, "", "", batch))
                 return {spec.name: array for spec, array in answer.outputs}
 
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(send(low)) for low in range(0, total, rows)]
+            try:
+                async with asyncio.TaskGroup() as group:
+                    tasks = [group.create_task(send(low)) for low in range(0, total, rows)]
+            except ExceptionGroup as errors:
+                raise errors.exceptions[0] from None
             parts = [task.result() for task in tasks]
             return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        finally:
-            self._server.release(size)
 
     async def finish(self) -> None:
         """Wait for the requests in progress, up to `drain_timeout`."""
@@ -215,11 +213,9 @@ def check_archive(path: Path, most: int) -> int:
     except DAMAGED as error:
         raise _malformed(path, error) from error
     if size > most:
-        what = f"the request has {size} bytes, more than {most} (max_request_bytes)"
         raise TooLarge(
-            what,
+            f"the request has {size} bytes, more than {most} (max_request_bytes)",
             remedy="send fewer samples at once",
-            where="",
             setting="server.max_request_bytes",
             file=path,
         )

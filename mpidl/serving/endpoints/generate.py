@@ -99,7 +99,8 @@ async def _write(
     stop = () if request.ignore_eos else version.coder.eos
     wanted = TextStart(0, prompt, (), request.max_tokens, stop=stop, **asdict(sampling))
     names = (version.model, version.number, request.id)
-    steps = version.generation.write(wanted, find_timeout(version, request.timeout))
+    seconds = version.settings.queue_timeout(request.timeout) * 1e-6
+    steps = version.generation.write(wanted, seconds or None)
     async with aclosing(steps):
         async for tokens, reason in steps:
             if not count:
@@ -130,11 +131,9 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
             remedy="use infer, not generate",
         )
     if coder is None:
-        what = f"the server does not know the tokenizer of model {model!r}"
         raise InvalidRequest(
-            what,
+            f"the server does not know the tokenizer of model {model!r}",
             remedy=f"set models.{model}.tokenizer in models.toml",
-            where="",
             setting=f"models.{model}.tokenizer",
         )
     if len(prompt) > most * coder.longest:
@@ -151,18 +150,6 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
             column="text_input",
         )
     return tokens, coder
-
-
-def find_timeout(version: Version, requested: int) -> float | None:
-    """Return a request's timeout in seconds, or None for no limit.
-
-    Args:
-        requested: The request's timeout in microseconds, or 0 if it has none.
-    """
-    default = version.settings.default_timeout_microseconds
-    requested = requested if version.settings.allow_timeout_override else 0
-    least = min(requested, default) if requested and default else requested or default
-    return least * 1e-6 if least else None
 
 
 MOST_STOPS = 16

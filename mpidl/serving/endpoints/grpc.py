@@ -58,7 +58,7 @@ class MessageIntake:
                 data = await context.read()
         except TimeoutError as error:
             what = f"the request was not complete within {self._limit:g} s"
-            raise Unavailable(what, where="", setting="server.body_timeout") from error
+            raise Unavailable(what, setting="server.body_timeout") from error
         if data is self._end:
             raise InvalidRequest("the request has no message, or one that is too large")
         message: bytes = data
@@ -176,6 +176,13 @@ def check_right(access: AccessRules, subject: Subject | None, name: str, request
         access.require(subject, "infer", request.name)
 
 
+def _status(error: Exception) -> tuple[str, str]:
+    """Return the gRPC status code and the message with which an error is reported."""
+    if isinstance(error, ServingError):
+        return error.code, error.text
+    return "INTERNAL", wrap(error, "answering a request").what
+
+
 class Service:
     """The gRPC service. Each RPC is implemented by the method with its name in snake case."""
 
@@ -254,15 +261,13 @@ class Service:
 
     async def _unary(self, name: str, method: Method, context: Any) -> bytes:
         """Handle a unary call, converting errors to gRPC status codes."""
-        reserved = 0
         try:
             subject = self._admit(name, context)
             data = b""
             if name not in OPEN:  # health checks have empty messages and need no authentication
                 data = await self._intake.read(context, str(subject or context.peer()))
-                self.server.reserve(len(data))
-                reserved = len(data)
-            message = await method(self._read(name, data, subject))
+            with self.server.reserved(len(data)):
+                message = await method(self._read(name, data, subject))
             if subject is not None and name == "RepositoryIndex":
                 keep = [m for m in message.models if sees(self.server.access, subject, m.name)]
                 del message.models[:]
@@ -271,8 +276,6 @@ class Service:
             return encoded
         except Exception as error:
             await self._abort(error, context)
-        finally:
-            self.server.release(reserved)
 
     def _read(self, name: str, data: bytes, subject: Subject | None) -> Any:
         """Parse a request and check that its subject is authorized."""
@@ -298,10 +301,7 @@ class Service:
 
     async def _abort(self, error: Exception, context: Any) -> NoReturn:
         """End a call with the status code of an error."""
-        if isinstance(error, ServingError):
-            code, text = error.code, error.text
-        else:
-            code, text = "INTERNAL", wrap(error, "answering a request").what
+        code, text = _status(error)
         await context.abort(getattr(self._grpc.StatusCode, code), text)
         raise error
 
@@ -345,19 +345,15 @@ class Service:
         Args:
             subject: The authenticated sender, or None to authenticate the request now.
         """
-        answer, reserved = self.messages.ModelStreamInferResponse(), 0
+        answer = self.messages.ModelStreamInferResponse()
         try:
-            self.server.reserve(len(data))
-            reserved = len(data)
-            request = self._read("ModelInfer", data, subject or self._admit("ModelInfer", context))
-            answer.infer_response.id = request.id
-            answer.infer_response.CopyFrom(await self.model_infer(request))
-        except ServingError as error:
-            answer.error_message = error.text
+            with self.server.reserved(len(data)):
+                subject = subject or self._admit("ModelInfer", context)
+                request = self._read("ModelInfer", data, subject)
+                answer.infer_response.id = request.id
+                answer.infer_response.CopyFrom(await self.model_infer(request))
         except Exception as error:
-            answer.error_message = wrap(error, "answering a request").what
-        finally:
-            self.server.release(reserved)
+            _, answer.error_message = _status(error)
         encoded: bytes = answer.SerializeToString()
         return encoded
 

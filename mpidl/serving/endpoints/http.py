@@ -47,6 +47,7 @@ from mpidl.serving.server import Server, max_inputs
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 TEXT = b"text/plain; version=0.0.4; charset=utf-8"
 EVENTS = b"text/event-stream; charset=utf-8"
+INFERENCE = ("infer", "generate", "generate_stream")  # the endpoints that run a model
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
 LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
@@ -55,6 +56,11 @@ CODINGS = {b"gzip": 31, b"deflate": 15}  # window bits for zlib
 
 class ClientGone(Exception):
     """The client has closed its connection."""
+
+
+def _error(error: ServingError) -> Answer:
+    headers = CHALLENGE if error.status == 401 else ()
+    return Answer(msgspec.json.encode({"error": error.text}), error.status, headers=headers)
 
 
 def _json(value: Any) -> Answer:
@@ -94,13 +100,11 @@ class Application:
         try:
             return await self._route(scope, receive, reservation)
         except ServingError as error:
-            body = msgspec.json.encode({"error": error.text})
-            return Answer(body, error.status, headers=CHALLENGE if error.status == 401 else ())
-        except (ClientGone, asyncio.CancelledError):
+            return _error(error)
+        except ClientGone:
             raise
         except Exception as error:
-            text = str(wrap(error, "answering a request").what)
-            return Answer(msgspec.json.encode({"error": text}), 500)
+            return _error(ServingError(wrap(error, "answering a request").what))
 
     async def _route(
         self, scope: dict[str, Any], receive: Receive, reservation: _Reservation
@@ -119,16 +123,9 @@ class Application:
             raise NotFound(f"there is no {method[:20]} {scope['path'][:200]}")
         check_origin(access, allowed, scope)
         match parts:
-            case [
-                "v2",
-                "models",
-                name,
-                "versions",
-                version,
-                ("infer" | "generate" | "generate_stream") as what,
-            ]:
+            case ["v2", "models", name, "versions", version, what] if what in INFERENCE:
                 return await self._run(name, version, what, scope, receive, reservation)
-            case ["v2", "models", name, ("infer" | "generate" | "generate_stream") as what]:
+            case ["v2", "models", name, what] if what in INFERENCE:
                 return await self._run(name, "", what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
                 body = await reservation.read(scope, receive)
@@ -247,7 +244,7 @@ class _Reservation:
         try:
             self._server.reserve(len(answer.body))
         except ServingError as error:
-            return Answer(msgspec.json.encode({"error": error.text}), error.status)
+            return _error(error)
         self._size += len(answer.body)
         return answer
 
@@ -280,7 +277,7 @@ class _Reservation:
         except TimeoutError as error:
             limit = self._server.settings.body_timeout
             what = f"the request was not complete within {limit:g} s"
-            raise Unavailable(what, where="", setting="server.body_timeout") from error
+            raise Unavailable(what, setting="server.body_timeout") from error
         coding = get_header(scope, b"content-encoding")
         return body if coding in (None, b"identity") else self._decompress(body, coding)
 
@@ -296,7 +293,6 @@ class _Reservation:
         if len(plain) > most:
             raise TooLarge(
                 f"the request has more than {most} bytes when it is decompressed",
-                where="",
                 setting="server.max_request_bytes",
             )
         if not machine.eof:

@@ -212,7 +212,6 @@ def check_host(access: AccessRules, allowed: Collection[str], scope: dict[str, A
             f"browsers may not reach this server by the name {host[:200]!r}",
             remedy="use localhost and an SSH tunnel, or add the name to server.allowed_hosts in "
             "models.toml",
-            where="",
             setting="server.allowed_hosts",
         )
 

@@ -126,7 +126,6 @@ def check_json(version: Version, size: int) -> None:
             f"the request has {size} bytes of JSON, which is too much for a batch of {most} "
             f"samples (max_batch_size) of model {version.model!r}",
             remedy="send fewer samples at once",
-            where="",
             setting=f"models.{version.model}.max_batch_size",
         )
 

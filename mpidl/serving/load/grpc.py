@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import contextmanager
 from typing import Any
 
 from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.extras import load_extra
-from mpidl.serving.client.rest import LOOK, Address
+from mpidl.serving.client.rest import LOOK, Address, tensor_specs
 from mpidl.serving.load.measure import OK
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec, encode_raw
 from mpidl.serving.wire import SERVICE, load_messages
@@ -22,12 +21,11 @@ _WORDS = {"OK": OK, "DEADLINE_EXCEEDED": "timeout"}
 _REFUSED = ("NOT_FOUND", "INVALID_ARGUMENT", "UNIMPLEMENTED", "FAILED_PRECONDITION")
 
 
-def _options() -> list[tuple[str, Any]]:
-    return [
-        ("grpc.max_receive_message_length", MOST_ANSWER),
-        ("grpc.max_send_message_length", -1),
-        ("grpc.use_local_subchannel_pool", 1),  # do not share connections between clients
-    ]
+_OPTIONS = (
+    ("grpc.max_receive_message_length", MOST_ANSWER),
+    ("grpc.max_send_message_length", -1),
+    ("grpc.use_local_subchannel_pool", 1),  # do not share connections between clients
+)
 
 
 class GrpcClient:
@@ -38,7 +36,7 @@ class GrpcClient:
         self._timeout = timeout
         self._grpc = load_extra("grpc", FOR)
         self._messages = load_messages()
-        self._channel = self._grpc.insecure_channel(address.text, _options())
+        self._channel = self._grpc.insecure_channel(address.text, _OPTIONS)
 
     def close(self) -> None:
         self._channel.close()
@@ -51,11 +49,7 @@ class GrpcClient:
     def tensors(self, name: str) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
         """Return the input and output specs of a model."""
         about = self._ask("ModelMetadata", name=name)
-        inputs, outputs = (
-            tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[1:])) for t in tensors)
-            for tensors in (about.inputs, about.outputs)
-        )
-        return inputs, outputs
+        return tensor_specs(about.inputs), tensor_specs(about.outputs)
 
     def _ask(self, method: str, **fields: Any) -> Any:
         """Call a unary method and return its response."""
@@ -66,13 +60,8 @@ class GrpcClient:
             response_deserializer=answer.FromString,
         )
         request = getattr(self._messages, f"{method}Request")(**fields)
-        with self._errors():
-            return call(request, timeout=self._timeout, wait_for_ready=False)
-
-    @contextmanager
-    def _errors(self) -> Any:
         try:
-            yield
+            return call(request, timeout=self._timeout, wait_for_ready=False)
         except self._grpc.RpcError as error:
             code, text = error.code().name, str(error.details())[:2000]
             if code in _REFUSED:
@@ -97,7 +86,7 @@ class GrpcConnection:
         """Send the request; return OK, "timeout", or the name of a gRPC status."""
         if self._call is None:
             aio = load_extra("grpc.aio", FOR)
-            self._channel = aio.insecure_channel(self._address.text, _options())
+            self._channel = aio.insecure_channel(self._address.text, _OPTIONS)
             # Raw bytes, so that client-side parsing is not measured
             self._call = self._channel.unary_unary(f"/{SERVICE}/ModelInfer")
         call = self._call(self._message, timeout=self._timeout)
@@ -114,9 +103,7 @@ class Grpc:
 
     PORT = 8001
 
-    @staticmethod
-    def ask(address: Address, timeout: float) -> GrpcClient:
-        return GrpcClient(address, timeout)
+    ask = GrpcClient
 
     @staticmethod
     def encode(address: Address, model: str, inputs: Mapping[str, NDArray[Any]]) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -318,7 +318,6 @@ class Repository:
             if settings.tokenizer:
                 raise Unavailable(
                     f"{name!r} has a tokenizer, but does not generate text",
-                    where="",
                     setting=f"models.{name}.tokenizer",
                 )
             return None
@@ -366,11 +365,7 @@ class Repository:
         """Return the live ranks, sorted by their number of models."""
         alive = [worker for worker in self._dispatcher.workers if worker.alive]
         workloads = self._dispatcher.scheduler.workloads
-        counts = {
-            worker.rank: sum(worker in workload.workers for workload in workloads)
-            for worker in alive
-        }
-        return sorted(alive, key=lambda worker: counts[worker.rank])
+        return sorted(alive, key=lambda worker: sum(worker in each.workers for each in workloads))
 
     # --- lost ranks ---
     def _on_lost(self) -> None:
@@ -437,12 +432,10 @@ class Repository:
         """Unload a version from these ranks."""
         for worker in workers:
             if worker.alive:
-                try:
+                with suppress(ServingError):  # the rank is lost, and the model with it
                     await self._dispatcher.call(
                         worker, lambda number: pack(Head(Kind.UNLOAD, handle, number))
                     )
-                except ServingError:
-                    continue  # the rank is lost, and the model with it
 
     async def wait_idle(self, versions: list[Version]) -> None:
         """Wait until these versions have no queued or running requests."""

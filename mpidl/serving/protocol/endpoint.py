@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 from mpidl.errors import ConfigError, DataError, wrap
-from mpidl.files import partial_path, publish, read_error, writing
+from mpidl.files import read_error, write_atomically, writing
 from mpidl.log import logger
 
 FILE = "endpoint.json"
@@ -168,17 +168,10 @@ def announced(
 
 def write_endpoint(endpoint: Endpoint, path: Path) -> None:
     """Write an endpoint file atomically. It is never readable by other users."""
-    partial = partial_path(path)
-    partial.unlink(missing_ok=True)  # of a server that was killed
-    handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with open(handle, "wb") as file:
+    with write_atomically(path) as partial:
+        partial.unlink(missing_ok=True)  # of a server that was killed
+        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(endpoint), indent=2) + b"\n")
-        publish(partial, path)
-    except BaseException:
-        with suppress(OSError):
-            partial.unlink(missing_ok=True)
-        raise
 
 
 def _is_there(endpoint: Endpoint, path: Path) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from mpidl.errors import UNDECODABLE, MpidlError
 
@@ -19,6 +19,10 @@ class ServingError(MpidlError):
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "INTERNAL"
+
+    def __init__(self, what: str, *, where: str = "", **fields: Any) -> None:
+        # By default the message has no prefix, even if `setting` or `file` is given
+        super().__init__(what, where=where, **fields)
 
     @property
     def text(self) -> str:

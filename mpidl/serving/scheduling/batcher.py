@@ -87,15 +87,9 @@ class RequestQueue:
 
     def _add_deadline(self, request: Pending) -> None:
         """Add a request's deadline to the heap."""
-        if timeout := self._timeout(request):
+        if timeout := self.settings.queue_timeout(request.timeout, ticks=1000):
             entry = (request.queued + timeout, next(self._order), request)
             heapq.heappush(self._deadlines, entry)
-
-    def _timeout(self, request: Pending) -> int:
-        """Return a request's effective timeout in nanoseconds, or 0 for none."""
-        default = self.settings.default_timeout_microseconds * 1000
-        requested = request.timeout if self.settings.allow_timeout_override else 0
-        return min(requested, default) if requested and default else requested or default
 
     def remove(self, request: Pending) -> None:
         """Cancel a queued request. It is only marked as removed, and purged later."""
@@ -165,7 +159,7 @@ class RequestQueue:
         self._purge()
         return taken
 
-    def give_back(self, requests: Sequence[Pending], now: int) -> None:
+    def give_back(self, requests: Sequence[Pending]) -> None:
         """Requeue the requests of a failed rank at the front, ignoring the size limit."""
         for request in reversed(requests):
             request.waiting = True

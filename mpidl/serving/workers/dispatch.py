@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -97,10 +98,8 @@ class Dispatcher:
         self._checker = self._loop.call_later(CHECK, self._check_timeouts)
 
     def _in_loop(self, function: Callable[..., None], *args: Any) -> None:
-        try:
+        with suppress(RuntimeError):  # the event loop has ended
             self._loop.call_soon_threadsafe(function, *args)
-        except RuntimeError:
-            return  # the loop has ended: nobody waits for this any more
 
     # --- requests ---
     def submit(self, workload: BatchWorkload, request: Pending) -> None:
@@ -273,7 +272,7 @@ class Dispatcher:
                 again.append(request)
             else:
                 request.finish(error)
-        sent.workload.batcher.queue.give_back(again, time.monotonic_ns())
+        sent.workload.batcher.queue.give_back(again)
 
     def _check_timeouts(self) -> None:
         """Mark ranks as lost if they have not replied to a batch within `worker_timeout`."""

@@ -128,7 +128,6 @@ def test_what_a_run_cannot_weaken(strict: SecurityConfig) -> None:
     assert found.audit.folder == "logs" and found.sign_checkpoints and found.identity == "ada"
     stricter = SecurityConfig(require_signatures=True, trusted=("a.pub",))
     assert stricter.within(SecurityConfig()) == stricter
-    assert not SecurityConfig().is_on and stricter.is_on
 
 
 @pytest.mark.parametrize(

@@ -77,12 +77,12 @@ def test_deadlines_of_what_a_lost_rank_had(action: Any) -> None:
     late, good = request(), request(timeout=0)
     queue.push(late, 0)
     assert queue.take(1) == [late]
-    queue.give_back([late], 5 * US)
+    queue.give_back([late])
     queue.push(good, 8 * US)
     assert queue.expire(12 * US) == ([late] if action == "REJECT" else [])
     assert queue.take(9) == ([good] if action == "REJECT" else [good, late])
     if action == "DELAY":
-        queue.give_back([late], 13 * US)  # it does not become urgent by that
+        queue.give_back([late])  # it does not become urgent by that
         queue.push(good, 14 * US)
         assert queue.expire(15 * US) == [] and queue.take(9) == [good, late]
     assert queue.expire(99 * US) == [] and queue.rows == 0
