@@ -14,24 +14,10 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl import nn
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.backend.contract.sequence import CacheView
 from mpidl.errors import ConfigError
-from mpidl.nn import (
-    Activation,
-    Dense,
-    Dropout,
-    Embedding,
-    Layer,
-    LayerNorm,
-    Model,
-    Recompute,
-    ReLU,
-    Residual,
-    RMSNorm,
-    SelfAttention,
-    Sequential,
-)
 from mpidl.parallel.layers.sharded import (
     ColumnParallel,
     DividedHeads,
@@ -104,13 +90,13 @@ class Cache:
         layers: Cache of each attention layer, by the layer's name.
     """
 
-    def __init__(self, model: Model, blocks: int, block: int, kind: CacheKind = "float") -> None:
+    def __init__(self, model: nn.Model, blocks: int, block: int, kind: CacheKind = "float") -> None:
         self.block = block
         self.layers: dict[str, CacheView] = {}
         xp, wide = model.ops.xp, kind == "float"
         dtype = model.parameters.compute_dtype if wide else np.int8
         for layer in model.walk():
-            if isinstance(layer, SelfAttention):
+            if isinstance(layer, nn.SelfAttention):
                 width = layer.value("out.bias").shape[0]
                 shape = (blocks + 1, block, layer.own_heads, width // layer.heads)
                 keys, values = (xp.zeros(shape, dtype) for _ in range(2))
@@ -143,7 +129,7 @@ class Decoder:
         ConfigError: A layer does not support incremental decoding.
     """
 
-    def __init__(self, model: Model, cache: Cache) -> None:
+    def __init__(self, model: nn.Model, cache: Cache) -> None:
         self.model = model
         self.ops = model.ops
         self.cache = cache
@@ -155,7 +141,7 @@ class Decoder:
                     setting="model",
                     remedy="generate with a gpt model",
                 )
-            if isinstance(layer, SelfAttention) and not layer.causal:
+            if isinstance(layer, nn.SelfAttention) and not layer.causal:
                 raise ConfigError(
                     f"generation requires causal attention, but layer {layer.name} is not causal",
                     setting="model",
@@ -176,18 +162,18 @@ class Decoder:
             x = self.step(layer, x, rows)
         return x if wanted is None or alone < len(self.model.layers) else x[wanted]
 
-    def step(self, layer: Layer, x: Array, rows: TokenRows) -> Array:
+    def step(self, layer: nn.Layer, x: Array, rows: TokenRows) -> Array:
         """Apply one layer to the rows."""
         y: Array = STEPS[type(layer)](self, layer, x, rows)
         return y
 
 
-def after_attention(model: Model) -> int:
+def after_attention(model: nn.Model) -> int:
     """Return the index of the first layer after the last attention layer."""
     mixing = [
         index
         for index, layer in enumerate(model.layers)
-        if any(isinstance(each, SelfAttention) for each in layer.walk())
+        if any(isinstance(each, nn.SelfAttention) for each in layer.walk())
     ]
     return max(mixing, default=-1) + 1
 
@@ -242,18 +228,18 @@ def _attend_spans(ops: Ops, parts: Array, cache: CacheView, out: Array, rows: Sp
         ops.attention_forward(*arrays, scale=dim**-0.5, causal=True)
 
 
-def _position_wise(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+def _position_wise(decoder: Decoder, layer: nn.Layer, x: Array, rows: TokenRows) -> Array:
     y, _ = layer.forward(x, train=False)
     return y
 
 
-def _sequential(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+def _sequential(decoder: Decoder, layer: nn.Layer, x: Array, rows: TokenRows) -> Array:
     for _, part in layer.children():
         x = decoder.step(part, x, rows)
     return x
 
 
-def _residual(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Array:
+def _residual(decoder: Decoder, layer: nn.Layer, x: Array, rows: TokenRows) -> Array:
     kept = layer.workspace.get("kept", x.shape, x.dtype)
     kept[...] = x  # the layers within may use the memory again
     parts = layer.children()
@@ -268,23 +254,23 @@ def _residual(decoder: Decoder, layer: Layer, x: Array, rows: TokenRows) -> Arra
 
 Step = Callable[[Decoder, Any, Array, TokenRows], Array]
 # The decoding function of each supported layer type
-STEPS: dict[type[Layer], Step] = {
-    Activation: _position_wise,
+STEPS: dict[type[nn.Layer], Step] = {
+    nn.Activation: _position_wise,
     ColumnParallel: _position_wise,
-    Dense: _position_wise,
+    nn.Dense: _position_wise,
     DividedHeads: _attend,
     DividedVocabulary: _embed_divided,
-    Dropout: _position_wise,
-    Embedding: _embed,
+    nn.Dropout: _position_wise,
+    nn.Embedding: _embed,
     Gathered: _position_wise,
-    LayerNorm: _position_wise,
-    RMSNorm: _position_wise,
-    ReLU: _position_wise,
-    Recompute: _sequential,
-    Residual: _residual,
+    nn.LayerNorm: _position_wise,
+    nn.RMSNorm: _position_wise,
+    nn.ReLU: _position_wise,
+    nn.Recompute: _sequential,
+    nn.Residual: _residual,
     RowParallel: _position_wise,
-    SelfAttention: _attend,
-    Sequential: _sequential,
+    nn.SelfAttention: _attend,
+    nn.Sequential: _sequential,
 }
 
 

@@ -356,7 +356,7 @@ def answer(
         ) from error
 
 
-def leading_integer(value: object) -> int:
+def parse_count(value: object) -> int:
     """Return the integer at the start of a value such as 64, "64+" or "1056kb", or 0."""
     match = re.match(r"\d+", str(value))
     return int(match[0]) if match else 0

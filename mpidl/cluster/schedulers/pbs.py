@@ -24,8 +24,8 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
-    leading_integer,
     parse_clock,
+    parse_count,
 )
 from mpidl.errors import PlatformError
 
@@ -158,15 +158,11 @@ def _partition(
     for node in nodes:
         has = node.get("resources_available", {})
         takes = only is None or str(only) in str(has.get("Qlist")).split(",")
-        if (
-            takes
-            and node.get("queue", name) == name
-            and (cores := leading_integer(has.get("ncpus")))
-        ):
-            kinds[cores, leading_integer(has.get("ngpus"))] += 1
-            memory = max(memory, leading_integer(has.get("mem")))
+        if takes and node.get("queue", name) == name and (cores := parse_count(has.get("ncpus"))):
+            kinds[cores, parse_count(has.get("ngpus"))] += 1
+            memory = max(memory, parse_count(has.get("mem")))
     return Partition(
-        nodes=leading_integer(most.get("nodect")),
+        nodes=parse_count(most.get("nodect")),
         memory_mb=memory >> 10,
         seconds=parse_clock(str(most.get("walltime", ""))),
         default=default,

@@ -21,8 +21,8 @@ from mpidl.cluster.schedulers.base import (
     answer,
     ask,
     clock,
-    leading_integer,
     parse_clock,
+    parse_count,
 )
 from mpidl.errors import PlatformError
 
@@ -173,16 +173,14 @@ class Slurm(Scheduler):
             if state != "up":
                 continue
             plain = name.rstrip("*")
-            reserved = max(
-                reservations.get((key, leading_integer(cores)), 0) for key in (plain, "")
-            )
-            kinds[plain][leading_integer(cores) - reserved, gpus_of(gres)] += leading_integer(nodes)
+            reserved = max(reservations.get((key, parse_count(cores)), 0) for key in (plain, ""))
+            kinds[plain][parse_count(cores) - reserved, gpus_of(gres)] += parse_count(nodes)
             before = partitions.get(plain, Partition())
             partitions[plain] = Partition(
                 memory_mb=max(before.memory_mb, memory_of(memory)),
                 seconds=parse_clock(limit),
                 default=name.endswith("*"),
-                threads=max(before.threads, threads_of(leading_integer(cores), more[0])),
+                threads=max(before.threads, threads_of(parse_count(cores), more[0])),
                 reserved=max(before.reserved, reserved),
             )
             if gpus_of(gres):
@@ -202,12 +200,12 @@ def read_reserved_cores() -> dict[tuple[str, int], int]:
     with suppress(PlatformError):  # some sites hide the nodes
         for line in ask(["scontrol", "--oneliner", "show", "node"]).splitlines():
             node = defaultdict(str, re.findall(r"(\w+)=(\S*)", line))
-            total = leading_integer(node["CPUTot"])
+            total = parse_count(node["CPUTot"])
             if node["CPUEfctv"]:  # SLURM 22.05 and newer
-                reserved = total - leading_integer(node["CPUEfctv"])
+                reserved = total - parse_count(node["CPUEfctv"])
             elif node["CoreSpecCount"]:
                 layout = f"{node['Sockets']}:{node['CoresPerSocket']}"
-                reserved = leading_integer(node["CoreSpecCount"]) * threads_of(total, layout)
+                reserved = parse_count(node["CoreSpecCount"]) * threads_of(total, layout)
             else:
                 spans = re.findall(r"(\d+)(?:-(\d+))?", node["CPUSpecList"])
                 reserved = sum(int(last or first) - int(first) + 1 for first, last in spans)
@@ -224,7 +222,7 @@ def vendor_of(gres: str) -> str:
 
 def memory_of(text: str) -> int:
     """Parse a node's memory in MiB. SLURM reports 1 if it is not configured."""
-    megabytes = leading_integer(text)
+    megabytes = parse_count(text)
     return megabytes if megabytes > 1 else 0
 
 
@@ -235,7 +233,7 @@ def threads_of(cores: int, layout: str) -> int:
         cores: SLURM's CPU count of a node.
         layout: "SOCKETS:CORES:THREADS".
     """
-    sockets, each = (*map(leading_integer, layout.split(":")), 0, 0)[:2]
+    sockets, each = (*map(parse_count, layout.split(":")), 0, 0)[:2]
     return max(1, cores // (sockets * each)) if sockets and each else 1
 
 

@@ -7,26 +7,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl import nn
 from mpidl.inference.export.graph import OnnxGraph, Value, weights
-from mpidl.nn import (
-    GRU,
-    LSTM,
-    Affine,
-    AlongAxis,
-    ClassToken,
-    Constant,
-    Coordinates,
-    Embedding,
-    Layer,
-    LayerGraph,
-    MixtureOfExperts,
-    PositionalEmbedding,
-    SelfAttention,
-    SpectralConv,
-)
 
 
-def convert_experts(graph: OnnxGraph, layer: MixtureOfExperts, x: Value) -> Value:
+def convert_experts(graph: OnnxGraph, layer: nn.MixtureOfExperts, x: Value) -> Value:
     """Convert a mixture of experts by running all experts and zeroing the unselected gates.
 
     ONNX cannot route tokens sparsely without loops.
@@ -82,7 +67,7 @@ def complex_modes(size: int, modes: int) -> tuple[Matrix, Matrix]:
     return forward, forward.T / size
 
 
-def convert_spectral(graph: OnnxGraph, layer: SpectralConv, x: Value) -> Value:
+def convert_spectral(graph: OnnxGraph, layer: nn.SpectralConv, x: Value) -> Value:
     """Convert a 1D or 2D spectral convolution to matmuls with truncated Fourier matrices."""
     *outer, size, inputs = x.shape
     modes, outputs = layer.modes, layer.channels
@@ -107,7 +92,7 @@ def convert_spectral(graph: OnnxGraph, layer: SpectralConv, x: Value) -> Value:
 
 
 def _mix(
-    graph: OnnxGraph, layer: SpectralConv, value: str, sizes: tuple[int, int, int, int]
+    graph: OnnxGraph, layer: nn.SpectralConv, value: str, sizes: tuple[int, int, int, int]
 ) -> str:
     """Multiply each Fourier mode by its complex weight matrix; `value` is (n, 2, modes..., c)."""
     kept, modes, inputs, outputs = sizes
@@ -121,15 +106,15 @@ def _mix(
     return graph.transpose(value, 2, 3, 0, 1, 4)
 
 
-Convert = Callable[[OnnxGraph, Layer, Value], Value]
+Convert = Callable[[OnnxGraph, nn.Layer, Value], Value]
 
 
-def convert_affine(graph: OnnxGraph, layer: Affine, x: Value) -> Value:
+def convert_affine(graph: OnnxGraph, layer: nn.Affine, x: Value) -> Value:
     scaled = graph.apply("Mul", x, graph.constant(np.array(layer.factor, np.float32)))
     return graph.apply("Add", scaled, graph.constant(np.array(layer.shift, np.float32)))
 
 
-def convert_constant(graph: OnnxGraph, layer: Constant, x: Value) -> Value:
+def convert_constant(graph: OnnxGraph, layer: nn.Constant, x: Value) -> Value:
     """Broadcast the layer's constant over the batch."""
     values = weights(layer, "weight") if layer.values is None else np.asarray(layer.values)
     count = graph.node("Gather", [graph.node("Shape", [x.name]), graph.integers(0)], axis=0)
@@ -138,7 +123,7 @@ def convert_constant(graph: OnnxGraph, layer: Constant, x: Value) -> Value:
     return Value(graph.node("Expand", [whole, sizes]), layer.shape)
 
 
-def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
+def convert_along(graph: OnnxGraph, layer: nn.AlongAxis, x: Value) -> Value:
     """Convert a fixed linear map along one axis to Gather (for a pure selection) or MatMul."""
     matrix, shape = layer.matrix, layer.output_shape(x.shape)
     if np.isin(matrix, (0, 1)).all() and (matrix.sum(axis=1) == 1).all():
@@ -150,7 +135,7 @@ def convert_along(graph: OnnxGraph, layer: AlongAxis, x: Value) -> Value:
     return Value(graph.transpose(graph.node("MatMul", product), *order), shape)
 
 
-def convert_graph(graph: OnnxGraph, layer: LayerGraph, x: Value, convert: Convert) -> Value:
+def convert_graph(graph: OnnxGraph, layer: nn.LayerGraph, x: Value, convert: Convert) -> Value:
     """Convert each node of a layer graph, using `convert` for the node's layer."""
     results = [x]
     shapes = layer.input_shapes(x.shape)
@@ -181,7 +166,7 @@ LSTM_GATES = (0, 3, 1, 2)  # input, output, forget, cell; ours: input, forget, c
 GRU_GATES = (1, 0, 2)  # update, reset, new; ours: reset, update, new
 
 
-def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
+def convert_embedding(graph: OnnxGraph, layer: nn.Embedding, x: Value) -> Value:
     """Convert a table lookup, and add the positional embedding if there is one."""
     table = graph.table(layer, f"{layer.name}.weight")
     ids = graph.cast(x.name, "int64")  # a converted module takes them from rows of floats
@@ -191,11 +176,11 @@ def convert_embedding(graph: OnnxGraph, layer: Embedding, x: Value) -> Value:
     return y
 
 
-def convert_positions(graph: OnnxGraph, layer: PositionalEmbedding, x: Value) -> Value:
+def convert_positions(graph: OnnxGraph, layer: nn.PositionalEmbedding, x: Value) -> Value:
     return graph.apply("Add", x, graph.constant(weights(layer, "weight")))
 
 
-def convert_class_token(graph: OnnxGraph, layer: ClassToken, x: Value) -> Value:
+def convert_class_token(graph: OnnxGraph, layer: nn.ClassToken, x: Value) -> Value:
     """Prepend the class token to each sequence."""
     first = graph.node("Gather", [x.name, graph.integers(0)], axis=1)
     token = graph.constant(weights(layer, "weight"))
@@ -205,7 +190,7 @@ def convert_class_token(graph: OnnxGraph, layer: ClassToken, x: Value) -> Value:
     return Value(name, layer.output_shape(x.shape))
 
 
-def convert_coordinates(graph: OnnxGraph, layer: Coordinates, x: Value) -> Value:
+def convert_coordinates(graph: OnnxGraph, layer: nn.Coordinates, x: Value) -> Value:
     """Append the grid coordinates to the channels of each sample."""
     grid = layer.grid(x.shape[:-1]).astype(np.float32)
     first = graph.node("Gather", [x.name, graph.integers(*[0] * grid.shape[-1])], axis=-1)
@@ -214,7 +199,7 @@ def convert_coordinates(graph: OnnxGraph, layer: Coordinates, x: Value) -> Value
     return Value(name, layer.output_shape(x.shape))
 
 
-def convert_attention(graph: OnnxGraph, layer: SelfAttention, x: Value) -> Value:
+def convert_attention(graph: OnnxGraph, layer: nn.SelfAttention, x: Value) -> Value:
     """Convert self-attention to matmuls and a softmax, a pattern that runtimes fuse."""
     tokens, width = x.shape
     dim = width // layer.heads
@@ -246,18 +231,18 @@ def attend(graph: OnnxGraph, arrays: Sequence[str], tokens: int, dim: int, *, ca
     return graph.transpose(mixed, 0, 2, 1, 3)
 
 
-def convert_lstm(graph: OnnxGraph, layer: LSTM, x: Value) -> Value:
+def convert_lstm(graph: OnnxGraph, layer: nn.LSTM, x: Value) -> Value:
     """Convert to the LSTM operator with zero initial states."""
     return _recurrent(graph, layer, x, LSTM_GATES)
 
 
-def convert_gru(graph: OnnxGraph, layer: GRU, x: Value) -> Value:
+def convert_gru(graph: OnnxGraph, layer: nn.GRU, x: Value) -> Value:
     """Convert to the GRU operator, with the reset gate applied after the recurrent matmul."""
     return _recurrent(graph, layer, x, GRU_GATES, linear_before_reset=1)
 
 
 def _recurrent(
-    graph: OnnxGraph, layer: LSTM | GRU, x: Value, order: tuple[int, ...], **attributes: int
+    graph: OnnxGraph, layer: nn.LSTM | nn.GRU, x: Value, order: tuple[int, ...], **attributes: int
 ) -> Value:
     """Add a recurrent operator, which maps inputs (t, n, c) to states (t, 1, n, units)."""
 

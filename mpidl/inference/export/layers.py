@@ -12,72 +12,16 @@ from typing import Any
 
 import numpy as np
 
+from mpidl import nn
 from mpidl.errors import ConfigError
-from mpidl.inference.export.composite import (
-    convert_affine,
-    convert_along,
-    convert_attention,
-    convert_class_token,
-    convert_constant,
-    convert_coordinates,
-    convert_embedding,
-    convert_experts,
-    convert_graph,
-    convert_gru,
-    convert_lstm,
-    convert_positions,
-    convert_spectral,
-)
+from mpidl.inference.export import composite
 from mpidl.inference.export.graph import OnnxGraph, Value, weights
-from mpidl.nn import (
-    GRU,
-    LSTM,
-    Activation,
-    Affine,
-    AlongAxis,
-    AvgPool2D,
-    BatchNorm,
-    ClassToken,
-    Clip,
-    Concat,
-    Constant,
-    Conv1D,
-    Conv2D,
-    Conv3D,
-    ConvTranspose2D,
-    Coordinates,
-    Dense,
-    Dropout,
-    Embedding,
-    Flatten,
-    GlobalAvgPool,
-    GroupNorm,
-    Identity,
-    Layer,
-    LayerGraph,
-    LayerNorm,
-    MaxPool2D,
-    MixtureOfExperts,
-    PerField,
-    Permute,
-    Pick,
-    PositionalEmbedding,
-    Recompute,
-    ReLU,
-    Reshape,
-    Residual,
-    RMSNorm,
-    SelfAttention,
-    Sequential,
-    Softmax,
-    SpectralConv,
-)
 
 # A converter adds a layer's operators to a graph, and returns the output for the given input.
 Converter = Callable[[OnnxGraph, Any, Value], Value]
 
 
-def convert(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
+def convert(graph: OnnxGraph, layer: nn.Layer, x: Value) -> Value:
     """Add a layer's operators, including a fused ReLU, to the graph and return the output.
 
     Raises:
@@ -135,24 +79,24 @@ def _channels_last(graph: OnnxGraph, name: str, shape: tuple[int, ...]) -> Value
     return Value(graph.transpose(name, 0, *range(2, len(shape) + 1), 1), shape)
 
 
-def _identity(graph: OnnxGraph, layer: Layer, x: Value) -> Value:
+def _identity(graph: OnnxGraph, layer: nn.Layer, x: Value) -> Value:
     return x
 
 
-def _activation(graph: OnnxGraph, layer: Activation, x: Value) -> Value:
+def _activation(graph: OnnxGraph, layer: nn.Activation, x: Value) -> Value:
     return activate(graph, x, layer.function)
 
 
-def _clip(graph: OnnxGraph, layer: Clip, x: Value) -> Value:
+def _clip(graph: OnnxGraph, layer: nn.Clip, x: Value) -> Value:
     ends = (graph.constant(np.array(end, np.float32)) for end in (layer.low, layer.high))
     return graph.apply("Clip", x, *ends)
 
 
-def _softmax(graph: OnnxGraph, layer: Softmax, x: Value) -> Value:
+def _softmax(graph: OnnxGraph, layer: nn.Softmax, x: Value) -> Value:
     return graph.apply("LogSoftmax" if layer.log else "Softmax", x, axis=-1)
 
 
-def _dense(graph: OnnxGraph, layer: Dense, x: Value) -> Value:
+def _dense(graph: OnnxGraph, layer: nn.Dense, x: Value) -> Value:
     if layer.tied is None:
         weight = graph.constant(weights(layer, "weight"))
     else:
@@ -163,7 +107,7 @@ def _dense(graph: OnnxGraph, layer: Dense, x: Value) -> Value:
     return activate(graph, y, layer.activation) if layer.activation else y
 
 
-def _conv(graph: OnnxGraph, layer: Conv1D | Conv2D | Conv3D, x: Value) -> Value:
+def _conv(graph: OnnxGraph, layer: nn.Conv1D | nn.Conv2D | nn.Conv3D, x: Value) -> Value:
     weight = np.moveaxis(weights(layer, "weight"), (-1, -2), (0, 1))
     inputs = [_channels_first(graph, x), graph.constant(weight)]
     if layer.bias:
@@ -180,7 +124,7 @@ def _conv(graph: OnnxGraph, layer: Conv1D | Conv2D | Conv3D, x: Value) -> Value:
     return _channels_last(graph, name, layer.output_shape(x.shape))
 
 
-def _conv_transpose(graph: OnnxGraph, layer: ConvTranspose2D, x: Value) -> Value:
+def _conv_transpose(graph: OnnxGraph, layer: nn.ConvTranspose2D, x: Value) -> Value:
     weight = graph.constant(weights(layer, "weight").transpose(3, 2, 0, 1))
     bias = [graph.constant(weights(layer, "bias"))] if layer.bias else []
     name = graph.node(
@@ -194,8 +138,8 @@ def _conv_transpose(graph: OnnxGraph, layer: ConvTranspose2D, x: Value) -> Value
     return _channels_last(graph, name, layer.output_shape(x.shape))
 
 
-def _pool(graph: OnnxGraph, layer: MaxPool2D | AvgPool2D, x: Value) -> Value:
-    average = {"count_include_pad": 0} if isinstance(layer, AvgPool2D) else {}
+def _pool(graph: OnnxGraph, layer: nn.MaxPool2D | nn.AvgPool2D, x: Value) -> Value:
+    average = {"count_include_pad": 0} if isinstance(layer, nn.AvgPool2D) else {}
     name = graph.node(
         "AveragePool" if average else "MaxPool",
         [_channels_first(graph, x)],
@@ -207,26 +151,26 @@ def _pool(graph: OnnxGraph, layer: MaxPool2D | AvgPool2D, x: Value) -> Value:
     return _channels_last(graph, name, layer.output_shape(x.shape))
 
 
-def _global_average(graph: OnnxGraph, layer: GlobalAvgPool, x: Value) -> Value:
+def _global_average(graph: OnnxGraph, layer: nn.GlobalAvgPool, x: Value) -> Value:
     axes = graph.integers(*range(1, len(x.shape)))
     return Value(graph.node("ReduceMean", [x.name, axes], keepdims=0), x.shape[-1:])
 
 
-def _reshape(graph: OnnxGraph, layer: Reshape, x: Value) -> Value:
+def _reshape(graph: OnnxGraph, layer: nn.Reshape, x: Value) -> Value:
     return graph.as_samples(x, layer.output_shape(x.shape))
 
 
-def _permute(graph: OnnxGraph, layer: Permute, x: Value) -> Value:
+def _permute(graph: OnnxGraph, layer: nn.Permute, x: Value) -> Value:
     order = (0, *(axis + 1 for axis in layer.order))
     return Value(graph.transpose(x.name, *order), layer.output_shape(x.shape))
 
 
-def _pick(graph: OnnxGraph, layer: Pick, x: Value) -> Value:
+def _pick(graph: OnnxGraph, layer: nn.Pick, x: Value) -> Value:
     index = graph.constant(np.array(layer.index, np.int64))
     return Value(graph.node("Gather", [x.name, index], axis=1), layer.output_shape(x.shape))
 
 
-def _batch_norm(graph: OnnxGraph, layer: BatchNorm, x: Value) -> Value:
+def _batch_norm(graph: OnnxGraph, layer: nn.BatchNorm, x: Value) -> Value:
     parts = ("weight", "bias", "running_mean", "running_var")
     constants = [graph.constant(weights(layer, part)) for part in parts]
     first = _channels_first(graph, x)
@@ -234,12 +178,12 @@ def _batch_norm(graph: OnnxGraph, layer: BatchNorm, x: Value) -> Value:
     return _channels_last(graph, name, x.shape)
 
 
-def _layer_norm(graph: OnnxGraph, layer: LayerNorm, x: Value) -> Value:
+def _layer_norm(graph: OnnxGraph, layer: nn.LayerNorm, x: Value) -> Value:
     scale, bias = (graph.constant(weights(layer, part)) for part in ("weight", "bias"))
     return graph.apply("LayerNormalization", x, scale, bias, axis=-1, epsilon=layer.eps)
 
 
-def _rms_norm(graph: OnnxGraph, layer: RMSNorm, x: Value) -> Value:
+def _rms_norm(graph: OnnxGraph, layer: nn.RMSNorm, x: Value) -> Value:
     scale = graph.constant(weights(layer, "weight"))
     return graph.apply("Mul", _divide_by_rms(graph, x, layer.eps, -1), scale)
 
@@ -252,7 +196,7 @@ def _divide_by_rms(graph: OnnxGraph, x: Value, eps: float, *axes: int) -> Value:
     return graph.apply("Div", x, root)
 
 
-def _group_norm(graph: OnnxGraph, layer: GroupNorm, x: Value) -> Value:
+def _group_norm(graph: OnnxGraph, layer: nn.GroupNorm, x: Value) -> Value:
     channels = x.shape[-1]
     grouped = (math.prod(x.shape[:-1]), layer.groups, channels // layer.groups)
     wide = graph.as_samples(x, grouped)
@@ -263,27 +207,27 @@ def _group_norm(graph: OnnxGraph, layer: GroupNorm, x: Value) -> Value:
     return graph.apply("Add", y, graph.constant(weights(layer, "bias")))
 
 
-def _sequence(graph: OnnxGraph, layer: Sequential | Recompute, x: Value) -> Value:
+def _sequence(graph: OnnxGraph, layer: nn.Sequential | nn.Recompute, x: Value) -> Value:
     for _, part in layer.children():
         x = convert(graph, part, x)
     return x
 
 
-def _residual(graph: OnnxGraph, layer: Residual, x: Value) -> Value:
+def _residual(graph: OnnxGraph, layer: nn.Residual, x: Value) -> Value:
     parts = [convert(graph, part, x) for _, part in layer.children()]
     return graph.apply("Add", parts[0], parts[1].name if len(parts) > 1 else x.name)
 
 
-def _concat(graph: OnnxGraph, layer: Concat, x: Value) -> Value:
+def _concat(graph: OnnxGraph, layer: nn.Concat, x: Value) -> Value:
     parts = [convert(graph, part, x).name for _, part in layer.children()]
     return Value(graph.node("Concat", parts, axis=-1), layer.output_shape(x.shape))
 
 
-def _layer_graph(graph: OnnxGraph, layer: LayerGraph, x: Value) -> Value:
-    return convert_graph(graph, layer, x, convert)
+def _layer_graph(graph: OnnxGraph, layer: nn.LayerGraph, x: Value) -> Value:
+    return composite.convert_graph(graph, layer, x, convert)
 
 
-def _per_field(graph: OnnxGraph, layer: PerField, x: Value) -> Value:
+def _per_field(graph: OnnxGraph, layer: nn.PerField, x: Value) -> Value:
     sizes = [math.prod(shape) for shape in layer.input_shapes(x.shape)]
     rows = graph.nodes("Split", [x.name, graph.integers(*sizes)], len(sizes), axis=1)
     parts = []
@@ -295,47 +239,47 @@ def _per_field(graph: OnnxGraph, layer: PerField, x: Value) -> Value:
     return Value(graph.node("Concat", parts, axis=-1), layer.output_shape(x.shape))
 
 
-CONVERTERS: dict[type[Layer], Converter] = {
-    Activation: _activation,
-    Affine: convert_affine,
-    AlongAxis: convert_along,
-    AvgPool2D: _pool,
-    BatchNorm: _batch_norm,
-    ClassToken: convert_class_token,
-    Clip: _clip,
-    Concat: _concat,
-    Constant: convert_constant,
-    Conv1D: _conv,
-    Conv2D: _conv,
-    Conv3D: _conv,
-    ConvTranspose2D: _conv_transpose,
-    Coordinates: convert_coordinates,
-    Dense: _dense,
-    Dropout: _identity,  # drops nothing outside training
-    Embedding: convert_embedding,
-    Flatten: _reshape,
-    GRU: convert_gru,
-    GlobalAvgPool: _global_average,
-    GroupNorm: _group_norm,
-    Identity: _identity,
-    LSTM: convert_lstm,
-    LayerGraph: _layer_graph,
-    LayerNorm: _layer_norm,
-    MixtureOfExperts: convert_experts,
-    MaxPool2D: _pool,
-    PerField: _per_field,
-    Permute: _permute,
-    Pick: _pick,
-    PositionalEmbedding: convert_positions,
-    RMSNorm: _rms_norm,
-    ReLU: _activation,
-    Recompute: _sequence,
-    Reshape: _reshape,
-    Residual: _residual,
-    SelfAttention: convert_attention,
-    Sequential: _sequence,
-    Softmax: _softmax,
-    SpectralConv: convert_spectral,
+CONVERTERS: dict[type[nn.Layer], Converter] = {
+    nn.Activation: _activation,
+    nn.Affine: composite.convert_affine,
+    nn.AlongAxis: composite.convert_along,
+    nn.AvgPool2D: _pool,
+    nn.BatchNorm: _batch_norm,
+    nn.ClassToken: composite.convert_class_token,
+    nn.Clip: _clip,
+    nn.Concat: _concat,
+    nn.Constant: composite.convert_constant,
+    nn.Conv1D: _conv,
+    nn.Conv2D: _conv,
+    nn.Conv3D: _conv,
+    nn.ConvTranspose2D: _conv_transpose,
+    nn.Coordinates: composite.convert_coordinates,
+    nn.Dense: _dense,
+    nn.Dropout: _identity,  # drops nothing outside training
+    nn.Embedding: composite.convert_embedding,
+    nn.Flatten: _reshape,
+    nn.GRU: composite.convert_gru,
+    nn.GlobalAvgPool: _global_average,
+    nn.GroupNorm: _group_norm,
+    nn.Identity: _identity,
+    nn.LSTM: composite.convert_lstm,
+    nn.LayerGraph: _layer_graph,
+    nn.LayerNorm: _layer_norm,
+    nn.MixtureOfExperts: composite.convert_experts,
+    nn.MaxPool2D: _pool,
+    nn.PerField: _per_field,
+    nn.Permute: _permute,
+    nn.Pick: _pick,
+    nn.PositionalEmbedding: composite.convert_positions,
+    nn.RMSNorm: _rms_norm,
+    nn.ReLU: _activation,
+    nn.Recompute: _sequence,
+    nn.Reshape: _reshape,
+    nn.Residual: _residual,
+    nn.SelfAttention: composite.convert_attention,
+    nn.Sequential: _sequence,
+    nn.Softmax: _softmax,
+    nn.SpectralConv: composite.convert_spectral,
 }
 
 
