@@ -159,7 +159,10 @@ class PredictedRows:
         places[numbers[:count] - start] = np.arange(count)
         at, gap = to_arrow(places), arrow.nulls(1, arrow.int64())[0]
         at = compute.if_else(to_arrow(places < 0), gap, at)
-        arrays = {name: array[low:high].reshape(count, -1) for name, array in self._arrays.items()}
+        arrays = {
+            name: array[low:high].reshape(count, math.prod(array.shape[1:]))  # `count` may be 0
+            for name, array in self._arrays.items()
+        }
         cells = (
             _format_values(arrays[c.array][:, c.element], c.words, mark) for c in self._columns
         )

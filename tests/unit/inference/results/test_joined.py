@@ -116,3 +116,9 @@ def test_a_table_that_has_lost_rows_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="fewer rows"):
         join(tmp_path, {"a.csv": b"t,u\n1,2\n"}, spec("flow"), value=np.arange(3.0))
     assert not (tmp_path / "out.csv").exists() and not list(tmp_path.glob("*.partial"))
+
+
+def test_a_file_without_predictions_gets_empty_cells(tmp_path: Path) -> None:
+    files = {"a.csv": b"x,t\n1,2\n", "b.csv": b"x,t\n3,4\n"}
+    text = join(tmp_path, files, spec("flow"), value=np.float32([0.5]), sample=np.array([1]))
+    assert text.decode().splitlines()[1:] == ["1,2,", "3,4,0.5"]
