@@ -16,7 +16,7 @@ from msgspec import structs
 from mpidl.comm.context import init
 from mpidl.serving.protocol.errors import InvalidRequest, Unavailable
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
-from mpidl.serving.run import _leave
+from mpidl.serving.run import _exit_now
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ServerSettings
 from mpidl.storage.journal import AuditedCommand
@@ -242,7 +242,7 @@ def test_a_server_without_all_ranks_says_why_it_ends(
 ) -> None:
     monkeypatch.setattr(os, "_exit", sys.exit)
     with pytest.raises(SystemExit) as caught:
-        _leave(init(), error, AuditedCommand())
+        _exit_now(init(), error, AuditedCommand())
     assert caught.value.code == status
     assert ("rank 1" in capsys.readouterr().err) == (status == 1)
 
