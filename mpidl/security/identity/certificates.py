@@ -148,7 +148,7 @@ def check_wanted(wanted: CertificateTemplate) -> None:
     wrong = sorted(set(wanted.purposes) - rules.purposes)
     if wrong or (not wanted.purposes and kind != "site"):
         raise ConfigError(
-            f"{wanted.name}: a {kind} certificate cannot be for {', '.join(wrong) or 'no purpose'}",
+            f"{wanted.name}: a {kind} certificate cannot be for {', '.join(wrong) or 'nothing'}",
             remedy=f"choose its purposes from {', '.join(sorted(rules.purposes))}",
         )
     if (wanted.hosts and "server" not in wanted.purposes) or len(wanted.hosts) > MOST_HOSTS:

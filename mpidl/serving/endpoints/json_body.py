@@ -124,7 +124,7 @@ def check_json(version: Version, size: int) -> None:
     if size > numbers * NUMBER_BYTES + columns + OTHER_BYTES:
         raise TooLarge(
             f"the request has {size} bytes of JSON, which is too much for a batch of {most} "
-            f"samples (max_batch_size) of model {version.model!r}",
+            f"samples of model {version.model!r} (max_batch_size)",
             remedy="send fewer samples at once",
             setting=f"models.{version.model}.max_batch_size",
         )
