@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from datetime import UTC, datetime
 from pathlib import Path
@@ -198,8 +199,10 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_policies_are_refused_as_a_whole(case: str) -> None:
+def test_bad_policies_are_refused_as_a_whole(case: str, request: pytest.FixtureRequest) -> None:
     text, word = BAD[case]
+    gc.disable()  # at the recursion limit, finalizers and collector callbacks would fail
+    request.addfinalizer(gc.enable)
     with pytest.raises(ConfigError) as caught:
         policy(text)
     assert word in str(caught.value) and caught.value.file == "policy.toml"
