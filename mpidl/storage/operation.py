@@ -165,7 +165,7 @@ class Operation:
     current operation.
 
     Args:
-        security: The security settings. By default those of the enclosing operation, or else the
+        security: The security settings. By default the enclosing operation's settings, or else the
             site-wide settings.
         seal_for: Encrypt output files for these recipients, instead of the recipients of the input
             files.

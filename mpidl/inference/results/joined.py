@@ -142,7 +142,7 @@ class PredictedRows:
 
     @property
     def is_done(self) -> bool:
-        """Whether `take` has returned all stored predictions."""
+        """Return whether `take` has returned all stored predictions."""
         return self._done == len(self._numbers)
 
     def take(self, start: int, stop: int, mark: str = ".") -> list[Any]:
