@@ -80,7 +80,7 @@ class MpidlError(Exception):
 
     @property
     def where(self) -> str:
-        """Return the location prefix of the message, with the rank. Assigning replaces both."""
+        """Return the location prefix of the message, including the rank if that is known."""
         if self.rank is None:
             return self.location
         return f"rank {self.rank}, {self.location}" if self.location else f"rank {self.rank}"
@@ -101,7 +101,7 @@ class MpidlError(Exception):
         column: str = "",
         option: str = "",
     ) -> Self:
-        """Return a copy with some fields replaced; it can be pickled even if the original cannot.
+        """Return a copy of this error with some fields replaced. The copy can always be pickled.
 
         `where` replaces the whole prefix, including the rank. A new `setting`, `file` or `option`
         becomes the prefix only if the error has no location yet.
@@ -309,7 +309,7 @@ def os_remedy(code: int) -> str:
 def unreadable(
     code: int, where: str, *, file: str | os.PathLike[str] = ""
 ) -> UnreadableError | None:
-    """Return an UnreadableError if errno `code` means that a file is inaccessible, otherwise None.
+    """Return an UnreadableError if errno `code` means "inaccessible, but maybe intact".
 
     Args:
         code: Error number of the operating system.

@@ -106,10 +106,10 @@ def advise_gpu_install(major: int | None = None) -> str:
 
 
 def advise_new_environment(major: int | None = None) -> str:
-    """Return how to change to one major CUDA version; see `advise_gpu_install`.
+    """Return instructions for creating a new environment with one major CUDA version.
 
-    That takes a new environment: CuPy prefers the newest libraries that remain, and the NCCL wheels
-    of both versions overwrite each other.
+    An existing environment cannot be converted: CuPy prefers the newest libraries that remain, and
+    the NCCL wheels of both versions overwrite each other.
     """
     extra = ("torch-" if find_torch_cuda() else "") + _gpu_extra(major or _choose_cuda())
     return f"create a new environment with {pip_install(extra)}"
@@ -120,7 +120,7 @@ def _gpu_extra(major: int) -> str:
 
 
 def _choose_cuda() -> int:
-    """Return PyTorch's major CUDA version if this node supports it, else the newest supported."""
+    """Return the major CUDA version to install: PyTorch's, or lower if this node requires it."""
     return min(filter(None, (find_torch_cuda(), _find_newest_cuda())), default=12)
 
 

@@ -162,13 +162,17 @@ def check_folder(path: Path) -> None:
         ConfigError: The path is a directory, or its parent is missing or read-only.
     """
     if path.is_dir():
-        raise ConfigError("is a folder", file=path, remedy="name a file in it")
+        raise ConfigError(
+            "expected a file, but this is a folder", file=path, remedy="name a file in it"
+        )
     parent = path.absolute().parent
     if not parent.is_dir():
-        raise ConfigError("its folder does not exist", file=path, remedy="make the folder first")
+        raise ConfigError(
+            "the parent folder does not exist", file=path, remedy="make the folder first"
+        )
     if not os.access(parent, os.W_OK | os.X_OK):
         raise ConfigError(
-            "its folder cannot be written to", file=path, remedy="name a file elsewhere"
+            "the parent folder cannot be written to", file=path, remedy="name a file elsewhere"
         )
 
 

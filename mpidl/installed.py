@@ -1,4 +1,4 @@
-"""Finds modules: mpidl's compiled kernels, and libraries with few file-system calls.
+"""Import hooks that find mpidl's compiled kernels, and reduce file system calls at start-up.
 
 In a clone, Python imports the local sources, but `pip install .` puts the compiled kernels only
 into the environment.
@@ -44,7 +44,7 @@ _SUFFIXES = (
 
 
 class BytecodeBundle:
-    """Copies of the .pyc files that jobs import, in one file, so that a rank opens only that file.
+    """A single cache file with the bytecode of many modules, so that ranks open fewer files.
 
     The file is in mpidl's `__pycache__`. Like a .pyc file, an entry is used only if it has the
     modification time and size of its source file. A missing or corrupt bundle counts as empty.
@@ -61,7 +61,7 @@ class BytecodeBundle:
                 self._entries = dict(marshal.loads(content))
 
     def read(self, path: str, header: bytes, read_file: Callable[[str], bytes]) -> bytes:
-        """Return the contents of a .pyc file, from the bundle if they begin with `header`."""
+        """Return a .pyc file's contents, from this cache if its copy starts with `header`."""
         content = self._entries.get(path, b"")
         if not content.startswith(header):
             content = read_file(path)
@@ -71,7 +71,7 @@ class BytecodeBundle:
         return content
 
     def save(self) -> None:
-        """Replace the file if modules were missing from it. Ignore errors, as for .pyc files."""
+        """Rewrite the cache file if it lacked modules that were imported. Ignore write errors."""
         if not self._is_outdated or sys.dont_write_bytecode:
             return
         entries = self._entries | self._used

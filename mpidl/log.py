@@ -95,7 +95,7 @@ logger = _Logger("mpidl")
 
 
 def route_messages(write: Writer | None) -> AbstractContextManager[None]:
-    """Pass this thread's status lines and notes ("note: TEXT") to `write`; None drops them."""
+    """Send this thread's status lines and notes to `write` within a block; None drops them."""
     if write is None:
         return _setting(_ROUTE, None)
     return _setting(_ROUTE, lambda label, text: write(f"{label}: " + text if label else text))
@@ -118,7 +118,7 @@ def current_writer() -> Writer:
 
 
 def muted_warnings() -> AbstractContextManager[None]:
-    """Suppress this thread's warnings in a `with` block, to repeat work without repeating them."""
+    """Suppress this thread's warnings in a `with` block, such as one that repeats earlier work."""
     return _setting(_WARNINGS_MUTED, True)
 
 
@@ -137,7 +137,7 @@ def print_line(text: str) -> None:
 
 
 def highlight_error(message: str) -> str:
-    """Frame an error message so that it stands out, if a launcher will print a report below it.
+    """Under mpirun or srun, frame an error message so that their own output does not bury it.
 
     The launcher prints its report whenever a rank exits with a nonzero status, and the rank cannot
     suppress it.

@@ -150,7 +150,7 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         """Raise ConfigError if individually valid settings conflict with each other."""
 
     def say_ineffective(self, tree: Mapping[str, Any], place: Place) -> None:
-        """Report settings in `tree` that have no effect because their `NEEDS` condition fails."""
+        """Log a note for each setting in `tree` that has no effect because of another setting."""
         for key, (other, values) in self.NEEDS.items():
             value = getattr(self, other)
             if key in tree and not (value in values or (values == SET and value)):

@@ -200,7 +200,7 @@ class Choice(Section, frozen=True):
             say_ineffective(place, key, setting, name, tuple(holders))
 
     def to_tree(self) -> dict[str, Any]:
-        """Return this section's settings and the implementation's options in one dictionary."""
+        """Return this section's settings and the selected implementation's options in one dict."""
         tree = super().to_tree()
         options: dict[str, Any] = tree.pop("options")
         return tree | options

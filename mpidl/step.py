@@ -108,7 +108,7 @@ def over_dataset(function: Callable[..., Any], *tensors: Any) -> Any:
 
 @contextmanager
 def activate(context: StepContext, gatherer: Gatherer | None = None) -> Iterator[None]:
-    """Make `current` return `context` and `gather` use `gatherer` in a `with` block. Internal."""
+    """Set what `step.current()` returns and how `step.gather` works, within a block. Internal."""
     token = _active.set((context, gatherer))
     try:
         yield

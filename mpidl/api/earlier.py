@@ -94,14 +94,14 @@ class Earlier:
 
 
 def _normalized_as(field: Field, spec: FieldSpec) -> Field:
-    """Return the field with the mean and standard deviation of the earlier training data.
+    """Return `field` with the mean and standard deviation that the earlier model used.
 
     Raises:
         DataError: The new samples have a different shape.
     """
     if field.shape != spec.shape:
         raise DataError(
-            f"has samples of shape {field.shape}, but the model takes {spec.shape}",
+            f"the samples have shape {field.shape}, but the model expects {spec.shape}",
             where="x" if field.role == "feature" else "y",
             remedy="give samples of that shape, or train a new model: mpidl.fit",
             agreed=True,

@@ -67,7 +67,7 @@ def _build_partly(sections: Tree, data: Tree) -> Config:
 def scan_training(
     sections: Tree, data: LazyData, resumed: str | None, context: Context
 ) -> Manifest:
-    """Scan a lazily read training set and return its manifest; also update `data`. Collective.
+    """Read a custom training set once to find its classes and statistics. Collective.
 
     Args:
         resumed: The run directory whose earlier scan is reused, if the call resumes.
@@ -99,8 +99,8 @@ def choose_lazy_settings(
     if earlier is not None:
         if manifest is not None and earlier.spec.target.class_names:
             what = (
-                "the model has named classes, which only stored samples can be matched with, but "
-                "this dataset is read without being stored"
+                "cannot fine-tune a model with named classes on a dataset that is read lazily: "
+                "labels are matched to class names only when mpidl stores the samples"
             )
             raise ConfigError(what, where=WHERE, remedy="pass a dataset object, with store=True")
         tree = earlier.settings(sections, manifest.fields if manifest else ())
@@ -147,7 +147,7 @@ class FitCall:
 
 @dataclass(frozen=True)
 class FinishedRun:
-    """The result of `learn` or `go_on`."""
+    """The run directory and the metrics of a finished or interrupted call to `fit`."""
 
     folder: str
     records: Records
@@ -219,7 +219,7 @@ def go_on(call: FitCall, path: Path) -> FinishedRun:
 
 @contextmanager
 def _operation(call: FitCall, earlier: Path | None, context: Context) -> Iterator[None]:
-    """Apply the security settings of this call and the earlier run to all results. Collective."""
+    """Apply the security settings of this call and of the earlier run in a block. Collective."""
     site = site_security(context)
     with Operation():  # the earlier checkpoint is an input
         with context.fail_together("reading the arguments"):
@@ -256,7 +256,7 @@ def _name_collate(call: FitCall) -> FitCall:
 
 
 def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
-    """Parse the settings, check that all ranks agree, and secure their channel. Collective."""
+    """Parse the settings, check that all ranks agree, and set up encryption if set. Collective."""
     with context.fail_together("reading the arguments"):
         sections, options = read_arguments(call.given, call.folder / "code")
     fingerprint = repr((sections, options, call.output))
@@ -292,11 +292,11 @@ def _plan_lazy(
     *,
     has_step: bool,
 ) -> _Plan:
-    """Open the datasets without storing a copy; scan them unless `has_step` is set. Collective."""
+    """Open the datasets without storing a copy, and scan them for a built-in task. Collective."""
     manifest = None
     with context.fail_together("looking at x, y and test"):
         if options.missing:
-            what = 'missing="mean" needs stored samples and a built-in task'
+            what = 'missing="mean" cannot be used with lazily read data or a training_step'
             raise ConfigError(what, where=WHERE, remedy="fill in the values in the dataset")
         request = _request(call, sections, options)
         if "test" in sections.get("data", {}) and "validation" not in call.given:
@@ -397,7 +397,7 @@ def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
     epochs = call.given.get("epochs")
     if about.complete and not epochs:
         raise ConfigError(
-            f"is complete after {about.epoch} epoch(s)",
+            f"nothing to resume: the run is complete after {about.epoch} epoch(s)",
             file=path,
             remedy="pass the number of additional epochs, as in fit(epochs=5), or new samples",
         )

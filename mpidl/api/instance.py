@@ -39,7 +39,7 @@ PROBE_SAMPLES = 4
 
 
 def store_instance(module: Any, config: Config, folder: Path) -> Path:
-    """Write the weights and the Python state of a module into `folder`. On one rank.
+    """Save the weights and attributes of a module instance in `folder`. Runs on one rank.
 
     Args:
         config: The run's settings, from which the module is rebuilt.
@@ -79,7 +79,7 @@ def _open_training(config: Config, *, collates: bool) -> Reader:
 
 
 def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
-    """Rebuild a module, compare outputs, and return its tensors, Python state and any warning."""
+    """Rebuild a module from source and compare outputs; return tensors, attributes, warning."""
     from mpidl.models.weights import instance
 
     with _open_training(config, collates=False) as reader:
@@ -107,7 +107,7 @@ def _rebuild_model(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
 
 
 def _rebuild_step(module: Any, config: Config) -> tuple[Tensors, bytes, str]:
-    """Like `_rebuild_model`, but compare the results of `training_step`."""
+    """Rebuild a module from source, and check that its `training_step` gives the same result."""
     from mpidl.models.weights import instance
     from mpidl.nn.torch.step.layer import TRAINING, call_step
 
@@ -148,7 +148,7 @@ class NewFiles:
         self._missing = [path for path in folders if not path.exists()]
 
     def remove(self, used: Iterable[Path]) -> None:
-        """Remove the new files and folders that hold a path in `used`, and new empty parents."""
+        """Delete the newly created files and folders that contain a path in `used`."""
         for path in used:
             for entry in (path.resolve(), *path.resolve().parents):
                 if entry.parent in self._parents and entry not in self._known:

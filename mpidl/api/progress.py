@@ -48,7 +48,7 @@ PHRASES = {
 
 
 def python_name(reference: Reference) -> str:
-    """Return the Python API's name for an option in a message, or else its command-line name."""
+    """Return the Python argument that corresponds to a command-line option in a message."""
     if isinstance(reference, Phrase):
         return PHRASES.get(reference.name, reference.text)
     if reference in ARGUMENTS:
@@ -67,7 +67,7 @@ def render_note(text: str) -> str:
 
 
 def render_error(error: MpidlError, *, single_rank: bool) -> MpidlError:
-    """Return a copy of an error with the argument names of Python; its fields are unchanged.
+    """Return a copy of an error whose text names Python arguments, not command-line options.
 
     Args:
         single_rank: The job has one rank, so the message does not name it.
@@ -108,7 +108,7 @@ def notebook() -> Any:
 
 
 def show_messages(*, enabled: bool) -> AbstractContextManager[None]:
-    """Print each distinct status line and note of a block once, with Python's argument names."""
+    """Print status lines and notes within a `with` block, each distinct message only once."""
     printed = {""}  # render_note returns "" for notes that apply only to commands
 
     def write(text: str) -> None:

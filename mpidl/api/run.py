@@ -84,8 +84,7 @@ class Run:
 
     @property
     def metrics(self) -> dict[str, list[float | None]]:
-        """Return the loss and metrics of each epoch as {name: values}, ready for
-        `pandas.DataFrame`.
+        """Return the loss and metrics of each epoch as {name: values}, as for a DataFrame.
 
         They are measured on the validation set or, without one, on each epoch's last training
         batch.
@@ -129,7 +128,7 @@ class Run:
     def module(self) -> Any:
         """Return the trained PyTorch module in evaluation mode, with the EMA weights if any.
 
-        Unless it has a custom step, it takes normalized inputs.
+        The module expects normalized inputs, unless it defines its own `training_step`.
 
         Raises:
             ConfigError: The model is not a PyTorch module.
@@ -221,8 +220,7 @@ class Run:
         verbose: bool = True,
         **settings: Unpack[FitSettings],
     ) -> Run:
-        """Resume training, or fine-tune the model on new samples. Under mpirun, all ranks must call
-        it.
+        """Resume training, or fine-tune on new samples. Under mpirun, all ranks must call it.
 
         Without `x`, the run resumes on its original data in its original folder, either to its
         planned end or for `epochs` more epochs. With `x`, a new run in a new folder starts from the

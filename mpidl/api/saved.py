@@ -144,15 +144,21 @@ def _check_target(source: Path, target: Path, *, overwrite: bool) -> None:
     if not target.exists():
         return
     if target.resolve() in (source.resolve(), *source.resolve().parents):
-        what, remedy = "is or contains the folder of this run", "name another folder"
+        what, remedy = (
+            "the destination is or contains the folder of this run",
+            "name another folder",
+        )
     elif not target.is_dir() or (any(target.iterdir()) and not (target / "checkpoints").is_dir()):
-        what, remedy = "exists, and is not a run", "name another folder"
+        what, remedy = "the destination exists, and is not a run folder", "name another folder"
     elif overwrite or not any(target.iterdir()):
         if not overwrite:
             target.rmdir()
         return
     else:
-        what, remedy = "has a run already", "name another folder, or add overwrite=True"
+        what, remedy = (
+            "the destination has a run already",
+            "name another folder, or add overwrite=True",
+        )
     raise ConfigError(what, file=target, remedy=remedy)
 
 

@@ -153,8 +153,8 @@ def _name_loss(loss: Any, folder: Path) -> Any:
             return {"name": name, **options}
     if not is_code_object:
         raise ConfigError(
-            f"a run cannot construct this object of the class {kind.__name__} again, as it must to "
-            "resume or load",
+            f"loss is an instance of {kind.__name__}, which mpidl cannot recreate when the run is "
+            "resumed or loaded",
             where=WHERE,
             setting="loss",
             remedy='give a function or class, with its arguments as in loss={"name": MyLoss, '
@@ -200,7 +200,7 @@ def _read_option(name: str, value: Any) -> Any:
 
         if not isinstance(value, Mapping):
             remedy = 'pass a dict, as in reading={"skip_rows": 4}'
-            raise ConfigError(f"reading is {value!r}", where=WHERE, remedy=remedy)
+            raise ConfigError(f"reading must be a dict; got {value!r}", where=WHERE, remedy=remedy)
         options = _plain(value)
         keys = ("read", "axes", "missing_value", "rename", "time_format")  # as in `read_words`
         words = ([str(word) for word in np.ravel(options.pop(key, []))] for key in keys)
@@ -208,10 +208,12 @@ def _read_option(name: str, value: Any) -> Any:
     if name == "missing":
         if value != "mean":
             remedy = 'pass missing="mean", or omit it to reject missing values'
-            raise ConfigError(f"missing is {value!r}", where=WHERE, remedy=remedy)
+            raise ConfigError(f'missing must be "mean"; got {value!r}', where=WHERE, remedy=remedy)
         return True
     if not isinstance(value, bool | np.bool_):
-        raise ConfigError(f"{name} is {value!r}", where=WHERE, remedy="pass True or False")
+        raise ConfigError(
+            f"{name} must be a bool; got {value!r}", where=WHERE, remedy="pass True or False"
+        )
     return bool(value)
 
 
@@ -280,7 +282,7 @@ def _has_optimizers(given: Tree) -> bool:
 
 
 def _merge(name: str, suggested: Tree, given: Tree) -> Tree:
-    """Merge a section's given settings with the suggested ones that remain compatible."""
+    """Merge the user's settings of one section with the suggested defaults that still apply."""
     has_size = name == "model" and "size" in given
     other = given.get("name", suggested.get("name")) != suggested.get("name")
     kept = {} if has_size or other else dict(suggested)
@@ -291,7 +293,7 @@ def _merge(name: str, suggested: Tree, given: Tree) -> Tree:
 
 
 def essential(tree: Tree) -> Tree:
-    """Return the settings that differ from the defaults, plus each section's component name.
+    """Return the settings that differ from the defaults, plus the `name` of each section.
 
     Checksums of user code are kept. Without its checksum, code that a checkpoint refers to is not
     allowed to run.
@@ -324,7 +326,7 @@ def essential(tree: Tree) -> Tree:
 
 
 def drop_checksums(tree: Tree, keys: Container[str]) -> None:
-    """Remove the stored code checksums for the [data] settings `keys`, which the user overrides."""
+    """Remove the stored code checksums of those [data] settings that the user overrides."""
     if checksums := tree["data"].pop(CODE, None):
         tree["data"][CODE] = {key: value for key, value in checksums.items() if key not in keys}
 

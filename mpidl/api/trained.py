@@ -75,7 +75,7 @@ class Trained:
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
-        """Return the outputs of a module with its own `training_step`: by name, or a single output.
+        """Predict with a module that has its own `training_step`; return an array or a dict.
 
         Args:
             objects: The Python objects that were passed to `fit` in this process.
@@ -92,7 +92,7 @@ class Trained:
         return outputs[VALUE] if outputs.keys() == {VALUE} else outputs
 
     def evaluate(self, pair: Pair, objects: Mapping[str, Any] | None = None) -> dict[str, float]:
-        """Return loss and metrics for samples and their labels; see `predict_custom`."""
+        """Return the loss and metrics on the labeled samples in `pair`."""
         if self.predictor.is_custom:
             from mpidl.inference.custom.data import evaluate_custom
 
@@ -161,7 +161,7 @@ class Trained:
         return RawSamples(source, task, "x", scored=scored)
 
     def _table_roles(self) -> Roles:
-        """Return what the model stored about the columns of its training table."""
+        """Return the column names and types of the table that the model was trained on."""
         if not any(field.columns for field in self.spec.features):
             return NO_ROLES
         stored = as_trained(self.spec, {})
@@ -180,7 +180,10 @@ class Trained:
             if field.name not in given:
                 remedy = f"give x={{{field.name!r}: ..., ...}}"
                 raise DataError(
-                    f"has no field {field.name!r}", where="x", column=field.name, remedy=remedy
+                    f"x has no field {field.name!r}, which the model needs",
+                    where="x",
+                    column=field.name,
+                    remedy=remedy,
                 )
         if features.columns:  # which are compared by their names
             return {field.name: given[field.name] for field in wanted}
@@ -221,7 +224,7 @@ def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:
         return np.moveaxis(array, 1, -1)
     is_single_sample = array.shape in (wanted, (*wanted, 1))
     raise DataError(
-        f"has samples of shape {actual}, but the model takes {wanted}",
+        f"the samples have shape {actual}, but the model takes {wanted}",
         where="x",
         remedy="for a single sample give x[None]"
         if is_single_sample

@@ -92,7 +92,7 @@ def train(
     outcome = TrainingJob(config, make, prepare, _finish).run(context)
     if outcome is None:
         raise ConfigError(
-            "this rank was a spare, and has no model: it stood by to replace a failed rank",
+            "this rank has no model to return: it was a spare, and no rank failed",
             setting="fault.spares",
             remedy="when training from Python, set fault={'spares': 0}",
         )
@@ -117,7 +117,7 @@ def _finish(trainer: Trainer, result: RunResult) -> TrainingResult:
 
 
 def check_output(output: str | None, start: StartingPoint) -> None:
-    """Reject an output folder with an earlier run unless resuming or overwriting. Runs on one rank.
+    """Reject an output folder that holds an earlier run, unless resuming or overwriting.
 
     Raises:
         ConfigError: The folder has a run, or `resume` or `overwrite` is set without `output`.
@@ -133,7 +133,7 @@ def check_output(output: str | None, start: StartingPoint) -> None:
     earlier = ckpt.list_checkpoints(checkpoints) or (checkpoints / ckpt.BEST).exists()
     if earlier and not (start.overwrite or start.auto_resume):
         raise ConfigError(
-            "has an earlier run",
+            "the output folder has an earlier run",
             file=output,
             remedy=f"continue it, mpidl.load({output!r}).fit(...); name another output; or "
             "delete it with overwrite=True",

@@ -1,4 +1,4 @@
-"""The known causes of differences, and their remedies."""
+"""The known reasons why `mpidl check` finds different results, and their remedies."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class Experiment:
 
 
 def list_experiments(config: Config, ranks: int) -> Iterator[Experiment]:
-    """Yield the changes of settings that could make a job match its reference."""
+    """Yield the setting changes to try if a job's results differ from the reference run."""
     sync = config.sync
     compression = getattr(getattr(sync.options, "compression", None), "name", "none")
     if compression != "none":

@@ -53,7 +53,7 @@ def limit_evaluator(evaluator: Any, limit: int) -> Any:
 
 
 def check_evaluation(trial: Trial) -> CheckResult:
-    """Evaluate the first samples of each held-out dataset. Collective."""
+    """Check that evaluation works on a few validation and test samples. Collective."""
     validation = trial.trainer.parts.evaluator
     if validation is None:
         return CheckResult(
@@ -139,7 +139,7 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
 
 
 def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
-    """Return the model's outputs and a function that recomputes them after a reload. Collective."""
+    """Return the model's outputs on a few samples, and a function to recompute them. Collective."""
     parts, context = trial.trainer.parts, trial.trainer.context
     if isinstance(parts.task, CustomTask):
         return _probe_step(trial)
@@ -157,7 +157,7 @@ def _probe(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
 
 
 def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
-    """Do the same as `_probe` for a custom step, using its validation metrics as the outputs."""
+    """Return a module's validation metrics, and a function that recomputes them after a reload."""
     from mpidl.modeling.custom.evaluate import evaluate_steps
 
     trainer = trial.trainer

@@ -97,7 +97,7 @@ class _Deviation:
 def compare_with_reference(
     run: Sequence[TakenStep], reference: Reference, rounding: Rounding
 ) -> Comparison:
-    """Replay the steps of a run in a reference, and find the first significant difference."""
+    """Repeat a run's steps with a reference implementation; find the first real difference."""
     inputs = [step.input for step in run]
     expected = reference.replay(inputs)
     deviations = dict(_measure(run, expected, rounding.tolerance))
@@ -120,7 +120,7 @@ def compare_with_reference(
 
 
 def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Difference | None:
-    """Return the first difference in any bit between two runs."""
+    """Return the first tensor that is not bitwise identical in two runs, or None."""
     for number, (step, repeated) in enumerate(zip(run, other, strict=True), 1):
         quantities = {
             "parameter": (step.input.parameters, repeated.input.parameters),
@@ -137,7 +137,7 @@ def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Dif
 
 
 def compare_averages(run: Sequence[TakenStep], decay: float) -> Difference | None:
-    """Compare the EMA of a run with the average of its parameters, computed in float64."""
+    """Check a run's weight EMA against an EMA recomputed from its weights in float64."""
     averages: Tensors = {}
     largest: dict[str, float] = {}  # an average that passes through 0 keeps its rounding error
     for number, step in enumerate(run, 1):
@@ -173,7 +173,7 @@ def _perturb(start: StepInput, size: float, seed: int) -> StepInput:
 def _measure(
     run: Sequence[TakenStep], expected: Sequence[TakenStep], tolerance: float
 ) -> Iterator[tuple[Key, _Deviation]]:
-    """Yield the deviation of each tensor of each step, in the order in which they are reported."""
+    """Yield the difference between `run` and `expected` for each step and tensor."""
     agreeing: Tensors = {}
     for number, (step, wanted) in enumerate(zip(run, expected, strict=False), 1):
         quantities = {"buffer": _deviations(step.buffers, wanted.buffers, tolerance)}

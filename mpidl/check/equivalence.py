@@ -111,7 +111,7 @@ Compare = Callable[[Settings], tuple[Comparison, str]]  # also returns how rando
 
 
 class Equivalence:
-    """Compares a job with references that rank 0 computes. Its methods are collective.
+    """Compares a job with reference runs on rank 0: plain PyTorch, and mpidl on one rank.
 
     Args:
         is_repeatable: Two runs of the job have given the same result, up to rounding.
@@ -145,7 +145,7 @@ class Equivalence:
         return CheckResult("not checked", reason)
 
     def check_whole_batches(self) -> CheckResult:
-        """Compare a custom step with plain PyTorch that takes each global batch in one pass."""
+        """Compare `training_step` on micro-batches with plain PyTorch on whole global batches."""
         return ASYNCHRONOUS if is_asynchronous(self._config) else self._whole_batches
 
     @cached_property
@@ -253,7 +253,7 @@ class Equivalence:
         return CheckResult("passed", f"gradients {agreement}{suffix}")
 
     def _diagnose(self, finding: CheckResult, compare: Compare) -> CheckResult:
-        """Add the cause of a mismatch, and the fewest setting changes that fix it."""
+        """Add to a failed check its likely cause, and the fewest setting changes that fix it."""
         if not self._is_repeatable:
             cause = Cause.of("unseeded")
             return replace(finding, cause=cause.text, remedy=cause.remedy)
@@ -319,7 +319,7 @@ class Equivalence:
 
     @cached_property
     def _pytorch(self) -> Any:
-        """Return the PyTorch reference on rank 0. No `Experiment` changes its results."""
+        """The plain PyTorch version of the job, for comparison. Built only on rank 0."""
         from mpidl.check.pytorch.custom import PlainSteps
         from mpidl.check.pytorch.reference import PlainPyTorch
 
@@ -339,7 +339,8 @@ class Equivalence:
 def _require_replaceable(randomness: Randomness, remedy: str) -> None:
     if randomness.others:
         raise MpidlError(
-            f"the model draws from {', '.join(randomness.others)}, which the check can neither "
+            f"the model draws random numbers from {', '.join(randomness.others)}, which mpidl "
+            "check can neither "
             "replay nor disable",
             remedy=remedy or "disable that randomness for the check, by an option of the model",
             agreed=True,

@@ -101,7 +101,7 @@ def check_job(
 
 
 def _repeat_job(trials: Trials, facts: JobFacts) -> list[CheckRow]:
-    """Run the checks that repeat the training steps of the first test run."""
+    """Run the checks that train again: resuming, plain PyTorch, and a single rank."""
     resume = ASYNCHRONOUS
     if not is_asynchronous(trials.config):
         resume = _attempt(lambda: check_resume(trials))

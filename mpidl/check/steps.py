@@ -23,7 +23,7 @@ Tensors = dict[str, NDArray[Any]]
 
 @dataclass(frozen=True)
 class StepInput:
-    """What a step starts from, besides its batch and the optimizer state.
+    """The parameters and hyperparameters at the start of a training step.
 
     Attributes:
         momentum: The optimizer's momentum (or beta1), which a schedule may change.
@@ -75,7 +75,7 @@ def find_module_layer(model: Model) -> Any:
 
 
 def module_name(model: Model, name: str) -> str:
-    """Return the name that a PyTorch module has for a tensor of the flat buffers."""
+    """Convert mpidl's name of a parameter to its name in the PyTorch module."""
     layer = find_module_layer(model)
     return name.removeprefix(f"{layer.name}.") if layer else name
 
@@ -137,7 +137,7 @@ class StepCapture:
         return split_flat(model, self._gather(model.parameters.state, of_state=True), slots)
 
     def finish(self, start: StepInput, loss: float) -> TakenStep:
-        """Return the step that has just been taken."""
+        """Return the gradients, parameters and buffers of the step that has just finished."""
         strategy, parameters = self._parts.strategy, self.parameters()
         average = self._parts.step.optimizer.state.get(EMA)
         averages = (

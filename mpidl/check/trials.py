@@ -50,7 +50,7 @@ def read_batches(parts: Parts) -> Iterator[StepBatch]:
 
 
 class OneRank:
-    """A `Reference` that takes the steps with mpidl on one rank.
+    """Repeats a job's training steps with mpidl on a single rank, for comparison.
 
     Args:
         constant: Replace the random numbers of a PyTorch module by constants.
@@ -62,7 +62,7 @@ class OneRank:
         self._constant = constant
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
-        """Take the job's first steps; see `Reference`."""
+        """Repeat the recorded steps, starting each from its recorded parameters."""
         steps = []
         with open_on_one_rank(self._config, self._context) as parts:
             capture, batches = StepCapture(parts, self._config.optim.clip_norm), read_batches(parts)
@@ -103,7 +103,7 @@ def is_asynchronous(config: Config) -> bool:
 
 
 def random_numbers(*, disabled: bool) -> AbstractContextManager[Any]:
-    """Return a block in which PyTorch's random operations are constant, if `disabled`."""
+    """Return a context manager that disables PyTorch's randomness if `disabled` is true."""
     if not disabled:
         return nullcontext()
     from mpidl.check.pytorch.randomness import ConstantRandomness
@@ -180,7 +180,7 @@ class Trials:
             self.config = with_settings(config, settings)
 
     def new_run(self, settings: Settings) -> Config:
-        """Return the job with other settings and a run directory of its own."""
+        """Return the job's configuration with `settings` applied, and a new run directory."""
         self._runs += 1
         output = {"train.output": str(self._scratch / f"run{self._runs}")}
         with self.context.fail_together("preparing the check"):
@@ -218,7 +218,7 @@ class Trials:
         self.steps = trial.trainer.at.step
 
     def record(self, settings: Settings, *, constant: bool = False) -> list[TakenStep]:
-        """Return the steps of the job with other settings; see `train`."""
+        """Train the job's first steps with `settings` applied, and return the recorded steps."""
         key = repr(dict(settings)), constant
         if key in self._recorded:
             return self._recorded[key]
@@ -236,7 +236,7 @@ class Trials:
 
 @contextmanager
 def _closing(trainer: Trainer) -> Iterator[None]:
-    """Close a trainer on exit. Closing is collective, so skip it after a possibly local error."""
+    """Close a trainer on exit, except after an error that may have hit only this rank."""
     try:
         yield
     except MpidlError as error:

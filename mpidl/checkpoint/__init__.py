@@ -1,4 +1,4 @@
-"""Checkpoints: one HDF5 file with the flat buffers and their checksums, written by all ranks.
+"""Checkpoints: one HDF5 file, written by all ranks, with the training state and its checksums.
 
 A file gets its final name only when every dataset is on disk and its SHA-256 is in the metadata.
 HDF5 alone cannot detect an incomplete file: a killed writer can leave one that opens and reads as

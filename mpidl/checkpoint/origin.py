@@ -103,7 +103,7 @@ class JobOrigin(msgspec.Struct, frozen=True):
         )
 
     def differences(self, now: JobOrigin) -> list[str]:
-        """Describe how `now` differs from this job. Datasets are compared by content only."""
+        """List how the job `now` differs from this job. Datasets are compared by checksum."""
         changes = []
         if self.code != now.code:
             changes.append(f"the code: {self.code[:16]}, now {now.code[:16]}")

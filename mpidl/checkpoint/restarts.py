@@ -32,12 +32,12 @@ class Saved:
 
     @property
     def place(self) -> Path:
-        """The path that identifies the run: a numbered checkpoint's folder, else the file."""
+        """The path that identifies the run: the folder of a step-N.h5 file, else the file."""
         return self.path.parent if step_in_name(self.path) >= 0 else self.path
 
 
 def note_saved(path: Path, step: int) -> None:
-    """Record a completed checkpoint, unless a later one of the same run is recorded."""
+    """Record a new checkpoint in the file `$MPIDL_SAVED`, unless a later step is recorded."""
     if not SAVED.value:
         return
     noted, new = read_saved(Path(SAVED.value)), Saved(step, path.absolute())
@@ -94,7 +94,7 @@ def forget_restarts(folder: Path) -> None:
 
 
 def give_up_bad(folder: Path) -> None:
-    """Rename the newest of several checkpoints to *.bad after too many failed restarts."""
+    """Rename the newest checkpoint to *.bad if resuming from it keeps failing and older exist."""
     noted, paths = read_restarts(folder), list_checkpoints(folder)
     if len(paths) < 2 or noted.file != paths[0].name or noted.count < MOST:
         return
@@ -113,7 +113,7 @@ def name_in_memory(step: int) -> str:
 
 
 def bad_in_memory(folder: Path) -> int:
-    """Return the step of an in-memory snapshot with too many failed restarts, or -1."""
+    """Return the step of an in-memory snapshot from which resuming keeps failing, or -1."""
     noted = read_restarts(folder)
     step = noted.file.removeprefix("step ").removesuffix(" in memory")
     if noted.count < MOST or not step.isdecimal() or noted.file != name_in_memory(int(step)):
@@ -153,9 +153,9 @@ def note_attempt(folder: Path, step: int) -> None:
     before = read_attempts(folder)
     count = before.count + 1 if step <= before.step else 1
     if count > MOST_JOBS:
-        reached = f"further than step {step}" if step > 0 else "to a first checkpoint"
+        reached = f"getting past step {step}" if step > 0 else "writing a first checkpoint"
         raise CheckpointError(
-            f"the last {MOST_JOBS} jobs have ended without coming {reached}",
+            f"the last {MOST_JOBS} jobs have all ended without {reached}",
             file=folder.parent,
             remedy=f"'mpidl why {folder.parent}' says why; fix the cause, then delete "
             f"{folder / ATTEMPTS}",

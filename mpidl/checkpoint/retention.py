@@ -91,9 +91,9 @@ def link_best(path: Path) -> None:
 
 
 def keep_former(path: Path) -> None:
-    """Link a checkpoint of an earlier release as *.former, which `retain` never deletes.
+    """Keep a checkpoint of an older mpidl release under the extra name *.former.
 
-    The user can then return to that release.
+    `retain` never deletes that file, so the user can go back to the older release.
     """
     name = path.with_name(f"{path.name}.former")
     if not name.exists():
@@ -154,7 +154,7 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
         try:
             loaded = load(path)
             if loaded.meta.step != step_in_name(path):  # a former state under a newer name
-                what = f"is of step {loaded.meta.step}, not the step in its name: it was renamed"
+                what = f"it was renamed: it holds step {loaded.meta.step}, not the step in its name"
                 raise DamagedCheckpoint(what, file=path, remedy="restore the original file name")
         except (DamagedCheckpoint, NotAdmitted) as error:
             logger.status(f"WARNING: passing over {error.where}: {error.what}")
@@ -173,7 +173,7 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
 
 
 def set_aside_later(folder: Path, loaded: Path, step: int) -> list[Path]:
-    """Rename the checkpoints after the step that a run resumes from to *.superseded.
+    """Rename the checkpoints that are newer than the resumed step to *.superseded.
 
     They are corrupt or belong to an abandoned branch of the run. Left in place, they would count as
     the newest, and `retain` would delete the new checkpoints instead. A later best.h5 is renamed

@@ -12,7 +12,7 @@ from mpidl.usercode.allowed import distrust, offer_copies
 
 
 def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
-    """Return the settings tree of a checkpoint, with the inputs at their current locations.
+    """Return the settings stored in a checkpoint, with paths updated if the run was moved.
 
     Code that the tree names runs only with the user's consent, see `mpidl.usercode.allowed`.
     """

@@ -181,7 +181,7 @@ def find_module(name: str) -> ModuleSpec | None:
 
 
 class _FormerModule(ModuleType):
-    """Proxy for a deprecated module. It is a package, so that old submodule paths resolve."""
+    """Stands in for a deprecated module, and forwards attribute access to its replacements."""
 
     _parts: list[str]
 

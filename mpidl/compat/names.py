@@ -144,7 +144,7 @@ def provide_former_names(module: str) -> None:
 
 
 def provide_submodule_names(package: str, *submodules: str) -> None:
-    """Let a package that was a single module in 0.2.0 provide the names of its `submodules`."""
+    """Let a package that was one module in 0.2.0 still export the names of its `submodules`."""
 
     def get(name: str) -> Any:
         # `from package import submodule` looks for an attribute first; that must import nothing
@@ -231,7 +231,7 @@ class FormerAttribute:
 
 
 def _skip_forwarders(owner: Any, name: str) -> Any:
-    """Return a proxy for `owner` that finds mpidl's method `name` instead of a forwarder.
+    """Return `owner`, or a `super()` proxy of it that has mpidl's own method `name`.
 
     A forwarder calls an override that has the deprecated name (`mpidl.sync.former_subclasses`).
     If that override calls `super()`, resolving to the forwarder again would recurse forever.

@@ -20,12 +20,12 @@ _SYNC = "mpidl.sync.former"
 
 
 def _has_no_count(result: Any, gradient: Any, count: Any = None, *more: Any, **named: Any) -> bool:
-    """Return whether the third argument is an array of losses, as in 0.1.0."""
+    """Return whether `LossResult` is called as in 0.1.0, with losses as the third argument."""
     return hasattr(count, "shape") and "losses" not in named
 
 
 def _options(*names: str) -> Names:
-    """Return rows for optimizer attributes that moved to `options`."""
+    """Return deprecation table rows for optimizer attributes that moved to `options`."""
     return {name: f"options.{name}" for name in names}
 
 
@@ -45,7 +45,7 @@ def _has_name(*args: Any, **named: Any) -> bool:
 
 
 def _make(kind: str, adapter: str, when: Callable[..., bool] | None = None) -> Call:
-    """Return the row of a strategy whose options used to be keyword arguments."""
+    """Return the deprecation table row of a strategy whose options were keyword arguments."""
     new = f"{kind}(parameters, context, {kind}.Options(...))"
     return Call(new, by=f"{_SYNC}:{adapter}", when=when)
 
@@ -308,7 +308,7 @@ CALLS: dict[str, Call] = {
 
 
 def recover(store: Any, survivors: Any, lost: Sequence[int]) -> Any:
-    """Call `load`, ignoring the list of lost ranks that is no longer needed."""
+    """Support the deprecated `PartnerStore.recover`, which now ignores `lost`."""
     return store.load(survivors)
 
 
@@ -343,7 +343,7 @@ def make_batch(
 
 
 def with_latest_model(new: Callable[..., Any], optimizer: Any, model: Any = None) -> Any:
-    """Call `new`; `model` defaults to the model of the last `distributed_model` call."""
+    """Support `distributed_optimizer` without a model: use that of `distributed_model`."""
     return new(optimizer, *([model] if model is not None else GIVEN))
 
 
@@ -367,7 +367,7 @@ def step_uncounted(
     correct: float = 0.0,
     count: int = 0,
 ) -> Any:
-    """Take an optimizer step, using the sample count of the loss, or 1 if it is unknown."""
+    """Support the deprecated `optimizer.step` without `count`: use the loss's batch size or 1."""
     known = optimizer._passes.samples
     return new(optimizer, lr, count=1 if known is None else known, loss=loss, correct=correct)
 
@@ -382,7 +382,7 @@ def check_with_seed(
     inputs: Any = None,
     **options: Any,
 ) -> None:
-    """Call `new`, generating random inputs from `seed` if no inputs are given."""
+    """Support the deprecated argument `seed` of `check_gradients`, which generates the inputs."""
     import numpy as np
 
     if inputs is None:

@@ -84,13 +84,13 @@ def _inputs(inputs: Inputs) -> Tree:
 
 
 def _evaluated(old: Meta) -> int:
-    """Return the step of the last evaluation, at the end of an epoch or of the run."""
+    """Return the step of the last evaluation: the run's last step, or the last epoch end."""
     ended = old.config.get("train", {}).get("max_steps") == old.step
     return old.step if ended else old.step - old.epoch_step
 
 
 def _numbers(old: Meta) -> dict[str, float]:
-    """Return the run state under its current keys."""
+    """Return the scalar training state of a version 1 checkpoint, under its current names."""
     state = {"begun.by": 1.0}
     if old.config.get("train", {}).get("precision") == "float16":
         state["scaler.scale"] = old.loss_scale

@@ -48,7 +48,7 @@ def migrate_all(tree: Mapping[str, Section]) -> dict[str, Any]:
 
 
 def rename(tree: Tree) -> dict[str, Any]:
-    """Return the settings under their current names. If both names are set, the old one wins."""
+    """Convert 0.1.0 setting names to current names. An old name overrides its new name."""
     settings = {
         name: dict(section) if isinstance(section, Mapping) else section
         for name, section in tree.items()

@@ -71,7 +71,7 @@ def build_for_data(
     part: Divide | None = None,
     loss: LossConfig | None = None,
 ) -> Model:
-    """Build the model for a task, with all parameters zero. Updates the dtypes in `task.spec`.
+    """Build the model for a task, with all parameters zero. May update `task.spec`.
 
     Args:
         precision: The dtype of activations and matmuls.
@@ -139,7 +139,7 @@ def model_of_layers(
     input_gradient: bool = False,
     part: Sequence[range] | None = None,
 ) -> Model:
-    """Return the model of these layers; see `build_model` and `Model`."""
+    """Assemble layers into a `Model` with the configured precision and frozen parameters."""
     with _building(config):
         casts = any(inner.autocasts for layer in layers for inner in layer.walk())
         dtype = _parameter_dtype(layers, shape)
@@ -156,7 +156,10 @@ def model_of_layers(
         )
     model.runtime.precision = precision
     if not model.parameters.whole.slots and config.frozen:
-        what, remedy = "nothing is left to train", "unfreeze at least one layer"
+        what, remedy = (
+            "all parameters are frozen, so nothing is left to train",
+            "unfreeze at least one layer",
+        )
         raise ConfigError(what, setting="model.frozen", remedy=remedy)
     return model
 
@@ -178,7 +181,7 @@ def _building(config: ModelConfig) -> Iterator[None]:
 
 
 def _parameter_dtype(layers: Sequence[Layer], shape: Shape) -> DTypeLike:
-    """Return float32, or the dtype that a PyTorch module needs if it is the model."""
+    """Return the parameter dtype: that of the PyTorch module if the model is one, else float32."""
     is_alone = all(layer.kind == LOSS for layer in layers[1:])
     choose = getattr(layers[0], "parameter_dtype", None) if layers and is_alone else None
     return np.float32 if choose is None else choose(tuple(shape))
@@ -204,7 +207,7 @@ def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) ->
 
         if any(isinstance(inner, Coordinates) for layer in layers for inner in layer.walk()):
             raise ShapeError(
-                "the model's coordinates would be relative to the patch, not to the sample"
+                "the model's coordinate inputs would refer to the patch, not to the whole sample"
             )
         actual = model.admit(layers, shape)
     except (ValueError, ShapeError) as error:
@@ -252,7 +255,7 @@ def build_loss(config: LossConfig, task: Task, ops: Ops, state: RunState | None 
 
 
 def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
-    """Return the loss that the settings name, before the task adapts it."""
+    """Build the loss that `loss.name` selects, without adapting it to the task."""
     if config.name == AUTO:
         return LOSSES[task.losses[0]](ops)
     loss: Loss = config.chosen(ops, **asdict(config.options))
@@ -322,8 +325,8 @@ def check_same_activations(model: Model, context: Context) -> None:
     for rank, kind in enumerate(kinds):
         if kind != kinds[0]:
             raise ConfigError(
-                f"activations are {kinds[0]} on rank 0, but {kind} on rank {rank}: CPUs keep them "
-                "in float32",
+                f"activations are {kinds[0]} on rank 0, but {kind} on rank {rank}, because CPU "
+                "ranks always store activations in float32",
                 setting="train.precision",
                 remedy='set train.precision = "float32", or give all ranks GPUs, or none '
                 '(backend.name = "numpy")',
@@ -371,14 +374,14 @@ def check_compression(config: SyncConfig, parameters: FlatParameters) -> None:
 def build_strategy(
     config: SyncConfig, parameters: FlatParameters, context: Context, run: RunInfo
 ) -> AnyStrategy:
-    """Return the strategy. Collective."""
+    """Build the gradient synchronization strategy that `[sync]` selects. Collective."""
     check_compression(config, parameters)
     strategy: AnyStrategy = config.chosen(parameters, context, config.options, run)
     return strategy
 
 
 def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
-    """Return a checkpoint's parameters by name, plus its layer state if that fits the model."""
+    """Return a checkpoint's parameters by name, and its buffers if their size fits `model`."""
     values, tensors = saved.buffers["parameters"], {}
     for name, (start, shape) in saved.meta.parameters.items():
         tensors[name] = values[start : start + math.prod(shape)].reshape(shape)

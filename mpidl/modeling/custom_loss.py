@@ -31,7 +31,7 @@ SPLIT_WARNING = (
 
 
 def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
-    """Construct a loss that may have parameters, and return the layers that hold these."""
+    """Construct a custom loss, and return layers that hold its trainable parameters, if any."""
     from mpidl.nn.losses.custom import OwnLoss
 
     if not (is_code(config.name) and isinstance(config.chosen, OwnLoss)):
@@ -53,20 +53,20 @@ def reject_conflicts(config: Config, layers: list[Layer]) -> None:
 
 
 def loss_of_model(model: Model) -> Loss | None:
-    """Return the loss whose parameters the model holds, if it holds any."""
+    """Return the loss if it has trainable parameters, which the model stores; else None."""
     last: Any = model.layers[-1]
     return last.loss if last.kind == LOSS else None
 
 
 def load_parameters(model: Model, values: Mapping[str, Any]) -> None:
-    """Load the checkpoint values whose names and shapes match parameters of the loss."""
+    """Load the trainable parameters of the loss from `values`, where name and shape match."""
     for name, slot in model.parameters.slots.items():
         if name.startswith(OF_LOSS) and name in values and values[name].shape == slot.spec.shape:
             model.parameters.value(name)[...] = model.ops.to_device(values[name])
 
 
 def choose_trial_rows(samples: int, task: Task, shape: tuple[int, ...]) -> list[int]:
-    """Return sample indices that are spread over a dataset, since it may be sorted.
+    """Return the indices of a few evenly spaced samples on which to test a custom loss.
 
     Args:
         shape: The shape of the model's output for a sample.
@@ -79,7 +79,7 @@ def choose_trial_rows(samples: int, task: Task, shape: tuple[int, ...]) -> list[
 
 
 def read_trial_samples(reader: Reader | Mixture, task: Task, shape: tuple[int, ...]) -> Arrays:
-    """Read the samples of `choose_trial_rows`. Collective if the reader is."""
+    """Read a few samples on which to test a custom loss. Collective if reading is."""
     pieces = [(row, row + 1) for row in choose_trial_rows(len(reader), task, shape)]
     arrays = reader.read(pieces)
     check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))

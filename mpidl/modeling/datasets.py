@@ -25,7 +25,7 @@ MAX_SAMPLES = 3_000_000_000  # the sampler multiplies two lengths in int64
 
 @dataclass
 class DatasetObject:
-    """A dataset that `mpidl.fit` has opened, see `mpidl.data.custom.names.offer_objects`.
+    """A dataset that was passed to `mpidl.fit` as a Python object.
 
     Attributes:
         stack: Converts samples as they were converted for a stored copy.
@@ -53,7 +53,8 @@ def check_supported(config: Config) -> None:
     for name in (name for name in splits.values() if not is_length(name)):
         for setting in (setting for setting, is_set in conflicts.items() if is_set):
             raise ConfigError(
-                f"{setting} cannot be applied to {name}, which opens its files itself",
+                f"{setting} cannot be applied to the custom dataset {name}, because mpidl does not "
+                "open its files",
                 setting=setting,
                 remedy=f"store the dataset with 'mpidl shard', or remove {setting}",
             )
@@ -138,7 +139,7 @@ def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> Cu
 
 
 def describe_for(reader: CustomReader, spec: InputSpec) -> None:
-    """Label a held-out (x, y) dataset with the model's field names and classes, without a scan.
+    """Give a custom validation or test set the model's field names and classes.
 
     Raises:
         DataError: The first sample cannot be read, or the model has several inputs or labels.
@@ -146,7 +147,8 @@ def describe_for(reader: CustomReader, spec: InputSpec) -> None:
     target = spec.target
     if len(spec.features) > 1 or len(target.fields) > 1:
         raise DataError(
-            f"{reader.dataset.name} gives (x, y), but the model uses {', '.join(spec.field_names)}",
+            f"{reader.dataset.name} returns one input and one label, but the model needs the "
+            f"fields {', '.join(spec.field_names)}",
             setting=reader.dataset.setting,
             remedy="store it with 'mpidl shard', with the fields of the training data",
         )

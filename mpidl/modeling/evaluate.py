@@ -114,7 +114,7 @@ class EpochAverage:
             data = b"{}" if saved is None else saved.tobytes()
             self._terms = msgspec.json.decode(data, type=dict[str, tuple[float, Rate]])
         except UNDECODABLE as error:
-            what = f"cannot read the saved terms (logged values) of the epoch: {error}"
+            what = f"cannot read the epoch's running metrics from the checkpoint: {error}"
             raise CheckpointError(what, remedy="use an earlier checkpoint") from error
         loss = state.take_number("loss", math.nan)
         accuracy = state.take_number("accuracy", 0.0)
@@ -143,7 +143,7 @@ def pass_size(model: Model, through: Forward) -> int:
 
 @contextmanager
 def _preserving_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
-    """Restore the random key of training after an evaluation, which sets its own keys."""
+    """Restore the training RNG key on exit, because evaluation overwrites it."""
     key, loss.runtime = runtime.key, runtime
     try:
         yield
@@ -159,7 +159,7 @@ def evaluate(
     context: Context,
     through: Forward | None = None,
 ) -> Evaluation:
-    """Evaluate `model` on all samples, each rank on a contiguous part. Collective.
+    """Evaluate `model` on all samples, which are partitioned over the ranks. Collective.
 
     Args:
         inputs: Converts samples to model inputs. Its task defines the metrics.

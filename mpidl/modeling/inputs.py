@@ -95,7 +95,7 @@ def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:
     known = spec.fields if spec.apart and not data.legacy_inputs else {}
     if unknown := [name for name in data.exact or () if name not in known]:
         raise ConfigError(
-            f"{unknown[0]!r} must be a field that the model takes by itself, as a separate input",
+            f"data.exact lists {unknown[0]!r}, which is not a separate input argument of the model",
             where=where,
             setting="data.exact",
             remedy=f"choose from {', '.join(known)}"
@@ -105,7 +105,7 @@ def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:
 
 
 def _with_dtype(spec: FieldSpec, field: Field, data: DataConfig) -> FieldSpec:
-    """Return the spec of one input of a multi-input model, with the dtype to try it with."""
+    """Return `spec` with the dtype (float, integer or mask) in which the model gets the field."""
     is_mask, is_bytes = _is_mask(field), field.dtype == "uint8"
     if data.exact is None:
         is_unscaled = is_mask
@@ -131,7 +131,7 @@ def _is_mask(field: Field) -> bool:
 
 
 def _as_learned(spec: InputSpec, config: Config) -> InputSpec:
-    """Return the spec with the normalization of the checkpoint in `model.weights`, if any."""
+    """Return `spec` with the normalization stored in the checkpoint `model.weights`, if any."""
     path = Path(config.model.weights or "")
     if path.suffix != ".h5" or config.data.mean is not None or config.data.std is not None:
         return spec
@@ -190,7 +190,7 @@ def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
 def _normalization(
     field: Field, name: str, data: DataConfig, layout: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the mean and std from the settings, else from the manifest, else 0 and 1."""
+    """Return a field's mean and std: from the settings, else from the dataset, else 0 and 1."""
     if field.classes is not None and field.role == "feature":
         return (0.0,), (1.0,)  # tokens
     # bytes are pixels, which share their units; channels of real values may have any
@@ -232,14 +232,14 @@ class Inputs:
 
     @property
     def scalar(self) -> tuple[float, float] | None:
-        """(scale, shift) of the normalization, or None if it differs by field or channel."""
+        """The input normalization as (scale, shift); None if it varies by field or channel."""
         first = self._scales[0]
         return (
             (first.scale, first.shift) if len(self._scales) == 1 and first.scales is None else None
         )
 
     def features(self, arrays: Arrays) -> Array:
-        """Return the inputs on the device: (raw - mean) / std of shape (n, *shape), or ids.
+        """Return a batch's model inputs on the device: normalized values, or token IDs.
 
         A PyTorch module with several inputs gets a `FieldBatch`, which stands in for the array.
 
@@ -265,7 +265,7 @@ class Inputs:
         return x
 
     def _fields(self, raw: list[NDArray[Any]]) -> FieldBatch:
-        """Return each field on the device: normalized floats, or the stored values as int64."""
+        """Copy each input field to the device, as normalized floats or as unchanged integers."""
         parts = {}
         for index, (field, values) in enumerate(zip(self.spec.features, raw, strict=True)):
             shape = (len(values), *channel_shape(values.shape[1:], self.spec.layout))

@@ -66,21 +66,21 @@ class RankSamples:
         return (shape[0] // self.divided.parts.group.size, *shape[1:])
 
     def take_inputs(self, x: Array) -> Array:
-        """Return this rank's part of inputs (n, ...), unless the reader has selected it."""
+        """Return this rank's slice of each input sample, unless `x` is already that slice."""
         if self.divided is None or tuple(x.shape[1:]) == self.input_shapes[0]:
             return x
         local: Array = self.divided.parts.take(x, self.ops)
         return local
 
     def take_targets(self, targets: Array) -> Array:
-        """Return this rank's part of targets (n, ...), unless the reader has selected it."""
+        """Return this rank's slice of each target, unless `targets` is already that slice."""
         if self.divided is None or not self.outputs_apart or targets.shape[1:2] == self._rows:
             return targets
         local: Array = self.divided.parts.take(targets, self.ops)
         return local
 
     def divide_loss(self, loss: Loss) -> Loss:
-        """Adapt a loss that is not a mean over positions to partitioned outputs."""
+        """Return a loss that is also correct if each rank has only a slice of the outputs."""
         if self.divided is None or not self.outputs_apart:
             return loss
         if getattr(loss, "whole_samples", False):
@@ -104,7 +104,7 @@ class RankSamples:
 
 @dataclass(frozen=True)
 class LocalRows:
-    """The rows of each sample that this rank reads, for fields too large for one device.
+    """The slice of each sample (along its first axis) that this rank reads from the dataset.
 
     Attributes:
         task: The run's task, adapted to samples that have only these rows.
@@ -122,12 +122,12 @@ class LocalRows:
         return self.samples.divided.parts.group
 
     def select(self, reader: Reader | Mixture) -> None:
-        """Restrict a reader to this rank's rows."""
+        """Make `reader` return only this rank's slice of each sample."""
         names = [name for name in self.fields if name in reader.fields]
         reader.divide(names, Part(self.group.rank, self.group.size))
 
     def join(self, sums: NDArray[np.float64]) -> None:
-        """Combine the evaluation sums of the local rows into sums over whole samples. Collective.
+        """Combine evaluation sums over the ranks that each hold a slice of a sample. Collective.
 
         Args:
             sums: The sums of `Task.add`. Modified in place.
@@ -139,7 +139,7 @@ class LocalRows:
 
 
 def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
-    """Return the rows that this rank reads, or None if it must read whole samples.
+    """Return which slice of each sample this rank reads; None if it reads whole samples.
 
     Token sequences are always read whole: they are small, and each token is also a target.
     """
@@ -158,7 +158,7 @@ def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
 
 
 def _cut(spec: InputSpec, parts: int, *, targets: bool) -> InputSpec:
-    """Return the input specification of one of `parts` equal row ranges."""
+    """Return `spec` for samples that are split along their first axis into `parts` slices."""
 
     def cut(field: FieldSpec) -> FieldSpec:
         return replace(field, shape=Part(0, parts).shape(field.shape))
@@ -204,7 +204,7 @@ class DividedForward(Forward):
         self._interrupted: tuple[Array | None, list[int], list[tuple[int, int]]] | None = None
 
     def forward(self, x: Array, *, train: bool = False) -> tuple[Array, ModelBackward]:
-        """Return the outputs on all ranks of the model replica. All must call this. Collective.
+        """Run the model, and return the outputs on all ranks of the model replica. Collective.
 
         Args:
             x: Whole inputs of shape (n, ...), or this rank's part of them.
@@ -245,7 +245,7 @@ class DividedForward(Forward):
         self.neighbors.finish()
 
     def drain(self) -> None:
-        """After a layer has raised in `run`, complete the pending transfers by sending zeros.
+        """After an error in `run`, send zeros to the pipeline stages that wait for this rank.
 
         The other pipeline stages then finish their pass, and all ranks can agree on the error.
         """

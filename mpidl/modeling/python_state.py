@@ -24,7 +24,7 @@ from mpidl.usercode.python_state import Export, PythonState, list_names
 
 
 class ConstantState:
-    """Track which frozen parameters have not changed since `start`, without always reading all.
+    """Tracks which frozen parameters are still unchanged, so they need not be saved again.
 
     A module may write to a parameter that has no gradient, such as an EMA teacher. Parameters that
     its code has accessed for writing are checksummed at every check. The others are checksummed at
@@ -42,7 +42,7 @@ class ConstantState:
         self.changed: set[str] = set()
 
     def start(self, *, again: bool = False) -> None:
-        """Record the current values, unless that has been done and `again` is not set."""
+        """Record the checksums of the frozen parameters. Only once, unless `again` is set."""
         if self._checks >= 0 and not again:
             return
         parameters = self._parameters
@@ -52,7 +52,7 @@ class ConstantState:
         self._checks, self.changed = 0, set()
 
     def check(self, unfrozen: Container[str] = ()) -> None:
-        """Find the parameters that have changed; those in `unfrozen` are being trained."""
+        """Update `changed` from the current values. Parameters in `unfrozen` count as changed."""
         self.start()
         self._checks += 1
         is_audit = self._checks & (self._checks - 1) == 0
@@ -73,9 +73,10 @@ class ConstantState:
                 self.changed.add(name)
 
     def ranges(self, *, constant: bool, whole: bool = False) -> list[tuple[int, int]]:
-        """Return the ascending state buffer ranges that are unchanged (`constant`), or the rest.
+        """Return the state buffer's ranges of unchanged frozen weights, or all its other ranges.
 
         Args:
+            constant: True for the unchanged frozen weights, False for the other ranges.
             whole: Give the ranges in the state buffer of the whole model, instead of this rank's
                 part.
         """
@@ -100,17 +101,17 @@ LOSS = "loss"
 
 
 def modules_of(model: Model) -> dict[str, PythonState]:
-    """Return the layers that have Python state, by name."""
+    """Return the layers that wrap a PyTorch module or have other Python state, by name."""
     return {layer.name: layer for layer in model.walk() if isinstance(layer, PythonState)}
 
 
 def is_python_state(name: str) -> bool:
-    """Return whether a name of a checkpoint's run state belongs to a module or a loss."""
+    """Return whether a checkpoint entry holds Python attributes of a module or a loss."""
     return name.startswith(f"{SECTION}.{PREFIX}")
 
 
 def python_state_of(model: Model) -> RunState:
-    """Return the run state that a checkpoint of this model needs besides the flat buffers."""
+    """Return the Python attributes of the model's PyTorch modules, encoded for a checkpoint."""
     exports = {name: module.export_state().data for name, module in modules_of(model).items()}
     return RunState(
         {f"{SECTION}.{PREFIX}{name}": _array(data) for name, data in exports.items() if data}
@@ -118,7 +119,7 @@ def python_state_of(model: Model) -> RunState:
 
 
 def load_python_state(model: Model, state: RunState) -> None:
-    """Restore the modules of a model, whose flat buffers are filled, from a checkpoint.
+    """Restore the Python attributes of the model's modules. Load the weights first.
 
     Raises:
         CheckpointError: The state is malformed or belongs to other code.
@@ -129,7 +130,7 @@ def load_python_state(model: Model, state: RunState) -> None:
 
 
 def load_loss_state(loss: Any, state: RunState) -> None:
-    """Give a user's loss the attributes and the trained parameters that a checkpoint has."""
+    """Restore the attributes and trained parameters of a custom loss from a checkpoint."""
     if not hasattr(loss, "load_parameters"):
         return
     if (saved := state.shared.get(f"{SECTION}.{PREFIX}{LOSS}")) is not None:
@@ -200,7 +201,7 @@ class PythonReplicas:
         return bool(self._holders)
 
     def add_loss(self, loss: Loss) -> None:
-        """Include a loss, if it has Python state. Collective."""
+        """Also keep the Python attributes of `loss` consistent, if it has any. Collective."""
         if not isinstance(loss, PythonState):
             return
         self._holders[LOSS] = loss
@@ -220,12 +221,12 @@ class PythonReplicas:
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Return this rank's Python state."""
+        """Return the encoded Python attributes of the modules and the loss on this rank."""
         exports = {name: holder.export_state().data for name, holder in self._holders.items()}
         return RunState(own={PREFIX + name: _array(data) for name, data in exports.items()})
 
     def complete(self, state: RunState) -> None:
-        """Add rank 0's state as the shared state; drop equal per-rank copies. Collective."""
+        """Store rank 0's attributes in `state`; drop other ranks' identical copies. Collective."""
         for name, holder in self._holders.items():
             if self.is_private:
                 self.begin()
@@ -240,14 +241,14 @@ class PythonReplicas:
                 del state.own[PREFIX + name]
 
     def load_state(self, state: RunState) -> None:
-        """Restore this rank's Python state, or else the shared one."""
+        """Restore the Python attributes that this rank saved, or else those that rank 0 saved."""
         for name, holder in self._holders.items():
             saved = state.take(PREFIX + name)
             holder.import_state(b"" if saved is None else saved.tobytes())
 
     # --- ranks ---
     def synchronize(self) -> None:
-        """Make the state equal on all ranks. Collective.
+        """Make the modules' buffers and Python attributes equal on all ranks. Collective.
 
         Logs a warning for state that may differ from training in a single process.
         """

@@ -19,7 +19,7 @@ from mpidl.task import Task
 
 
 def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any:
-    """Return the first samples as normalized inputs of the model. Collective if the reader is."""
+    """Return the dataset's first samples as normalized model inputs. Collective if reading is."""
     pieces = [(0, count_samples(len(reader), math.prod(task.input_shape)))]
     arrays = reader.read(pieces)
     check_values(reader, arrays, pieces, missing=task.missing_in(reader.manifest.fields))
@@ -31,7 +31,7 @@ def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any
 
 
 def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> None:
-    """If the model was converted from a module, compare the two on training samples.
+    """Check that a model converted from a PyTorch module gives the module's outputs.
 
     Raises:
         ConfigError: They differ.

@@ -1,5 +1,4 @@
-"""Write and read the metrics of a run: metrics.jsonl (one JSON object per line) and TensorBoard
-events.
+"""Write and read the metrics of a run: metrics.jsonl (one object per line) and TensorBoard.
 
 Only rank 0 writes, and a resumed job appends to the existing files.
 """
@@ -119,7 +118,7 @@ class _Board(threading.Thread):
 
 @dataclass(frozen=True)
 class Repeat:
-    """The work that was lost when a run resumed from a checkpoint.
+    """The training steps that had to be repeated when a run resumed from a checkpoint.
 
     Attributes:
         step: The step at which the run resumed.

@@ -22,7 +22,7 @@ _ORDER = itemgetter(0, 1, 2, 3)  # ends before beginnings, outer slices before i
 
 
 class Slice(NamedTuple):
-    """A named time interval on a track.
+    """A named time interval on one thread's timeline (track) in a Perfetto trace.
 
     Attributes:
         track: The name of the thread.
@@ -69,7 +69,7 @@ def encode_trace(process: int, name: str, slices: Sequence[Slice]) -> bytes:
 
 
 def _assign_tracks(slices: Sequence[Slice]) -> list[tuple[str, list[Slice]]]:
-    """Assign slices to tracks so that the slices of each track are disjoint or nested."""
+    """Distribute time intervals over trace timelines, so that none overlap only partly."""
     lines: dict[str, list[_Line]] = {}
     for span in sorted(slices, key=lambda span: (span.begun, -span.ended)):
         rows = lines.setdefault(span.track, [])
@@ -84,14 +84,14 @@ def _assign_tracks(slices: Sequence[Slice]) -> list[tuple[str, list[Slice]]]:
 
 
 class _Line:
-    """Properly nested slices, ordered by start time."""
+    """One timeline of a Perfetto trace. Its intervals are either disjoint or nested."""
 
     def __init__(self) -> None:
         self.slices: list[Slice] = []
         self._ends: list[int] = []  # end times of the open slices
 
     def take(self, span: Slice) -> bool:
-        """Add a slice and return True, unless it would end after its enclosing slice."""
+        """Add a time interval and return True, or return False if it would overlap only partly."""
         while self._ends and self._ends[-1] <= span.begun:
             self._ends.pop()
         if self._ends and span.ended > self._ends[-1]:
@@ -102,7 +102,7 @@ class _Line:
 
 
 class _Events:
-    """Encodes event packets without their timestamps, replacing repeated names with ids.
+    """Encodes Perfetto trace events, without timestamps. Repeated names are replaced by ids.
 
     Identical packets are cached for speed: each step has tens of events, and all ranks wait while
     the events are encoded.
@@ -119,13 +119,13 @@ class _Events:
         self._ends: dict[int, bytes] = {}
 
     def end(self, uuid: int) -> bytes:
-        """Return the packet that ends the innermost slice of a track."""
+        """Return the Perfetto event that ends the innermost open interval on timeline `uuid`."""
         if uuid not in self._ends:
             self._ends[uuid] = self._packet(_number(9, END) + _number(11, uuid), b"")
         return self._ends[uuid]
 
     def begin(self, uuid: int, span: Slice) -> bytes:
-        """Return the packet that begins a slice."""
+        """Return the Perfetto event that starts the interval `span` on timeline `uuid`."""
         plain = not span.flow and not span.notes
         if plain and (uuid, span.name) in self._plain:
             return self._plain[uuid, span.name]
@@ -148,7 +148,7 @@ class _Events:
         return self._writer + flags + interned + _bytes(11, event)
 
     def _intern(self, field: int, text: str) -> tuple[int, bytes]:
-        """Return the id of a string, and its `InternedData` entry if the string is new."""
+        """Return a string's id in the Perfetto trace, and on first use also its definition."""
         if (field, text) in self._numbers:
             return self._numbers[field, text], b""
         number = self._numbers[field, text] = len(self._numbers) + 1
@@ -175,7 +175,7 @@ def _key(field: int, wire: int) -> bytes:
 
 
 def _time(time: int) -> bytes:
-    """Encode a timestamp field. The high bits rarely change, so their varint is cached."""
+    """Encode a Perfetto timestamp field, reusing the cached encoding of its high bits."""
     low = (time & 127 | 128, time >> 7 & 127 | 128, time >> 14 & 127 | 128)
     return _TIME + bytes(low) + _varint(time >> 21)
 

@@ -231,7 +231,7 @@ def _nines(share: Any) -> Any:
 
 
 def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Plot the results of `mpidl compare`: loss against time, samples and bytes, and staleness."""
+    """Plot the results of `mpidl compare`: loss over time, samples and traffic, and staleness."""
     figure, axes = subplots(2, 2, size=(12, 8))
     *by_cost, staleness = axes.flat
     split = name_split(record for row in rows for record in row["records"])

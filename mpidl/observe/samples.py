@@ -77,7 +77,7 @@ def _numbers(fields: Mapping[str, Field], arrays: Arrays, index: int) -> str:
 
 
 def _rows(name: str, field: Field, array: NDArray[Any]) -> list[tuple[str, NDArray[Any], Any]]:
-    """Return (label, values, drawing function) for each row of subplots of a dataset field."""
+    """Return the subplot rows that show a dataset field, each as (label, values, draw function)."""
     while array.ndim > 2 and array.shape[-1] == 1:
         array = array[..., 0]
     if array.ndim == 1 or array[0].size == 1:

@@ -49,7 +49,7 @@ class Tensors:
         return norms
 
     def ratios(self, wanted: Array, norms: Array) -> Array:
-        """Return wanted / norms for matrices if both are nonzero, and 1 for other tensors."""
+        """Return wanted / norms for each weight matrix; 1 for other tensors or if either is 0."""
         xp = self.ops.xp
         scaled = xp.logical_and(self.is_matrix, xp.logical_and(wanted > 0, norms > 0))
         ratios: Array = xp.where(scaled, wanted / xp.where(scaled, norms, 1.0), 1.0)

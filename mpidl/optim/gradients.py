@@ -34,7 +34,7 @@ def squared_norm(parameters: Parameters, flat: Array) -> float:
 
 
 def _ranges(parameters: Parameters, length: int) -> Slots:
-    """Return the buffer ranges to sum: one per tensor under tensor parallelism, else just one."""
+    """Return the ranges to sum separately: each tensor with tensor parallelism, else the whole."""
     whole = parameters.reduce_parts is None
     key = length if whole else -1
     ranges = parameters.ranges.get(key)

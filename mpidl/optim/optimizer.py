@@ -50,7 +50,7 @@ class RunState:
         return default if array is None else float(array.reshape(-1)[0])
 
     def keep_apart(self) -> None:
-        """Turn all non-scalar shared arrays into per-rank arrays, for model parallelism.
+        """Mark all arrays except scalars as per-rank state, as model parallelism requires.
 
         Scalars stay shared, because they are equal on all model-parallel ranks.
         """
@@ -117,7 +117,7 @@ class ParameterGroup:
 
 
 def sum_over_ranks(parameters: Parameters, total: NDArray[np.float64]) -> None:
-    """Sum per-rank partial results in place over the ranks that hold other parameters.
+    """Sum `total` in place over the ranks that hold other shards or layers of the model.
 
     Args:
         total: (n,) statistics of this rank's parameters; afterwards statistics of the whole model.
@@ -142,7 +142,7 @@ def sum_over_tensors(parameters: Parameters, each: NDArray[np.float64]) -> float
 
 
 def mean_over_parts(parameters: Parameters, figure: float) -> float:
-    """Combine a non-negative value across the ranks that hold slices of the same tensors.
+    """Average a non-negative value over the tensor-parallel ranks.
 
     Returns:
         A value that is the same on these ranks, and nonzero if `figure` is nonzero on any of them.
@@ -213,7 +213,7 @@ class Optimizer(ABC):
 
     @property
     def decay_rates(self) -> tuple[float, float]:
-        """Decay rates of the bias-corrected running moments; zeros if there are none."""
+        """The (beta1, beta2) of an Adam-like optimizer; zeros for other optimizers."""
         return 0.0, 0.0
 
     @classmethod
@@ -246,7 +246,7 @@ class Optimizer(ABC):
             self.options, self._skipped = options, skipped
 
     def step_without(self, skipped: Set[str], lr: float) -> None:
-        """Take a step that leaves the values, state and step count of some parameters unchanged.
+        """Take a step that skips the parameters named in `skipped`, and their optimizer state.
 
         This is how `torch.optim` treats a parameter whose gradient is None.
         """

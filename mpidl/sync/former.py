@@ -32,7 +32,7 @@ Make = Callable[..., None]
 
 
 class _IndexableRegistry(Registry[Any]):
-    """A view of the strategy registry that can be indexed like the tuple of names it replaces."""
+    """The strategy registry, which also accepts integer indices like the old tuple of names."""
 
     ORIGINAL_ORDER = ("allreduce", "zero", "local_sgd", "gossip", "hogwild", "parameter_server")
 
@@ -182,7 +182,7 @@ def make_asynchronous(
 
 # --- methods ---
 def note(strategy: Strategy, scalars: StepScalars) -> None:
-    """Write this rank's step scalars after the gradients in the flat buffer."""
+    """Write this rank's loss, counts and flags after the gradients in the flat buffer."""
     scalars.write(strategy.parameters)
 
 
@@ -196,12 +196,12 @@ def end_epoch(strategy: Strategy) -> None:
 
 
 def meet(new: Callable[..., StepScalars], strategy: Any, own: Any = None) -> StepScalars:
-    """Call `meet` with zero scalars if none are given."""
+    """Support the deprecated call `strategy.meet()`, by passing an all-zero `StepScalars`."""
     return new(strategy, own or StepScalars())
 
 
 def average_optimizers(new: Make, strategy: Any, group: Any) -> None:
-    """Average the optimizer state over `group`, a deprecated argument."""
+    """Support the deprecated call `average_optimizers(group)`, which averages over `group`."""
     for name, array in (strategy.optimizer.state if strategy.optimizer else {}).items():
         all_reduce(array, comm=group, op="mean", name=name)
 
@@ -209,7 +209,7 @@ def average_optimizers(new: Make, strategy: Any, group: Any) -> None:
 def write_scalars(
     new: Make, scalars: StepScalars, spare: Array, parameters: FlatParameters
 ) -> None:
-    """Write the scalars to an explicit `spare` array."""
+    """Support the deprecated `StepScalars.write(spare, parameters)`, which writes to `spare`."""
     row = scalars.row(spare.dtype)
     spare[: row.size] = parameters.ops.to_device(row)
 
@@ -217,7 +217,7 @@ def write_scalars(
 def read_scalars(
     new: Callable[..., StepScalars], kind: Any, spare: Array, parameters: FlatParameters
 ) -> StepScalars:
-    """Read the scalars from an explicit `spare` array."""
+    """Support the deprecated `StepScalars.read(spare, parameters)`, which reads from `spare`."""
     count = StepScalars().row(spare.dtype).size
     return StepScalars(*parameters.ops.to_host(spare[:count]).tolist())
 

@@ -131,7 +131,7 @@ def _forward_to(old: str) -> Callable[..., Any]:
 
 
 def _with_scalars_in_message(step: Callable[..., StepScalars]) -> Callable[..., StepScalars]:
-    """Wrap `step` to write the step scalars after the gradients, as subclasses for 0.1.0 expect."""
+    """Wrap `step` so that the loss and flags follow the gradients in the buffer, as in 0.1.0."""
 
     @wraps(step)
     def write_and_step(strategy: Strategy, *args: Any, **kwargs: Any) -> StepScalars:

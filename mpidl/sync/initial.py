@@ -12,7 +12,7 @@ LEAST = 1 << 18  # below this many parameters, each rank initializes all of them
 def initialize_together(
     parameters: FlatParameters, group: Group, context: Context, seed: int
 ) -> None:
-    """Initialize like `FlatParameters.initialize`, splitting the work within each node. Collective.
+    """Initialize the parameters, with the work split over the ranks of each node. Collective.
 
     Args:
         group: The ranks that hold replicas of these parameters.
@@ -37,7 +37,7 @@ def initialize_together(
 
 
 def divide(parameters: FlatParameters, ranks: int) -> list[list[str]]:
-    """Assign each rank a contiguous, similarly sized run of parameter tensors."""
+    """Split the parameter names into one consecutive list per rank, of similar total size."""
     owned: list[list[str]] = [[] for _ in range(ranks)]
     for name, slot in parameters.slots.items():
         middle = (slot.start + slot.stop) // 2

@@ -67,7 +67,7 @@ class RunInfo:
 
     @property
     def exact(self) -> bool:
-        """Return whether results are bitwise identical to a single-rank run.
+        """Return whether gradients are summed in an order that reproduces a single-rank run.
 
         This requires a rank count that is a power of two and divides the number of micro-batches.
         On GPUs it is False, so that gradients use NCCL's all-reduce, whose order is not fixed.
@@ -113,17 +113,17 @@ class StepScalars:
         return self.count / self.present if self.present else 1.0
 
     def row(self, dtype: DTypeLike) -> NDArray[Any]:
-        """Return the fields as an array (5 us faster than `dataclasses.astuple`)."""
-        return np.array(list(vars(self).values()), dtype)
+        """Return the fields as a NumPy array."""
+        return np.array(list(vars(self).values()), dtype)  # 5 us faster than `astuple`
 
     def write(self, parameters: FlatParameters) -> None:
-        """Store the scalars after the gradients, so that one message carries both."""
+        """Store these values after the gradients, so that one all-reduce sums both."""
         row = self.row(parameters.spare.dtype)
         parameters.spare[: row.size] = parameters.ops.to_device(row)
 
     @classmethod
     def read(cls, parameters: FlatParameters) -> Self:
-        """Load the scalars from the spare elements after the gradients."""
+        """Read the values that `write` has stored after the gradients."""
         return cls(*parameters.ops.to_host(parameters.spare[: cls.NUMBER]).tolist())
 
     def add(self, other: StepScalars) -> None:
@@ -255,8 +255,8 @@ class Strategy(ABC):
 
         if run.private and not cls.sums_gradients(options):
             raise ConfigError(
-                "differential privacy needs the exact sum of all ranks' gradients, to which noise "
-                "is added; this strategy does not sum them, or alters or measures them first",
+                "differential privacy cannot be used with these [sync] settings: it adds noise to "
+                "the exact sum of the gradients, which must not be altered or measured before",
                 setting="sync.strategy",
                 remedy='set sync.strategy = "allreduce" without compression and noise_scale, or '
                 '"zero" with stage = 1',
@@ -284,12 +284,12 @@ class Strategy(ABC):
 
     @property
     def way(self) -> str:
-        """The value of `transport` under its original name. Subclasses override this property."""
+        """The original name of `transport`. Subclasses override this property."""
         return self.group.route.words if self.group.route is not None else ""
 
     @property
     def reduces_gradients(self) -> bool:
-        """Whether all ranks update together in the current step, from their combined gradients."""
+        """Whether the current step combines the gradients of all ranks before the update."""
         return not self.averages_locally
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
@@ -329,15 +329,11 @@ class Strategy(ABC):
 
     # --- checkpoints: buffers are sharded in memory and full-length in the file ---
     def gather_full(self, array: Array) -> Array:
-        """Gather a shard-length optimizer buffer into a full-length buffer on every rank.
-        Collective.
-        """
+        """Gather a sharded optimizer buffer, and return it in full on every rank. Collective."""
         return array
 
     def load_shard(self, whole: Any, array: Array) -> None:
-        """Copy this rank's part of the full-length host buffer `whole` into the shard-length
-        `array`.
-        """
+        """Copy this rank's part of the full host buffer `whole` into its shard `array`."""
         array[...] = self.parameters.ops.to_device(whole)
 
     def state(self) -> RunState:
@@ -373,12 +369,10 @@ class Strategy(ABC):
         self.parameters.values[...] = whole
 
     def share_values(self) -> None:
-        """Make the model compute with the current values of all shards. Collective."""
+        """Distribute each rank's updated parameter shard to the other ranks. Collective."""
 
     def report(self) -> dict[str, Any]:
-        """Return statistics of the run so far, such as bytes sent, staleness and memory.
-        Collective.
-        """
+        """Return statistics of the run so far, such as bytes sent and staleness. Collective."""
         return {"sent_bytes": self.report_sent()}
 
     def report_sent(self) -> int:

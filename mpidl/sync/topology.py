@@ -93,10 +93,10 @@ class Graph:
         return result
 
     def spectral_gap(self) -> float:
-        """Return 1 - rate, which measures how fast the replicas reach consensus.
+        """Return the spectral gap (0 to 1): the larger it is, the faster the replicas converge.
 
-        The distance from consensus is multiplied by at most `rate` in a step, on average over a
-        period. For random graphs the rate is that of the mean square.
+        On average, a step multiplies the distance from consensus by at most 1 - gap. For random
+        graphs this holds for the root mean square of the distance.
         """
         if self.size == 1:
             return 1.0
@@ -143,13 +143,13 @@ def _columns(graph: Graph, step: int) -> Columns:
 
 
 def _directed(graph: Graph, step: int) -> Columns:
-    """Return columns in which each rank pushes half of its value to a random peer."""
+    """Return a mixing matrix in which each rank sends half of its value to a random peer."""
     drawn = np.random.default_rng([graph.seed, step]).integers(1, graph.size, graph.size)
     return tuple({rank: 0.5, int((rank + hop) % graph.size): 0.5} for rank, hop in enumerate(drawn))
 
 
 def _matched(graph: Graph, step: int) -> Columns:
-    """Return the columns of a random matching; with an odd rank count, one rank is idle."""
+    """Return the mixing matrix of random pairs of ranks. An odd rank out keeps its value."""
     order = np.random.default_rng([graph.seed, step]).permutation(graph.size).tolist()
     columns: list[dict[int, float]] = [{rank: 1.0} for rank in range(graph.size)]
     for first, second in zip(order[::2], order[1::2], strict=False):
@@ -226,14 +226,14 @@ def check_graph(kind: str, edges: Edges, size: int | None = None) -> None:
         return
     if not edges or any(len(edge) != 2 or min(edge) < 0 or edge[0] == edge[1] for edge in edges):
         raise ConfigError(
-            "a custom graph needs edges between two different ranks",
+            "a custom graph needs edges, and each edge must connect two different ranks",
             setting="sync.edges",
             remedy="write [[0, 1], [1, 2]]",
         )
     ranks = max(map(max, edges)) + 1
     if size is not None and ranks > size:
         raise ConfigError(
-            f"edges name rank {ranks - 1}, but there are {size} ranks",
+            f"sync.edges refers to rank {ranks - 1}, but there are {size} ranks",
             setting="sync.edges",
             remedy=f"use ranks below {size}",
         )

@@ -142,7 +142,7 @@ def assemble_on(
     `Context.is_connected` before it uses a communicator directly.
 
     Args:
-        connect: Builds the strategy.
+        connect: Builds the gradient synchronization strategy.
     """
     context = data.context
     data_ranks = division.data_ranks if division else context
@@ -156,7 +156,7 @@ def assemble_on(
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
-    run = _complete(run, feed, context, division)
+    run = _complete_run_info(run, feed, context, division)
     replicas = division.replicas if division else context
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
@@ -301,7 +301,11 @@ def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_priv
 
 
 def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
-    """Return the datasets, and whether the run has a custom step. Collective."""
+    """Open the datasets of a run. Collective.
+
+    Returns:
+        The datasets, and whether the model is a PyTorch module with its own `training_step`.
+    """
     with context.fail_together("preparing the keys"):
         config.security.apply()
     with context.fail_together("reading security.trusted"):
@@ -327,7 +331,7 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 def _build_model(
     config: Config, data: DataSets, division: Division | None, ops: Ops, *, has_step: bool
 ) -> tuple[Task, Inputs, RunInfo]:
-    """Return the task, the `Inputs` that hold this rank's model, and a preliminary `RunInfo`."""
+    """Build this rank's model; return the task, the model's `Inputs` and a partial `RunInfo`."""
     reader, context = data.train, data.context
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
     # The buckets of a module are gathered on demand only if it is all that the model holds.
@@ -409,8 +413,10 @@ def _build_standard_model(
     return task, model
 
 
-def _complete(run: RunInfo, feed: Feed, context: Context, division: Division | None) -> RunInfo:
-    """Complete `RunInfo` from the feed, and check that the ranks' models match. Collective."""
+def _complete_run_info(
+    run: RunInfo, feed: Feed, context: Context, division: Division | None
+) -> RunInfo:
+    """Add the epoch length to `run`, and check that all ranks have matching models. Collective."""
     backends = set(context.allgather_object(feed.inputs.model.ops.name, str))
     run = replace(run, epoch_steps=feed.loader.steps, mixed=len(backends) > 1)
     if division is None:
@@ -435,7 +441,7 @@ def _prepare_privacy(
     for source in [name for name, is_used in pretrained.items() if is_used]:
         logger.info(f"epsilon does not cover what {source} has learned from its data")
     if any(map(is_cut, reader.fields.values())):
-        logger.info("epsilon applies per sample, but a step of the series may be in many samples")
+        logger.info("epsilon applies per sample, but a point of the series may be in many samples")
     train, samples = config.train, len(reader)
     steps = train.epochs * -(-samples // train.global_batch)
     steps = min(steps, train.max_steps or steps)

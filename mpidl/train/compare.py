@@ -1,4 +1,4 @@
-"""Trains a model with several strategies, one after another in one job, and compares them."""
+"""Trains a model once with each of several synchronization strategies, and compares the runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mpidl.train.trainer import Trainer, default_observers
 
 @dataclass(frozen=True)
 class Spec:
-    """A strategy with options, as written on the command line.
+    """A synchronization strategy with options, as written on the command line.
 
     Attributes:
         text: The original text, such as "gossip" or "gossip:graph=ring".
@@ -126,7 +126,7 @@ def split_specs(text: str) -> list[Spec]:
         words = words.replace(",", " ")
     if not words.split():
         remedy = f"name some of {', '.join(STRATEGIES)}"
-        raise ConfigError("there is nothing to compare", option="--strategies", remedy=remedy)
+        raise ConfigError("no strategies were given", option="--strategies", remedy=remedy)
     return [read_spec(word) for word in words.split()]
 
 
@@ -197,7 +197,7 @@ def _run(spec: Spec, config: Config, context: Context, factor: float) -> Strateg
 
 
 def _add_kept(outcome: StrategyOutcome, slowed: StrategyOutcome, rank: int) -> StrategyOutcome:
-    """Add the fraction of their throughput that the other ranks kept when `rank` was slow."""
+    """Add to `outcome` how much of their speed the other ranks kept while `rank` was slowed."""
     shares = [
         after / before
         for index, (before, after) in enumerate(zip(outcome.speeds, slowed.speeds, strict=True))

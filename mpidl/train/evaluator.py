@@ -1,4 +1,4 @@
-"""Evaluates a run's model on a held-out dataset, whose samples may differ in size from training."""
+"""Evaluates the model of a run on its validation or test set."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Evaluator:
         return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
 
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
-        """Return the names of the loss and the metrics, and leave all state unchanged. Collective.
+        """Return the names of the loss and of the metrics, without changing any state. Collective.
 
         Args:
             suffices: Called with the metric names that a few samples have produced. If it returns
@@ -86,7 +86,7 @@ class Evaluator:
         return ["loss", *self.inputs.task.metric_names]
 
     def try_out(self, step: int) -> None:
-        """Check before training that evaluation works. Only custom steps need this."""
+        """Check before training that a module's `validation_step` works."""
 
 
 def open_evaluator(
@@ -98,12 +98,12 @@ def open_evaluator(
     ranks: Context,
     division: Division | None,
 ) -> Evaluator | None:
-    """Open and check the held-out datasets. Collective.
+    """Open and check the validation and test sets, and build their evaluators. Collective.
 
     The test set is checked now, so that a mismatch does not surface only after training.
 
     Args:
-        task: The task for whole samples, even if this rank reads only some of their rows.
+        task: The task for complete samples, also if sequence parallelism splits them over ranks.
         loss: The training loss without distillation.
         inputs: Converts training samples to model inputs.
         ranks: The ranks over which each dataset is partitioned.
@@ -117,7 +117,7 @@ def open_evaluator(
         with data.context.fail_together(f"checking the {split} data"):
             sized, sized_task = inputs, task
             if division is None:  # model parallelism supports only one sample size
-                sized = _follow(inputs, config, reader.manifest, where)
+                sized = _adapt_inputs(inputs, config, reader.manifest, where)
                 sized_task = sized.task
             sized_task.check(reader.manifest, where)
             reader.select([*sized_task.spec.field_names, *sized_task.extra_fields])
@@ -129,19 +129,19 @@ def open_evaluator(
     return evaluators[0] if evaluators else None
 
 
-def _follow(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str) -> Inputs:
-    """Return `Inputs` for the grid size of a held-out dataset."""
+def _adapt_inputs(inputs: Inputs, config: ModelConfig, manifest: Manifest, where: str) -> Inputs:
+    """Adapt `inputs` to the sample size of a validation or test set, if that size differs."""
     task = regrid(inputs.task, {name: field.shape for name, field in manifest.fields.items()})
     if task is inputs.task:
         return inputs
     try:
-        _admit(inputs.model, config, task)
+        _prepare_model(inputs.model, config, task)
     except ShapeError as error:
         raise error.replace(where=where, file=where) from error
     return Inputs(task, inputs.model)
 
 
-def _admit(model: Model, config: ModelConfig, task: Task) -> None:
+def _prepare_model(model: Model, config: ModelConfig, task: Task) -> None:
     """Prepare a model for samples of the size that `task` describes.
 
     Raises:
@@ -151,7 +151,8 @@ def _admit(model: Model, config: ModelConfig, task: Task) -> None:
     shape = model.admit(layers, task.input_shape)
     if not task.fits(shape):
         raise ShapeError(
-            f"outputs of {config.name!r} have the shape {shape} for samples of {task.input_shape}",
+            f"for inputs of shape {task.input_shape}, model {config.name!r} produces outputs of "
+            f"shape {shape}, which does not match the targets",
             remedy="choose a fully convolutional model, or held-out samples of the "
             "size of the training samples",
         )

@@ -16,7 +16,7 @@ from mpidl.train.state.saver import Saver
 
 
 def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> FinalTest | None:
-    """Evaluate the checkpoint that `mpidl predict` would use. Collective.
+    """Evaluate the best checkpoint on the test set after training. Collective.
 
     The model and the optimizer are left in the state of the last step.
 

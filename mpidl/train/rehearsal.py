@@ -1,4 +1,4 @@
-"""Builds a run as rank 0 of its job would, in one process and without MPI.
+"""Checks a job before submission by building its components in one process, without MPI.
 
 `mpidl submit` uses this on the login node. It calls the job's own start-up code, so it raises the
 errors that the job would raise. Only the communicators and the strategy are placeholders.
@@ -42,7 +42,7 @@ MAX_WEIGHTS = 1 << 29  # parameters; a login node may lack the memory to load mo
 
 
 class _FirstRank(Context):
-    """Rank 0 of a job whose other ranks do not exist, and are assumed to agree with it."""
+    """A mock context for rank 0, whose collectives assume the same values on all ranks."""
 
     @classmethod
     def of(cls, size: int) -> _FirstRank:
@@ -156,7 +156,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
 
 
 def _check_start(config: Config, parts: Parts, context: Context) -> None:
-    """Check the checkpoint from which the job would resume, or else its pretrained weights."""
+    """Check the checkpoint that the job would resume from; without one, check `model.weights`."""
     folder = Path(config.train.output) / "checkpoints"
     for path in ckpt.list_checkpoints(folder):
         try:

@@ -155,7 +155,7 @@ class Trainer:
 
     @property
     def _total(self) -> int:
-        """The last step of the run; the current step after early stopping."""
+        """The step at which the run ends. After early stopping, this is the current step."""
         ended = self.at.has_stalled(self.config.train.patience) or self.callbacks.has_stopped
         return self.at.step if ended else self.planned_steps
 
@@ -196,7 +196,7 @@ class Trainer:
                 self.parts.step.probe(self.context)
 
     def start(self, state: RunState | None) -> None:
-        """Start the strategy at `self.at`, once the parameters have their values. Collective.
+        """Start gradient synchronization at step `self.at`, once the weights are set. Collective.
 
         Args:
             state: The run state from a checkpoint or snapshot; None for a new run.
@@ -388,7 +388,7 @@ class Trainer:
         return stopped
 
     def _flags(self) -> StepScalars:
-        """Return this rank's flags, which are summed over the ranks with the gradients."""
+        """Return this rank's stop and checkpoint flags, to be all-reduced with the gradients."""
         files = self.saver.files
         due = float(self.context.is_root and files.is_due)
         return StepScalars(stop=float(self._stop_requested), written=files.written, due=due)
@@ -437,7 +437,7 @@ class Trainer:
 
     # --- evaluation and checkpoints ---
     def _is_due(self) -> bool:
-        """Return whether an evaluation is pending; without validation data, `on_epoch_end`."""
+        """Return whether an evaluation (without validation data: `on_epoch_end`) is pending."""
         if self.parts.evaluator is None:
             return self.callbacks.is_epoch_due(self.at.step)
         due = self.at.step % self._steps == 0 or self.at.step == self._total
@@ -481,7 +481,7 @@ class Trainer:
         return self.parts.step.synchronize(self.at.step)
 
     def _state_of_replicas(self) -> RunState | None:
-        """Return the per-rank state in mid-epoch, and None at the end of an epoch.
+        """Capture each rank's own state for a mid-epoch checkpoint; None at the end of an epoch.
 
         With local SGD or gossip the replicas differ in mid-epoch. A resumed run must continue from
         the individual replicas, so they are captured before `_synchronize` averages them.
@@ -498,7 +498,7 @@ class Trainer:
         self.saver.save(self.at, self._steps, state)
 
     def take_snapshot(self) -> Snapshot:
-        """Return a host copy of this rank's part of the run, without affecting it. Collective."""
+        """Return a host copy of this rank's part of the training state. Collective."""
         with self.replicas_kept() as state:
             self._synchronize()
             selected = self.saver.select(self.at, self._steps, state)

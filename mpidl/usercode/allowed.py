@@ -37,7 +37,7 @@ _copy_folders: dict[Path, None] = {}
 
 @contextmanager
 def agreed() -> Iterator[None]:
-    """Trust the settings read in the `with` block: the user's own, broadcast by rank 0."""
+    """Trust the settings read in the `with` block, because the user has written them."""
     token = _agreed.set(True)
     try:
         yield
@@ -61,7 +61,10 @@ def guarded(guard: Guard) -> Iterator[None]:
 
 
 def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy stored settings, removing callbacks and requiring a checksum for all code."""
+    """Return a copy of stored settings that cannot run code without the user's consent.
+
+    Callbacks are removed, and every other setting that names code must have a checksum.
+    """
     sections = {name: _with_checksum(tree[name]) for name in ("model", "loss") if name in tree}
     if isinstance(train := tree.get("train"), Mapping):  # a tracker would send data elsewhere
         sections["train"] = {key: train[key] for key in train if key != "callbacks"}
@@ -71,7 +74,7 @@ def distrust(tree: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_data_checksums(section: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `[data]` with an entry in its `code` table for each setting that refers to code."""
+    """Return `[data]` with a checksum, or a placeholder, for each setting that names code."""
     checksums = dict(known) if isinstance(known := section.get("code"), Mapping) else {}
     for key in DATA_CODE_KEYS:
         value = section.get(key)
@@ -96,12 +99,12 @@ def _with_checksum(section: Any) -> Any:
 
 
 def offer_copies(folder: Path) -> None:
-    """Register a run's `code` folder as a place to find code that the user has allowed."""
+    """Also look in a run's `code` folder for source files that the user has allowed."""
     _copy_folders[folder.absolute()] = None
 
 
 def find_code(name: str, sha256: str, setting: str) -> Code:
-    """Read the code that a setting names, if it may run.
+    """Read the source code that a setting names, and check that it is allowed to run.
 
     The parent packages of a module are imported only if the user's own settings name it.
 
@@ -149,9 +152,10 @@ def _find_checked(named: Code, sha256: str, guard: Guard) -> Code:
     if code is None:
         if trained := _find_trained(named.name, sha256, guard):
             return trained
-        imports = ", or one of its imports has," if named.with_current_imports().imports else ""
+        imports = " or one of its imports" if named.with_current_imports().imports else ""
         raise ConfigError(
-            f"has changed{imports} since the model was trained; the model refers to this code as "
+            f"this file{imports} has changed since the model was trained; the model refers to it "
+            "as "
             f"{named.name!r}",
             file=named.path,
             remedy=f"name the file as it was at training time: {CODE.name}=FILE; {COPY}",
@@ -174,7 +178,7 @@ def _read_listed(name: str, guard: Guard) -> Iterator[tuple[Code, list[Path]]]:
 
 
 def _matching(code: Code, sha256: str, copies: Iterable[Path], guard: Guard) -> Code | None:
-    """Return `code` with the imported files that make its checksum `sha256`, or None.
+    """Return `code` with those versions of its imports that give the checksum `sha256`.
 
     Args:
         copies: The `code` folders of runs to take the imports from if the user's files differ.
@@ -193,7 +197,9 @@ def _admit_imports(code: Code, guard: Guard) -> None:
     """Read the imported files again under the guard, which may require their signatures."""
     for file in code.imports:
         if read_file(code.name, file.path, guard).content != file.content:
-            raise ConfigError("changed while it was read", file=file.path, remedy="start again")
+            raise ConfigError(
+                "the file changed while it was read", file=file.path, remedy="start again"
+            )
 
 
 def _not_allowed(code: Code, reason: str) -> ConfigError:
@@ -207,7 +213,7 @@ def _not_allowed(code: Code, reason: str) -> ConfigError:
 
 
 def _record(name: str, sha256: str) -> Path:
-    """Return the path of the consent record for a class or function; it lists source paths."""
+    """Return the path of the file that records the user's consent to run this code."""
     folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
     return folder / "mpidl" / "code" / f"{sha256}.{name.rpartition(':')[2]}"
 
@@ -244,7 +250,9 @@ def _consented_paths(name: str, sha256: str) -> list[Path]:
 
 
 def _with_original(code: Code, consented: list[Path]) -> Code:
-    """Choose the folder to import local modules from; untrusted settings must not choose it.
+    """Choose the project folder from which `code` imports its local modules.
+
+    The choice is limited to folders in which the user has run this code.
 
     Raises:
         ConfigError: The user has trained with this content in several projects, and its imports
@@ -267,7 +275,8 @@ def _with_original(code: Code, consented: list[Path]) -> Code:
     }
     if len(projects) > 1:
         raise ConfigError(
-            f"{code.name!r} imports local modules, and you have trained with it in several folders",
+            f"cannot tell which local modules {code.name!r} should import: you have trained with "
+            "this file in several folders",
             file=", ".join(map(str, projects)),
             remedy=f"name the file of the right project: {CODE.name}=FILE",
         )
@@ -275,7 +284,7 @@ def _with_original(code: Code, consented: list[Path]) -> Code:
 
 
 def _find_trained(name: str, sha256: str, guard: Guard) -> Code | None:
-    """Find code that the user has trained with, at an original path or in a run's copy."""
+    """Find the source file that the user trained with: the original, or a copy in a run."""
     consented = _consented_paths(name, sha256)
     copies = (path for folder in tuple(_copy_folders) for path in folder.glob(f"*{SUFFIX}"))
     for path in (*reversed(consented), *copies) if consented else ():

@@ -195,7 +195,7 @@ def _execute(code: Code) -> types.ModuleType:
             module = execute_file(code.path, code.content, original)
     except Exception as error:
         raise ConfigError(
-            f"cannot be executed: {explain(error, code.path)}",
+            f"the file cannot be executed: {explain(error, code.path)}",
             file=code.path,
             remedy=_remedy(error),
         ) from error
@@ -204,7 +204,7 @@ def _execute(code: Code) -> types.ModuleType:
 
 
 def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
-    """Execute a file in a private package, along with its imports listed in `private`."""
+    """Execute a file in a uniquely named package, with fresh copies of `private` imports."""
     location = code.location()
     name = code.module or location.stem.replace(".", "_")
     while not code.module and any(file.module.split(".")[0] == name for file in code.imports):
@@ -222,8 +222,8 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
     """Warn if executing `code` imported user files that are not saved with the run.
 
     Args:
-        folders: `sys.path` before the execution. Files found through it may be libraries under
-            development.
+        folders: `sys.path` before the execution. Files found there count as libraries and cause no
+            warning, unless they are next to `code`.
     """
     home = code.location().absolute()
     # `multiprocessing` adds the script under a second name when it is first imported.

@@ -1,4 +1,4 @@
-"""The copies of a model's files in the folder `code` of a run.
+"""Copies a model's source files into the `code` folder of a run, and reads them back.
 
 The file that the settings name keeps its name. The files that it imports are in a subfolder that is
 named after the checksum of all of them, where Python does not find them by itself.
@@ -33,12 +33,12 @@ def write_copies(code: Code, folder: Path) -> None:
 
 
 def is_readable_copy(path: Path) -> bool:
-    """Return whether a path is a regular file of a size that source code can have."""
+    """Return whether a path is a regular file that is small enough to be source code."""
     return path.is_file() and path.stat().st_size <= LARGEST_COPY
 
 
 def with_copied_imports(code: Code, folder: Path, sha256: str) -> Code:
-    """Return `code` with the unverified copies of its imports in `folder` under `sha256`."""
+    """Return `code` with its imports read from a run's `code` folder. They are not verified."""
     root = _imports_folder(folder, sha256 if sha256.isalnum() else "")
     try:
         paths = filter(is_readable_copy, islice(root.rglob(f"*{SUFFIX}"), MAX_COPIES))

@@ -135,7 +135,7 @@ _PRIVATE = re.compile(r"^_mpidl_[0-9a-f]+_*\.")
 
 
 def public_name(module: str) -> str:
-    """Return the name under which the user imports a module of a private package."""
+    """Return a module's name without the prefix that `PrivatePackage` has added."""
     return _PRIVATE.sub("", module)
 
 
@@ -144,7 +144,7 @@ def _top(name: str) -> str:
 
 
 def private_names(files: Sequence[ImportedFile], entry: str) -> set[str]:
-    """Return the top-level modules among `files` that need a private copy for the model.
+    """Return the top-level modules in `files` that must be imported afresh for this model.
 
     A module that the program has itself imported from exactly this content is shared, so that the
     program's changes to it stay visible and its side effects are not repeated.
@@ -173,14 +173,14 @@ def _is_loaded(file: ImportedFile) -> bool:
 
 
 def _process_start() -> float:
-    """Return a time between the start of this process and its first import of a user's file."""
+    """Return the wall-clock time at which this process started, rounded up."""
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     return time.time() - age + 0.02  # the start is rounded down to a clock tick
 
 
 class PrivatePackage(MetaPathFinder, Loader):
-    """Supplies modules from memory, and redirects their imports of each other.
+    """An import hook that loads a user's modules from memory under a unique package name.
 
     Args:
         digest: Checksum of the files, from which the package gets its name.

@@ -129,7 +129,7 @@ class Folders:
         self._local = {Path(folder).absolute() for folder in local}
 
     def locate(self, top: str) -> list[Path]:
-        """Return the user's file or folders that provide a top-level name; none for a library."""
+        """Return the user's file or folders for a top-level module name; [] for a library."""
         if top in sys.stdlib_module_names or top in ("mpidl", "__main__"):
             return []
         places = _locate(top, self._all)
@@ -139,7 +139,7 @@ class Folders:
 
 
 def _locate(name: str, folders: Sequence[Path]) -> list[Path]:
-    """Return the file of a module, the folder of a package, or those of a namespace package."""
+    """Search `folders` for a module; return its file, its package folder, or namespace folders."""
     portions = []
     for folder in dict.fromkeys(folders) if name.isidentifier() else ():
         if isfile(folder / name / INIT):

@@ -13,7 +13,7 @@ MAX_NAMES = 5  # in a message
 
 @dataclass(frozen=True)
 class Export:
-    """The state of a layer or loss that is not in the flat buffers.
+    """The serialized Python attributes of a PyTorch module or a custom loss.
 
     Attributes:
         data: What `PythonState.import_state` takes; empty if construction reproduces the state.
@@ -27,7 +27,7 @@ class Export:
 
 
 class PythonState(ABC):
-    """A layer or loss with state outside the flat buffers.
+    """A layer or loss whose state includes Python attributes in addition to tensors.
 
     Attributes:
         title: Its name in messages.
@@ -53,29 +53,29 @@ class PythonState(ABC):
 
     @abstractmethod
     def export_state(self) -> Export:
-        """Return the current state."""
+        """Serialize the Python attributes."""
 
     @abstractmethod
     def import_state(self, data: bytes) -> None:
-        """Set the state to `Export.data`, after the flat buffers have been filled.
+        """Restore the Python attributes from `Export.data`. Load the tensors first.
 
         Raises:
             CheckpointError: The data is malformed or belongs to other code.
         """
 
     def select_seed(self, seed: int) -> None:
-        """Use the random constants that the constructor generates with this seed."""
+        """Recreate the random constants of the module's constructor with this seed."""
 
     def is_averaged(self, name: str) -> bool:
-        """Return whether ranks average a tensor of the flat state, instead of copying it."""
+        """Return whether the buffer `name` is averaged over ranks, not copied from one rank."""
         return False
 
     def warnings(self, ranks: int) -> Iterator[str]:
-        """Yield warnings about differences from single-process PyTorch, except for `advancing`."""
+        """Yield warnings about behavior that differs from PyTorch in a single process."""
         yield from ()
 
 
 def list_names(names: Sequence[str]) -> str:
-    """Return the first names of a list, for a message."""
+    """Join the first few names for a message, such as "a, b, c, d, e and 2 more"."""
     more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
     return ", ".join(names[:MAX_NAMES]) + more

@@ -48,7 +48,7 @@ class OpenRegistry(Registry[T]):
         return code
 
     def version(self, name: str, sha256: str) -> Code:
-        """Return the code with this checksum; a server or teacher may need several versions."""
+        """Return the version of the code that has this checksum. Several versions may be in use."""
         return self._versions.get((name, sha256)) or self.find(name, sha256)
 
     def __getitem__(self, name: str) -> T:
@@ -58,7 +58,7 @@ class OpenRegistry(Registry[T]):
         return self.adapt(self.codes.get(name) or self.find(name))
 
     def adapt(self, code: Code) -> T:
-        """Return the implementation that some code defines, executing the code once."""
+        """Execute a user's code once, and return the registry entry that it defines."""
         if code not in self._adapted:
             module, _, attribute = self._adapter.partition(":")
             adapt = getattr(importlib.import_module(module), attribute)
@@ -75,7 +75,7 @@ class OpenRegistry(Registry[T]):
 
 
 class OpenChoice(Choice, frozen=True):
-    """A section that chooses from an `OpenRegistry`.
+    """A settings section whose `name` selects a built-in implementation or a user's code.
 
     Attributes:
         code: SHA-256 of the file that `name` refers to, if that is custom code. Set automatically.
@@ -87,7 +87,7 @@ class OpenChoice(Choice, frozen=True):
     code: str = ""
 
     def __post_init__(self) -> None:
-        """Accept the positional arguments of 0.2.0, which had no `code` before the name."""
+        """Support positional arguments in the order of mpidl 0.2.0, which had no `code` field."""
         value = self.code
         if not value or (value != self.NONE and value not in self.REGISTRY):
             return

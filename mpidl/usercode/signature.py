@@ -43,7 +43,7 @@ def make_options(
     where: str,
     more: type[CustomOptions] = CustomOptions,
 ) -> type[CustomOptions]:
-    """Create the settings section that passes arguments to a function or class.
+    """Create a settings section with one option for each argument of a function or class.
 
     Args:
         known: Arguments that mpidl supplies, so that they are optional in the settings.
@@ -80,7 +80,7 @@ def _hints(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _settable(hint: Any, default: Any) -> Any:
-    """Return the type of an argument's setting; `Any` if settings cannot express its hint."""
+    """Return the type of the setting for an argument; `Any` if TOML cannot express the type."""
     if hint is None:
         return type(default) if type(default) in PLAIN else Any
     try:

@@ -50,19 +50,16 @@ def write_source(thing: Callable[..., Any]) -> str:
     except Unwritable as error:
         shown = name if name.isidentifier() else "Net"
         raise ConfigError(
-            f"{name!r} cannot be written to a file automatically, and checkpoints need its source "
-            "code in a file: "
-            f"{error}",
+            f"cannot extract the source code of {name!r}, which checkpoints need: {error}",
             where="mpidl.fit",
-            remedy="write it into a file of its own by hand, such as net.py (in a notebook: "
-            "%%writefile "
+            remedy="move the definition to a file such as net.py (in a notebook: %%writefile "
             f'net.py), and pass model="net.py:{shown}"',
         ) from None
     return definitions.text()
 
 
 class Definitions:
-    """Collect definitions in dependency order.
+    """Collects the source code of definitions and of their dependencies, in dependency order.
 
     Args:
         whole: Also inline definitions from the program's other files, instead of importing them.
@@ -88,7 +85,7 @@ class Definitions:
         """
         if name in self._known:
             if self._known[name] is not value:
-                raise Unwritable(f"two different things are called {name!r}")
+                raise Unwritable(f"two different objects are both named {name!r}")
             return
         self._known[name] = value
         if (line := _import_of(name, value, whole=self._whole)) is not None:
@@ -156,7 +153,7 @@ def _free_names(table: symtable.SymbolTable) -> set[str]:
 
 
 def _import_of(name: str, value: Any, *, whole: bool) -> str | None:
-    """Return the import statement for a value; None for literals and the program's definitions."""
+    """Return an import statement that binds `name` to `value`; None if none can do so."""
     if isinstance(value, types.ModuleType):
         public = public_name(value.__name__)
         return f"import {public}" + _renamed(public, name)
@@ -211,7 +208,7 @@ def _find_source(value: Any, functions: list[types.FunctionType]) -> str:
     """
     name = value.__name__
     if not functions:
-        raise Unwritable(f"the source of {name!r}, which has no function of its own, is not known")
+        raise Unwritable(f"cannot locate the source of {name!r}, because it defines no method")
     code = functions[0].__code__
     lines = linecache.getlines(code.co_filename)
     try:

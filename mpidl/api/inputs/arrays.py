@@ -118,9 +118,11 @@ def to_numeric_array(data: Any, name: str) -> NDArray[Any]:
             remedy="give samples of one shape: pad or cut them",
         ) from error
     if not array.ndim:
-        what = f"is {data!r}" if array.size and array.dtype.kind in "biuf" else type(data).__name__
+        what = repr(data) if array.size and array.dtype.kind in "biuf" else type(data).__name__
         raise DataError(
-            f"{what}, which holds no samples", where=name, remedy="give an array, or a list"
+            f"there are no samples: expected an array, got {what}",
+            where=name,
+            remedy="give an array, or a list",
         )
     return array
 
@@ -180,7 +182,7 @@ def _numbers(data: Any, name: str, tokens: bool) -> NDArray[Any]:
 def _no_numbers(array: NDArray[Any], name: str) -> DataError:
     first = array.reshape(-1)[0] if array.size else array.dtype
     return DataError(
-        f"holds {first!r}, which is not a number",
+        f"the data contains {first!r}, which is not a number",
         where=name,
         remedy="convert it to numbers, or pass a DataFrame, whose string columns are encoded",
     )

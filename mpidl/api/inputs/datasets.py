@@ -1,4 +1,4 @@
-"""Handles arguments of `fit` that are read lazily: dataset objects, dataset code, or a length."""
+"""Handles data arguments of `fit` that are not copied: datasets, their names, or a length."""
 
 from __future__ import annotations
 
@@ -140,11 +140,11 @@ def _read_shares(request: GivenData) -> dict[str, float]:
 
 
 def _add_named(data: LazyData, x: Any, request: GivenData, shares: dict[str, float]) -> None:
-    """Set `data.train` to a dataset name or a sample count, from which `mpidl train` can resume."""
+    """Set `data.train` from an `x` that is a dataset name ("data.py:NAME") or a sample count."""
     is_length = not isinstance(x, str | os.PathLike)
     if not (is_length or names_dataset(str(x))):
         raise ConfigError(
-            f"x must be a dataset, but {x} is neither stored by mpidl nor 'FILE.py:NAME'",
+            f"x must be a folder made by 'mpidl shard' or a name like 'FILE.py:NAME'; got {x}",
             where=WHERE,
             remedy="store raw files with 'mpidl shard' first",
         )
@@ -153,8 +153,8 @@ def _add_named(data: LazyData, x: Any, request: GivenData, shares: dict[str, flo
     )
     if is_split or request.y is not None:
         raise ConfigError(
-            f"x is {x!r}, so y and fractions for validation or test cannot be given: a dataset "
-            "named by its code has its own labels and cannot be split",
+            f"with x={x!r}, do not pass y or a validation or test fraction: such a dataset "
+            "supplies its own labels, and mpidl cannot split it",
             where=WHERE,
             remedy='name the held-out data too, as validation="data.py:NAME"',
         )

@@ -1,4 +1,4 @@
-"""Finds or stores the data of a run: arrays, iterators, tables, folders."""
+"""Turns the data arguments of `fit` into dataset folders, storing the samples if needed."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def place(
 def _keep_source(
     x: Any, stored: SampleFolders, wish: SampleOptions, context: Context
 ) -> SampleFolders:
-    """Train from the dataset object, not its stored copy, so random transforms vary by epoch."""
+    """Make training read the dataset object, so that random transforms vary by epoch."""
     is_dataset = is_streamed(x) and is_map_style(x) and type(x).__name__ != "TensorDataset"
     everywhere = context.allgather_object(is_dataset, bool)
     if not any(everywhere):
@@ -113,7 +113,7 @@ def find_folders(request: GivenData) -> SampleFolders | None:
     if request.y is not None:
         remedy = 'omit y; data={"label": NAME} chooses among several labels'
         raise ConfigError(
-            "cannot be given with a stored dataset, which has its own labels",
+            "y cannot be given with a stored dataset, which has its own labels",
             where="y",
             remedy=remedy,
         )
@@ -182,7 +182,7 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int)
             raise _invalid_split(split, argument)
         if not (y is None or isinstance(y, str) or is_names(y)):
             raise ConfigError(
-                f"{split} cannot be a path if y is an array: its label column is unknown",
+                f"{split} is a file, but y is an array, so the file's label column is unknown",
                 where=WHERE,
                 remedy=f'give {split}=(x, y), or name a dataset: data={{"{split}": FOLDER}}',
             )

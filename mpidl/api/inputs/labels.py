@@ -1,4 +1,4 @@
-"""Infers whether labels are classes or regression targets, and encodes them alike on all ranks."""
+"""Infers whether labels are classes or regression targets, and encodes them for storage."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Coding:
 
     @property
     def kind(self) -> str:
-        """Return the name of the classes' Python type, for `typed`."""
+        """The name of the Python type of the class labels, such as "str"."""
         return type(self.classes[0]).__name__ if self.classes else "int"
 
     def encode(self, array: NDArray[Any]) -> NDArray[Any]:
@@ -106,7 +106,7 @@ class Coding:
         if unknown:
             known = ", ".join(map(str, self.classes[:20]))
             raise DataError(
-                f"the class {unknown[0]!r} is unknown to the model, which has {known}",
+                f"the class {unknown[0]!r} is unknown to the model; its classes are {known}",
                 where="y",
                 remedy="correct the labels, or train a new model: mpidl.fit",
             )
@@ -138,7 +138,7 @@ def read_labels(data: Any) -> NDArray[Any]:
         array = _plain(array)
     if array.dtype.kind not in "biufU":
         raise DataError(
-            f"holds {array.dtype}, which are not labels",
+            f"labels cannot have the type {array.dtype}",
             where="y",
             remedy="pass classes as strings or numbers, and regression targets as numbers",
         )
@@ -162,13 +162,17 @@ def _plain(array: NDArray[Any]) -> NDArray[Any]:
         return array.astype(np.bool_)
     if str in kinds:
         others = ", ".join(sorted(kind.__name__ for kind in kinds))
-        raise DataError(f"mixes the types {others}", where="y", remedy="give labels of one type")
+        raise DataError(
+            f"the labels mix the types {others}", where="y", remedy="give labels of one type"
+        )
     try:
         real = [np.nan if lacks else value for value, lacks in zip(values, lacking, strict=True)]
         return np.array(real).reshape(array.shape)
     except (TypeError, ValueError) as error:
         raise DataError(
-            "holds values that are not labels", where="y", remedy="pass strings or numbers"
+            "some labels are neither strings nor numbers",
+            where="y",
+            remedy="pass strings or numbers",
         ) from error
 
 
@@ -202,7 +206,7 @@ def _array_coding(seen: Sequence[LabelSummary], shape: Shape, kinds: set[str], t
     """Choose the encoding of array-valued labels."""
     if "U" in kinds:
         raise DataError(
-            f"has an array of strings of shape {shape} for each sample",
+            f"a string label must be a single value, but each sample has an array of shape {shape}",
             where="y",
             remedy="give one class for each sample",
             agreed=True,
@@ -246,16 +250,16 @@ def _problem(
     """Return an error message and its remedy if the labels are unusable, else None."""
     classes = "U" in kinds or task == "classification"
     if classes and len(values) > MANY:
-        what = f"has more than {MANY:,} classes"
+        what = f"the labels have more than {MANY:,} classes"
         return what, "give fewer, or store the data with 'mpidl shard'"
     if len(values) == 1 and classes:
-        what = f"has one class only, {values[0]!r}: there is nothing to learn"
+        what = f"the labels have one class only, {values[0]!r}: there is nothing to learn"
         return what, "add samples of other classes"
     if len(values) == 1:
-        what = f"is {values[0]!r} for all samples: there is nothing to learn"
+        what = f"the label is {values[0]!r} for all samples: there is nothing to learn"
         return what, "give samples that differ"
     if task == "classification" and not whole:
-        what = "holds real numbers, which are not classes"
+        what = "the labels are real numbers, but classification needs classes"
         return what, 'omit task="classification", or pass integers or strings'
     return None
 

@@ -74,7 +74,7 @@ def is_streamed(x: Any) -> bool:
         return False
     if hasattr(x, "batch_size") and hasattr(x, "dataset"):
         raise DataError(
-            "is a data loader, but samples are expected instead of batches",
+            "expected samples, but got a data loader, which yields batches",
             where="x",
             remedy="give its samples, x=loader.dataset, and batch_size",
         )
@@ -94,7 +94,7 @@ def take_column(pair: Pair) -> Pair:
         if name not in x.columns:
             known = ", ".join(map(str, x.columns[:20]))
             raise DataError(
-                f"has no column {name!r}; its columns are {known}",
+                f"the DataFrame has no column {name!r}; its columns are {known}",
                 where="x",
                 column=str(name),
                 remedy="name one of these as y, or give y itself as an array of labels",
@@ -104,7 +104,7 @@ def take_column(pair: Pair) -> Pair:
 
 
 def write_down(samples: Any, seed: int = 0) -> Pair:
-    """Return the samples of an iterator or dataset, each (x, y) or x alone, as arrays on disk.
+    """Write the samples of an iterator or dataset to a temporary file; return them as (x, y).
 
     The reads of a dataset are seeded, so that every rank and every call stores the same samples.
 
@@ -136,7 +136,7 @@ def write_down(samples: Any, seed: int = 0) -> Pair:
 def encode_samples(
     wish: SampleOptions, coding: Coding, samples: list[Any], indices: list[int]
 ) -> Arrays:
-    """Convert samples of a dataset as `write_down` and `read_samples` do, for a `CustomReader`."""
+    """Convert samples of a dataset object to arrays, encoded like its stored copy."""
     has_labels = is_pair(samples[0])
     x = [_sample(sample[0] if has_labels else sample) for sample in samples]
     features = with_channels_last(read_features(x, tokens=wish.tokens))

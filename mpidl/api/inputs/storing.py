@@ -1,5 +1,4 @@
-"""Stores the samples of `fit` as a dataset, so that runs can resume and other commands can read
-them.
+"""Stores the samples of `fit` as a dataset on disk, for resumed runs and other commands.
 
 The folder is named after a hash of the samples, so identical samples are stored only once. The
 ranks may all pass the same samples, or each pass a different partition.
@@ -110,7 +109,9 @@ def _different_samples(digests: dict[int, str], gathered: Sequence[tuple[str, in
 
 
 def join_parts(source: Source, context: Context) -> Source:
-    """Combine the ranks' partitions into one source, of which each rank reads its part. Collective.
+    """Present the samples of all ranks as one `Source`. Collective.
+
+    No samples are sent: each rank can read only its own index range, and sample 0.
 
     Raises:
         DataError: The ranks have different columns.
@@ -300,7 +301,7 @@ def _compare(source: Source, mode: Partitioned, context: Context) -> tuple[str, 
 def _hold_out(
     source: Source, coding: Coding, shares: dict[str, float], context: Context, *, apart: bool
 ) -> tuple[dict[str, Source], Indices | None]:
-    """Split the samples, stratified by class, and omit held-out splits that would be empty.
+    """Split off the validation and test sets, stratified by class. Empty sets are omitted.
 
     If the ranks have different samples (`apart`), each rank splits its local samples.
 

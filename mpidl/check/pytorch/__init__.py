@@ -1,1 +1,1 @@
-"""The reference in plain PyTorch. Imported only if the model is a PyTorch module."""
+"""Repeats a job in plain PyTorch, for comparison. Imported only for PyTorch modules."""

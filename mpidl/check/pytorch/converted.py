@@ -12,7 +12,7 @@ from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
 def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> TakenStep:
-    """Return a step of the converted model with the tensor names and shapes of the module."""
+    """Rename and reshape the tensors of a recorded step to match the original PyTorch module."""
 
     def convert(tensors: Tensors) -> Tensors:
         of_loss = {name: values for name, values in tensors.items() if name.startswith(OF_LOSS)}
@@ -36,7 +36,7 @@ class SelectedBuffers:
         self._names = names
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
-        """Take the job's first steps; see `Reference`."""
+        """Repeat the recorded steps, and keep only the selected buffers in the results."""
         return [
             replace(step, buffers={n: v for n, v in step.buffers.items() if n in self._names})
             for step in self._reference.replay(inputs)

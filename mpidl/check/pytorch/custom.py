@@ -1,4 +1,4 @@
-"""The reference for a custom step: one graph and one backward pass for the whole global batch."""
+"""Runs a module's `training_step` in plain PyTorch, with one backward pass per global batch."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, i
 
 
 class _Unknown(BaseException):
-    """Raised to abort a pass at a `step.gather` that still lacks other micro-batches' tensors."""
+    """Aborts a forward pass at `step.gather` until the other micro-batches have reached it."""
 
 
 class PlainSteps(PlainTraining):
@@ -60,13 +60,13 @@ class PlainSteps(PlainTraining):
         self._collates_randomly = _collates_randomly(config, parts.data.train, samples)
 
     def on_whole_batches(self) -> PlainSteps:
-        """Return the reference that takes each global batch in one pass, with constant noise."""
+        """Return a copy that runs each global batch in one pass, with randomness disabled."""
         whole = copy.copy(self)
         whole._batches, whole._is_constant = self._whole, True
         return whole
 
     def objective(self, module: Any) -> tuple[Objective, dict[str, Any]]:
-        """See `PlainTraining`."""
+        """Return a function that computes a step's loss, and the module's parameters by name."""
 
         def total(position: step.StepContext) -> Any:
             terms = self._terms(module, self._batches[position.step], position)
@@ -75,7 +75,7 @@ class PlainSteps(PlainTraining):
         return total, dict(module.named_parameters())
 
     def backward(self, loss: Any) -> None:
-        """Compute the gradients, with the same random numbers in recomputed forward passes."""
+        """Run the backward pass. Recomputed forward passes get the same random numbers."""
         with self._randomness():
             loss.backward()
 
@@ -101,7 +101,7 @@ class PlainSteps(PlainTraining):
     def _run(
         self, module: Any, micro_batches: Sequence[MicroBatch], position: step.StepContext
     ) -> list[Any]:
-        """Run each micro-batch and return the results, rerunning all once per `step.gather`."""
+        """Run `training_step` on each micro-batch. Each new `step.gather` call restarts all."""
         buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
         gathered: list[list[Any]] = []
         while True:

@@ -1,4 +1,4 @@
-"""Finds out what is random in a module and its loss, and what depends on the batch split."""
+"""Finds the random operations of a module and its loss, and any dependence on micro-batching."""
 
 from __future__ import annotations
 

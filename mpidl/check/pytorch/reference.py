@@ -36,7 +36,7 @@ Objective = Callable[[StepContext], Any]  # the loss of a global batch; None ski
 
 
 class PlainTraining(ABC):
-    """A `Reference` in plain PyTorch. mpidl supplies only batches, weights, seeds and `[optim]`.
+    """Repeats a job's steps in plain PyTorch. mpidl supplies only data, weights and settings.
 
     Args:
         parts: The initialized job on one rank.
@@ -65,7 +65,7 @@ class PlainTraining(ABC):
         return module
 
     def autocast(self) -> Any:
-        """Return a block that computes in the job's precision."""
+        """Return a `torch.autocast` context for the job's precision."""
         precision = self._config.train.precision
         mixed = precision != "float32"
         dtype = getattr(torch, precision) if mixed else None
@@ -80,7 +80,7 @@ class PlainTraining(ABC):
         loss.backward()
 
     def position(self, number: int) -> StepContext:
-        """Return the position of a step in the run."""
+        """Return the `StepContext` (step, epoch and batch index) of step `number`."""
         epoch, batch = divmod(number, self._position.epoch_steps)
         return replace(self._position, step=number, epoch=epoch, batch=batch)
 
@@ -92,7 +92,7 @@ class PlainTraining(ABC):
             return _ModuleUpdates(module.configure_optimizers())
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
-        """Take the job's first steps; see `Reference`."""
+        """Repeat the recorded steps, starting each from its recorded parameters."""
         module = self.new_module()
         objective, named = self.objective(module)
         trained = {name: named[name] for name in inputs[0].parameters}
@@ -204,10 +204,10 @@ class _Updates(ABC):
 
     @abstractmethod
     def step(self, phase: int, closure: Callable[[], Any]) -> None:
-        """Update the parameters of a phase, whose gradients have been computed."""
+        """Step optimizer number `phase`. The gradients have been computed already."""
 
     def finish(self, position: StepContext, updated: set[int]) -> None:
-        """End a training step; `updated` lists the optimizer phases that were not skipped."""
+        """End a training step; `updated` has the indices of the optimizers that were stepped."""
 
 
 class _SettingsUpdates(_Updates):
@@ -284,7 +284,7 @@ def _list_arrays(x: Any) -> list[Any]:
 
 
 class PlainPyTorch(PlainTraining):
-    """The reference for `loss(model(x), y)`, with constant random numbers.
+    """Trains with `loss(model(x), y)` in plain PyTorch, with randomness disabled.
 
     Args:
         steps: Number of batches to read.
@@ -326,7 +326,7 @@ class PlainPyTorch(PlainTraining):
             return widen(self._layer.arguments.call(module, copy.deepcopy(given)))
 
     def objective(self, module: Any) -> tuple[Objective, dict[str, Any]]:
-        """See `PlainTraining`."""
+        """Return a function that computes a step's loss, and all trained parameters by name."""
         criterion = self.new_criterion()
 
         def loss(position: StepContext) -> Any:
@@ -337,6 +337,6 @@ class PlainPyTorch(PlainTraining):
         return loss, dict(module.named_parameters()) | getattr(criterion, "parameters", {})
 
     def backward(self, loss: Any) -> None:
-        """Compute the gradients, with the same random numbers in recomputed forward passes."""
+        """Run the backward pass. Recomputed forward passes get the same random numbers."""
         with ConstantRandomness():
             loss.backward()

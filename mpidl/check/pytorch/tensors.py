@@ -28,7 +28,7 @@ def copy_from_host(array: NDArray[Any], tensor: Any) -> None:
 
 
 def copy_buffers(module: Any) -> dict[str, NDArray[Any]]:
-    """Return copies of a module's buffers and frozen parameters, which must not be changed."""
+    """Return host copies of a module's buffers and frozen parameters. Treat them as read-only."""
     copies = {name: copy_to_host(tensor) for name, tensor in module.named_buffers()}
     for name, parameter in module.named_parameters():
         if not parameter.requires_grad:

@@ -48,7 +48,7 @@ class PartChecksum(msgspec.Struct, frozen=True):
 
 
 class OwnArrays(msgspec.Struct, frozen=True):
-    """Describes the per-rank arrays of one entry of `RunState.own`.
+    """The dtype and per-rank shapes of a checkpoint array that differs between ranks.
 
     Attributes:
         dtype: The type of the elements, the same on all ranks.
@@ -90,7 +90,7 @@ class QuantizedStorage(msgspec.Struct, frozen=True):
 
 
 class StateSpan(NamedTuple):
-    """`length` elements at `start` in the state buffer and at `stored` in an HDF5 dataset."""
+    """Maps `length` elements at `start` in the model's state to `stored` in an HDF5 dataset."""
 
     start: int
     stored: int
@@ -98,7 +98,7 @@ class StateSpan(NamedTuple):
 
 
 class FrozenFile(msgspec.Struct, frozen=True):
-    """The reference to a run's file of frozen weights (mpidl.checkpoint.file.frozen).
+    """A checkpoint's reference to the separate file that holds the run's frozen weights.
 
     Attributes:
         digest: SHA-256 of the checksums of that file, which determines its name.
@@ -192,7 +192,7 @@ class NotAdmitted(SecurityError):
 
 
 def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> int:
-    """Return the version of a checkpoint with these settings and this reading plan.
+    """Return the oldest checkpoint format version that can store a run with these settings.
 
     Version 5 adds the state of custom code, parameter groups, averaged weights and
     `ReadingPlan.lines`. Earlier releases can still read the checkpoints of other runs.
@@ -229,7 +229,7 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
                 "give this command FOLDER, which may be the folder of the saved training state"
             )
         raise CheckpointError(
-            "was saved by a custom training loop, and does not say what its model is",
+            "this checkpoint has no model description: it was saved by a custom training loop",
             file=where,
             remedy=remedy,
         )

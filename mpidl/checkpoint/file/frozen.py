@@ -1,4 +1,4 @@
-"""The frozen weights of a run, which its checkpoints share as one file in their folder.
+"""Stores the frozen weights of a run once, in a file that all its checkpoints refer to.
 
 The shared file has the format of a checkpoint, with the single HDF5 dataset "frozen". Each
 checkpoint omits the frozen elements from its dataset "state", and refers to the shared file in
@@ -29,7 +29,7 @@ _REMEDY = (
 
 
 def digest_parts(parts: Sequence[PartChecksum]) -> str:
-    """Return the SHA-256 of the checksums of a file."""
+    """Return one SHA-256 that covers all block checksums of a checkpoint file."""
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
 
 
@@ -39,7 +39,7 @@ def frozen_name(digest: str) -> str:
 
 
 def find_frozen(checkpoint: Path, reference: FrozenFile) -> Path:
-    """Return the file of frozen weights next to a checkpoint, or next to the target of its link.
+    """Return the path of a checkpoint's file of frozen weights. Follows a symbolic link.
 
     Raises:
         CheckpointError: It is missing.
@@ -52,14 +52,14 @@ def find_frozen(checkpoint: Path, reference: FrozenFile) -> Path:
 
 
 def frozen_error(checkpoint: Path, reference: FrozenFile, what: str) -> CheckpointError:
-    """Return an error about the frozen weights, which affects all checkpoints of the run."""
+    """Return the error for a missing or damaged file of frozen weights."""
     name = frozen_name(reference.digest)
     what = f"the file {name}, which holds the frozen weights of this checkpoint, {what}"
     return CheckpointError(what, file=checkpoint, remedy=_REMEDY)
 
 
 def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[StateSpan, ...]:
-    """Return spans that store these ranges of the state buffer back to back."""
+    """Lay out ranges of the model's state buffer consecutively, for storage in a file."""
     spans, end = [], 0
     for start, stop in ranges:
         if start < stop:
@@ -69,7 +69,7 @@ def pack_spans(ranges: Iterable[tuple[int, int]]) -> tuple[StateSpan, ...]:
 
 
 def remaining_spans(reference: FrozenFile) -> tuple[StateSpan, ...]:
-    """Return the spans of the state buffer that the checkpoint file itself stores."""
+    """Return the ranges of the model's state that are not in the file of frozen weights."""
     starts = [0, *(span.start + span.length for span in reference.spans)]
     stops = [*(span.start for span in reference.spans), reference.size]
     return pack_spans(zip(starts, stops, strict=True))
@@ -91,7 +91,7 @@ def fits(reference: FrozenFile, parts: Sequence[PartChecksum], state: Any, datas
 def to_stored(
     pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan], dataset: str
 ) -> Iterator[ArrayPiece]:
-    """Map ranges of the state buffer to the ranges that an HDF5 dataset stores, as views."""
+    """Convert pieces of the model's state buffer to pieces of an HDF5 dataset, without copying."""
     for piece in pieces:
         for span in spans:
             start, stop = max(piece.start, span.start), min(piece.stop, span.start + span.length)
@@ -101,5 +101,5 @@ def to_stored(
 
 
 def from_stored(pieces: Iterable[ArrayPiece], spans: Sequence[StateSpan]) -> Iterator[ArrayPiece]:
-    """Map ranges of a stored HDF5 dataset back to ranges of the whole state buffer."""
+    """Convert pieces of an HDF5 dataset to pieces of the state buffer; undoes `to_stored`."""
     return to_stored(pieces, [StateSpan(s.stored, s.start, s.length) for s in spans], "state")

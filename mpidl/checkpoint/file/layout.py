@@ -147,6 +147,6 @@ def add_meta(file: Any, meta: Meta) -> None:
 
 
 def add_metadata(path: Path, meta: Meta) -> None:
-    """Add the metadata to a file that `lay_out` has created."""
+    """Open a checkpoint file whose data is complete, and write its metadata."""
     with hdf5.open_file(path, "r+") as file:
         add_meta(file, meta)

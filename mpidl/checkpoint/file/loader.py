@@ -51,10 +51,10 @@ def load_snapshot(
     *,
     streamed: bool = False,
 ) -> Snapshot:
-    """Read and verify this rank's share of a checkpoint. Collective; errors occur on all ranks.
+    """Read and verify this rank's share of a checkpoint. Collective; raises on all ranks.
 
     Args:
-        admit: Returns a context in which rank 0 may use a file, for signature checks.
+        admit: Returns a context manager that checks the file's signature while rank 0 reads it.
         only: Names of the HDF5 datasets to read. If None, all.
         streamed: Verify parameters and optimizer buffers now, but read them again on use, so that
             the snapshot needs no memory for them.
@@ -130,7 +130,7 @@ class _StoredValues:
 
 
 def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
-    """Verify ranges of the file, and return lazy pieces that read them again on use."""
+    """Verify ranges of the file, and return placeholders that read them again when needed."""
     if not parts:
         return []
     pieces, kept = [], ExitStack()
@@ -186,7 +186,7 @@ def _read_head(path: Path) -> _Head:
 
 
 def _readers(path: Path, context: Context) -> list[int]:
-    """Return the ranks that can open the file; if it is encrypted, those with a key."""
+    """Return the ranks that can open the file: all, or for an encrypted file those with a key."""
     able = True
     if not context.is_root and is_sealed(path):
         try:

@@ -96,17 +96,21 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
         saved = thaw(Checkpoint(path, meta, buffers, state))
         return _separate_loss(saved) if inference or ema else saved
     except (KeyError, ValueError) as error:
-        raise damaged(path, f"frozen parameters are not where they should be: {error}") from error
+        raise damaged(path, f"its layout of frozen parameters is invalid: {error}") from error
 
 
 def check_trainable(file: Any, meta: Meta, path: Path, *, allow_quantized: bool = False) -> None:
-    """Reject a quantized model or a file of frozen weights in place of a checkpoint."""
+    """Raise CheckpointError if the file is a quantized model or has only frozen weights."""
     if meta.quantized is not None and not allow_quantized:
-        what = "is a quantized model, which only predicts and cannot be trained"
+        what = "this file is a quantized model, which only predicts and cannot be trained"
         raise CheckpointError(what, file=path, remedy="specify a checkpoint of the original run")
     if frozen.FROZEN in file:
         remedy = "name the run directory, best.h5 or a file step-*.h5"
-        raise CheckpointError("holds only the frozen weights of a run", file=path, remedy=remedy)
+        raise CheckpointError(
+            "this file is not a checkpoint: it holds only the frozen weights of a run",
+            file=path,
+            remedy=remedy,
+        )
 
 
 def check_digest(digest: str, part: PartChecksum, path: Path) -> None:
@@ -130,7 +134,7 @@ def open_frozen(path: Path, reference: FrozenFile, state: Any) -> Iterator[tuple
         with open_checkpoint(source) as file:
             meta = read_meta(file, source)
             if frozen.digest_parts(meta.parts) != reference.digest or frozen.FROZEN not in file:
-                raise damaged(source, "it has other checksums than the checkpoint names")
+                raise damaged(source, "its checksums differ from those recorded in the checkpoint")
             dataset = open_array(file, frozen.FROZEN, source)
             if state is None or not frozen.fits(reference, meta.parts, state, dataset):
                 raise damaged(source, "its size or dtype does not fit the checkpoint")
@@ -140,7 +144,7 @@ def open_frozen(path: Path, reference: FrozenFile, state: Any) -> Iterator[tuple
 
 
 def _complete_state(path: Path, reference: FrozenFile, stored: Any) -> NDArray[Any]:
-    """Return the whole state, from a checkpoint's part of it and the file of frozen weights."""
+    """Return the model's whole state buffer: the stored part plus the frozen weights."""
     with open_frozen(path, reference, stored) as (source, dataset, meta):
         state = np.empty(reference.size, stored.dtype)
 
@@ -162,7 +166,7 @@ def read_part(dataset: Any, part: PartChecksum, path: Path) -> NDArray[Any]:
 
 
 def _separate_loss(saved: Checkpoint) -> Checkpoint:
-    """Move the parameters of the loss, which follow those of the model, to the run state."""
+    """Move the trainable parameters of the loss from the model's weights to the run state."""
     places = saved.meta.parameters
     of_loss = {name: place for name, place in places.items() if name.startswith(OF_LOSS)}
     if not of_loss:
@@ -176,7 +180,7 @@ def _separate_loss(saved: Checkpoint) -> Checkpoint:
 
 
 def _use_average(buffers: Buffers, state: RunState) -> None:
-    """Replace the weights by their moving average, including those that a module has unfrozen."""
+    """Replace the weights with their moving average (EMA), also those unfrozen in training."""
     buffers["parameters"] = buffers.pop(AVERAGE)
     for name, average in state.shared.items():
         key, _, start = name.partition(":")
@@ -221,10 +225,10 @@ def _try_read_meta(path: Path) -> Meta | None:
 
 
 def load_for(context: Context, find: Callable[[], Checkpoint], doing: str) -> Checkpoint:
-    """Find, read and verify a checkpoint on rank 0, for all ranks. Collective.
+    """Load a checkpoint on rank 0, and broadcast it to all ranks. Collective.
 
     Args:
-        find: Called on rank 0.
+        find: Finds, reads and verifies the checkpoint. Called on rank 0.
     """
     loaded: Checkpoint | None = None
     with context.fail_together(doing):
@@ -276,7 +280,7 @@ def _reject_torch_weights(path: Path) -> None:
     if head.startswith((b"PK", b"\x80")) or head.endswith(b"{"):  # ZIP, pickle, safetensors
         load = WEIGHTS[path.suffix].format(str(path))
         raise CheckpointError(
-            "has the weights of a model, but does not say what the model is",
+            "this file has only PyTorch weights, without a description of the model",
             file=path,
             remedy=f"in Python: model.load_state_dict({load}), then "
             "mpidl.torch.save_model(FOLDER, model, x, y) with some samples and their targets; "
@@ -294,7 +298,7 @@ class _Version(msgspec.Struct):
 
 
 def open_array(file: Any, name: str, path: Path) -> Any:
-    """Return an HDF5 dataset of a checkpoint; in state files of 0.3.0 it may be complex-valued."""
+    """Return an HDF5 dataset of a checkpoint. Complex dtypes, as 0.3.0 wrote, are allowed."""
     return hdf5.trusted_dataset(file, name, path, allow_complex=True)
 
 
@@ -330,7 +334,7 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
 
 
 def _completed(meta: Meta) -> Meta:
-    """Add the model options of later releases, and mark the settings as untrusted."""
+    """Fill in model options that were added after the file was written; mark it untrusted."""
     meta.config.update(distrust(meta.config))
     if "model" in meta.config:
         meta.config["model"] = add_former_defaults(meta.config["model"])
@@ -365,7 +369,7 @@ def _digest_part(array: Any, part: PartChecksum) -> str:
 
 
 def thaw(saved: Checkpoint) -> Checkpoint:
-    """Return a checkpoint with its frozen parameters merged in, and without optimizer state.
+    """Return a checkpoint as if no parameter were frozen. The optimizer state is dropped.
 
     Raises:
         ValueError: An offset is outside its buffer.

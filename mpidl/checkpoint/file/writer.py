@@ -68,7 +68,7 @@ class Writing:
         return self._task.done() and self._task.exception() is not None
 
     def advance(self) -> bool:
-        """Wait for the task of each rank, and begin the next one. Collective.
+        """Wait until all ranks have finished their current write task; start the next. Collective.
 
         Returns:
             Whether the checkpoint is complete.
@@ -104,7 +104,7 @@ class Writing:
             pass
 
     def abandon(self) -> None:
-        """Wait for this rank's task and start no more, after a rank failure. Not collective."""
+        """Stop writing after a rank failure, once the current task has ended. Not collective."""
         wait([self._task])
         self._close()
 
@@ -133,7 +133,7 @@ def begin_writing(
     seal_for: SealFor = (),
     local: str = "",
 ) -> Writing:
-    """Begin to write a checkpoint; `Writing.advance` and `finish` do the rest. Collective.
+    """Start writing a checkpoint; call `advance` or `finish` on the result. Collective.
 
     Args:
         path: The checkpoint file, which is replaced if it exists.
@@ -148,7 +148,7 @@ def begin_writing(
     try:
         protection = choose_protection(seal_for, context, stored=True)
     except SecurityError as error:
-        what = f"it could not be written: {error.what}"
+        what = f"the checkpoint could not be written: {error.what}"
         raise CheckpointError(what, file=path, remedy=error.remedy, agreed=True) from error
     is_frozen = FROZEN in snapshot.datasets  # such a file is named after its digest
 
@@ -212,7 +212,7 @@ def _write(
         if step_in_name(path) >= 0 and any(path.parent.glob(f"*{SUFFIX}")):
             intact = f"; earlier checkpoints in {path.parent} are intact: use --resume"
             remedy = MessageText(remedy, intact)
-        what = f"it could not be written: {error.what}"
+        what = f"the checkpoint could not be written: {error.what}"
         raise CheckpointError(what, file=path, remedy=remedy, agreed=error.agreed) from error
 
 

@@ -92,7 +92,7 @@ class LockHolder(msgspec.Struct, frozen=True):
         return f"process {self.pid} on host {self.host}"
 
     def is_active(self, directory: Path) -> bool | None:
-        """Return whether the holder still uses `directory`; None if only the heartbeat can show it.
+        """Return whether the lock's owner is still running; None if that cannot be seen from here.
 
         Args:
             directory: Resolved path of the directory that contains the lock file.
@@ -238,7 +238,12 @@ class LockFile:
                     os.close(descriptor)
 
     def _write_heartbeat(self) -> int | None:
-        """Return the descriptor that was written to, or None if the file is not ours."""
+        """Increment the heartbeat counter in the lock file.
+
+        Returns:
+            A file descriptor for the caller to sync and close; None if the lock file is missing or
+            belongs to another process.
+        """
         now = time.monotonic()
         try:
             descriptor = os.open(self._path, os.O_RDWR | os.O_NOFOLLOW)
@@ -309,7 +314,7 @@ class LockFile:
             )
 
     def release(self) -> None:
-        """Give up one use of the lock; the last release removes the lock file."""
+        """Undo one `acquire_lock` call. The last release removes the lock file."""
         with _registry_mutex:
             self.users -= 1
             if self.users or self._released.is_set():
@@ -391,7 +396,7 @@ def verify_lock(path: Path) -> None:
 
 
 def has_lost_lock(directory: Path) -> bool:
-    """Return whether this process had locked a directory, and another job has taken it over."""
+    """Return whether another job has taken over a directory lock that this process held."""
     lock = _locks.get(_resolve(directory))
     return lock is not None and lock.is_lost()
 
@@ -423,7 +428,7 @@ def _claim(directory: Path, launch: str) -> LockHolder:
 
 
 def _wait_until_stale(directory: Path, launch: str) -> bytes | None:
-    """Return the content of a stale lock file, or None if there is no lock file.
+    """Wait until the lock is known to be stale; return the file's content, or None if absent.
 
     Raises:
         RunLockError: The holder is running.

@@ -1,4 +1,4 @@
-"""Locks a directory for a whole job: rank 0 holds the lock file, and all ranks share errors."""
+"""Locks a directory for a whole job. Rank 0 holds the lock; errors are raised on all ranks."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class LoopLock:
         return self._locks.setdefault(directory, RunLock(directory))
 
     def before_restore(self, folder: Path, context: Context, *, will_save: bool) -> None:
-        """Find out whether another job is training in the folder that is restored. Collective.
+        """Check whether another job is training in the folder to restore from. Collective.
 
         Args:
             will_save: Whether the loop is known to save to this folder if it trains.
@@ -95,7 +95,7 @@ class LoopLock:
                 logger.notice(f"{directory}: {error.what}; reading is allowed, training is not")
 
     def before_step(self) -> None:
-        """Raise before the first optimizer step if another job uses the folder. Not collective.
+        """Raise an error if another job is training in the restored folder. Not collective.
 
         Raises:
             RunLockError: Another job was training in the restored folder; on all ranks.
@@ -123,7 +123,7 @@ class LoopLock:
 
 
 def _directory_to_lock(folder: Path, context: Context) -> Path:
-    """Return the folder, or the run directory if the folder has checkpoints of `mpidl train`."""
+    """Return `folder`, or its parent if `folder` is the checkpoints folder of `mpidl train`."""
 
     def choose() -> str:
         path = folder.absolute()

@@ -60,7 +60,7 @@ class ArrayPiece(NamedTuple):
         return self.start + int(self.values.size)
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """Copy the overlapping elements from `source`, a range on the host; return their number."""
+        """Copy the elements that overlap with the host piece `source`; return their count."""
         start, stop = max(source.start, self.start), min(source.stop, self.stop)
         if start >= stop:
             return 0
@@ -86,7 +86,7 @@ class SlabPiece(NamedTuple):
     slab: ParameterPart
 
     def take(self, source: ArrayPiece, to_device: Any) -> int:
-        """Copy the overlapping elements from `source`, a range on the host; return their number."""
+        """Copy the elements that overlap with the host piece `source`; return their count."""
         low = max(source.start - self.start, 0)
         high = min(source.stop - self.start, math.prod(self.slab.whole))
         if low >= high:
@@ -179,7 +179,7 @@ class Snapshot:
         return [(piece.dataset, piece.start, piece.stop) for piece in self.pieces]
 
     def pack(self) -> tuple[Contents, NDArray[np.uint8]]:
-        """Return the arguments for `unpack`."""
+        """Return the table of contents and one buffer with all data, for sending or storing."""
         if self.memory is None:
             return self.copy().pack()
         return _lay_out(self.meta, self.datasets, self.ranges), self.memory
@@ -201,7 +201,7 @@ def distribute_pieces(
     context: Context,
     to_device: Any = np.asarray,
 ) -> None:
-    """Fill arrays from the snapshots of all ranks. Collective.
+    """Fill this rank's arrays with data from the snapshots that all ranks hold. Collective.
 
     Args:
         snapshots: This rank's snapshots. Those of all ranks together must cover `wanted`.
@@ -232,7 +232,8 @@ def distribute_pieces(
     error = None
     if missing:
         error = CheckpointError(
-            f"{missing} elements are in no rank's memory, so the training state cannot be restored",
+            f"cannot restore the training state from memory: no rank has a copy of {missing} of "
+            "its elements",
             remedy="resume from the last checkpoint in a file, with --resume",
         )
     context.raise_on_all(error, "restoring from memory")
@@ -241,7 +242,7 @@ def distribute_pieces(
 def _broadcast(
     wanted: Range, dtype: np.dtype[Any], source: NDArray[Any] | None, root: int, context: Context
 ) -> Iterator[ArrayPiece]:
-    """Yield a piece of rank `root` on every rank, in chunks of at most `WINDOW` bytes."""
+    """Broadcast an array range from rank `root`, and yield it in chunks of `WINDOW` bytes."""
     name, first, last = wanted
     for start, stop in segments((first, last), WINDOW // dtype.itemsize):
         if source is None:
@@ -273,7 +274,7 @@ class Scattered:
 def select(
     meta: Meta, buffers: Mapping[str, Array | Scattered], state: RunState, context: Context
 ) -> Snapshot:
-    """Return this rank's part of a checkpoint as views; `Snapshot.copy` copies it. Collective.
+    """Return the part of a checkpoint that this rank saves, without copying. Collective.
 
     Replicated arrays are split evenly among the ranks, and each rank adds its per-rank state.
 
@@ -305,7 +306,7 @@ def select(
 
 
 def select_replica(meta: Meta, buffers: Mapping[str, Array], state: RunState) -> Snapshot:
-    """Return a snapshot of this rank's full replica, without per-rank state. Not collective.
+    """Return a snapshot of the whole model, taken from this rank alone. Not collective.
 
     Args:
         meta: The metadata. Its fields ranks and shared are filled in.
@@ -323,14 +324,14 @@ def select_replica(meta: Meta, buffers: Mapping[str, Array], state: RunState) ->
 
 
 def _share(array: Array, context: Context) -> Scattered:
-    """Return the slice of a replicated array that this rank saves; low ranks save small arrays."""
+    """Return the slice of a replicated array that this rank saves. It may be empty."""
     each = -(-array.size // (EDGE * context.size)) * EDGE
     start, stop = (min(array.size, rank * each) for rank in (context.rank, context.rank + 1))
     return Scattered(array.size, array.dtype, [(start, array[start:stop])])
 
 
 def _describe_own(state: RunState, context: Context) -> dict[str, OwnArrays]:
-    """Describe the per-rank arrays, omitting those equal to a shared array. Collective."""
+    """Return dtype and shapes of the state arrays that differ between ranks. Collective."""
     ranks = context.allgather_object(
         {
             name: (array.dtype.str, array.shape, _bytes_if_shared(state, name))
@@ -356,7 +357,7 @@ def _describe_own(state: RunState, context: Context) -> dict[str, OwnArrays]:
 
 
 def _bytes_if_shared(state: RunState, name: str) -> bytes | None:
-    """Return the bytes of a per-rank array if they equal the shared array's, else None."""
+    """Return the bytes of `state.own[name]` if it equals `state.shared[name]`, else None."""
     local = state.own[name]
     shared = state.shared.get(name)
     return local.tobytes() if shared is not None and shared.tobytes() == local.tobytes() else None

@@ -77,7 +77,7 @@ class Placement:
         return spans
 
     def save(self, array: Array) -> Scattered:
-        """Return the pieces of an array that this rank writes. Collective.
+        """Return the pieces of a model-parallel array that this rank writes to a file. Collective.
 
         Apart from these pieces, a rank holds at most one full parameter at a time.
         """
@@ -113,7 +113,7 @@ class Placement:
     def request(
         self, name: str, dtype: DTypeLike
     ) -> tuple[NDArray[Any], list[ArrayPiece | SlabPiece]]:
-        """Return a host array in this rank's layout, and the checkpoint ranges that fill it."""
+        """Allocate a host array for this rank's part; return it and the ranges to load into it."""
         array = np.zeros(self.length, dtype)
         pieces: list[ArrayPiece | SlabPiece] = []
         for key, slot in self.local.items():
@@ -243,7 +243,7 @@ class RunArrays:
         return self._place(self.strategy.values())
 
     def _scatter(self, array: Array) -> Scattered | None:
-        """Map a ZeRO shard to pieces of the whole array; None if it must be gathered instead."""
+        """Return this rank's ZeRO shard as pieces of the whole array; None to gather instead."""
         if self.strategy.partition is None or self.division is not None:
             return None
         pieces, low = [], 0
@@ -265,7 +265,7 @@ class RunArrays:
 
     # --- restoring ---
     def fits_own(self, meta: Meta) -> bool:
-        """Return whether the ranks and their layout match the checkpoint's per-rank state."""
+        """Return whether the checkpoint has the same rank count and parallel layout as this job."""
         before = ParallelConfig.read(meta.config.get("parallel", {}), Place(("parallel",)))
         now = ParallelConfig() if self.division is None else self.division.config
         return meta.ranks == self.context.size and now.gives_same_parts(before)
@@ -311,7 +311,7 @@ class RunArrays:
         return array, [ArrayPiece(name, 0, array)]
 
     def _scattered(self) -> dict[str, Scattered]:
-        """Return the sharded arrays, which are filled in place."""
+        """Return the ZeRO-sharded arrays by name. Checkpoints are loaded directly into them."""
         arrays = {
             f"optimizer.{n}": self._scatter(array) for n, array in self.optimizer.state.items()
         }
@@ -320,7 +320,7 @@ class RunArrays:
         return {name: pieces for name, pieces in arrays.items() if pieces is not None}
 
     def _load(self, whole: dict[str, NDArray[Any]]) -> None:
-        """Copy the arrays that are not filled in place into the model and the optimizer."""
+        """Copy loaded host arrays into the model and the optimizer."""
         to_device = self.model.ops.to_device
         if "parameters" in whole:
             self.strategy.load_values(to_device(whole["parameters"]))
@@ -332,7 +332,7 @@ class RunArrays:
 
 
 def keep_usable(state: RunState, meta: Meta, sync: SyncConfig, arrays: RunArrays) -> RunState:
-    """Drop the run state that does not fit the current strategy or ranks, and log its names.
+    """Drop the saved state that does not fit the current strategy or rank count, and log it.
 
     Args:
         state: The saved run state. Modified in place.

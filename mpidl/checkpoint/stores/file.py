@@ -40,7 +40,7 @@ MIN_BYTES = 64 << 10  # fewer frozen weights stay in the checkpoints
 
 
 class FrozenStore:
-    """The file of frozen weights in a folder of checkpoints.
+    """Writes the file of frozen weights that the checkpoints of a run share.
 
     Args:
         seal_for: The recipients, see `choose_protection`.
@@ -53,11 +53,11 @@ class FrozenStore:
         self._reference: FrozenFile | None = None
 
     def start(self) -> None:
-        """Begin a new run, whose first checkpoint writes the file."""
+        """Begin a new run. Its first checkpoint will write the file of frozen weights."""
         self._reference = None
 
     def resume(self, meta: Meta) -> None:
-        """Reuse a checkpoint's frozen weights file if the encryption is the same. Collective."""
+        """Reuse the resumed run's file of frozen weights, unless encryption changed. Collective."""
         self._reference, reference = None, meta.frozen_file
         recipients = meta.config.get("security", {}).get("seal_for", ())
         if reference is None or set(recipients) != set(self._seal_for):
@@ -73,7 +73,7 @@ class FrozenStore:
         ranges: Sequence[tuple[int, int]],
         to_host: Callable[[Array], NDArray[Any]],
     ) -> Snapshot:
-        """Return a snapshot without its frozen weights; write their file if needed. Collective.
+        """Remove the frozen weights from a snapshot, saving them separately once. Collective.
 
         Args:
             ranges: The ascending ranges of the state that have not changed during this job.
@@ -120,7 +120,7 @@ class FrozenStore:
 
 
 class FileStore:
-    """Save and load the checkpoint files of a run. Every rank creates one; collective methods.
+    """Saves and loads the checkpoint files of a run. Its methods are collective.
 
     Args:
         folder: The checkpoint directory.
@@ -203,7 +203,7 @@ class FileStore:
 
     @property
     def written(self) -> float:
-        """This rank's value of the flag `StepScalars.written`.
+        """The progress of this rank's background write, as a flag to sum over all ranks.
 
         The value is 1 once this rank's background task is done. Call `advance` when the sum over
         all ranks reaches the number of ranks. If the task has failed, the value is the number of
@@ -282,7 +282,7 @@ class FileStore:
             return [snapshot]
 
     def go_on(self, step: int, *, former: bool) -> bool:
-        """Make the loaded file the newest checkpoint of this run.
+        """Make the checkpoint that was just loaded the newest checkpoint of the run.
 
         Args:
             former: Whether an earlier release wrote the file. If so, keep a link to the file, from

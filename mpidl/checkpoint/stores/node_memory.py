@@ -117,7 +117,7 @@ def read_snapshot(path: Path) -> Snapshot:
     with path.open("rb") as file:
         head, size = file.read(HEAD.size), os.fstat(file.fileno()).st_size
         if len(head) < HEAD.size or not head.startswith(MAGIC):
-            raise damaged(path, "is no state of a run")
+            raise damaged(path, "is not a snapshot of an mpidl run")
         _, length, expected = HEAD.unpack(head)
         if length > size - HEAD.size:
             raise damaged(path, "is cut short")
@@ -130,7 +130,7 @@ def read_snapshot(path: Path) -> Snapshot:
     try:
         return Snapshot.unpack(objects.unpack(packed, Contents), memory)
     except CollectiveError as error:
-        raise damaged(path, "is of another version") from error
+        raise damaged(path, "was written by another version of mpidl") from error
 
 
 def file_name(key: SnapshotKey) -> str:
@@ -138,7 +138,7 @@ def file_name(key: SnapshotKey) -> str:
 
 
 def list_snapshots(folder: Path | None) -> dict[SnapshotKey, Path]:
-    """Return the complete snapshots in a directory; none if this user does not own it."""
+    """Return the complete snapshots in a directory; none if another user owns the directory."""
     if folder is None or not is_own(folder):
         return {}
     paths = {}
@@ -151,7 +151,7 @@ def list_snapshots(folder: Path | None) -> dict[SnapshotKey, Path]:
 
 
 class NodeStore:
-    """Keep a run's last two snapshots on its nodes. Every rank creates one; collective methods.
+    """Keeps a run's last two snapshots in node-local storage. Its methods are collective.
 
     The writer thread owns the snapshot copy that it is given. `is_ready` and `clear` wait for the
     thread before the main thread changes anything that it uses.
@@ -183,7 +183,7 @@ class NodeStore:
                 path.unlink(missing_ok=True)
 
     def is_ready(self) -> bool:
-        """Wait for the previous write. If it failed on any rank, disable the store."""
+        """Wait for the previous write, and return whether it succeeded on all ranks."""
         if self._folder is None:
             return False
         problems = self._context.allgather_object(self._wait(), str)
@@ -232,7 +232,7 @@ class NodeStore:
         return complete[0].step if complete else -1
 
     def load(self, after: int = -1) -> list[Snapshot]:
-        """Read the newest complete set of snapshots, and return this rank's share (empty if none).
+        """Read the newest snapshots that cover all ranks; return this rank's share, if any.
 
         Args:
             after: Ignore the snapshots of this step and earlier steps.

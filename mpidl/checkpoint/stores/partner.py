@@ -39,7 +39,7 @@ class SnapshotKey(NamedTuple):
     losses: int = 0
 
     def state(self) -> tuple[int, int, int]:
-        """Return a chronological sort key, equal for snapshots that were saved together."""
+        """Return a key that sorts snapshots by age. Snapshots saved together have the same key."""
         return self.losses, self.step, self.ranks
 
 
@@ -132,7 +132,7 @@ def choose_partners(nodes: Sequence[int]) -> list[int]:
 
 @with_former_names
 class PartnerStore:
-    """Keep this rank's snapshots and copies of one other rank's. Every rank creates one.
+    """Keeps this rank's snapshots in memory, plus backup copies of another rank's snapshots.
 
     The last two states are kept, because a failure during `save` can leave the newest incomplete.
     This needs memory for four snapshots.
@@ -164,7 +164,7 @@ class PartnerStore:
         return self._partners.index(self._context.rank)
 
     def save(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot, send a copy to `partner`, and receive one from `source`. Collective.
+        """Keep a snapshot, and exchange backup copies with the partner ranks. Collective.
 
         If a rank fails meanwhile, the previous state is still complete.
 
@@ -177,7 +177,7 @@ class PartnerStore:
         self._held[SnapshotKey(step, ranks, self.source, self._losses)] = self.swap(snapshot)
 
     def save_replica(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot of a full replica. Not collective."""
+        """Keep a snapshot that has the whole model, without a backup copy. Not collective."""
         self._held[SnapshotKey(snapshot.meta.step, 1, 0, self._losses)] = snapshot
 
     def confirm(self) -> None:
@@ -208,7 +208,7 @@ class PartnerStore:
         return complete[0].step if complete else -1
 
     def load(self, context: Context | None = None) -> list[Snapshot]:
-        """Load the newest state that is complete after a rank failure. Collective.
+        """Load the newest training state that the surviving ranks have in full. Collective.
 
         Args:
             context: The surviving ranks and any new ranks. If None, the ranks that saved.

@@ -59,7 +59,7 @@ def select_fields(
 
 
 class BatchSource:
-    """Collates arbitrary samples of a dataset into batches of the form `training_step` gets.
+    """Reads any samples of a dataset, and collates them into a batch for `training_step`.
 
     Args:
         reader: A stored dataset, or a `CustomReader` that was opened with `collates=True`.
@@ -81,7 +81,7 @@ class BatchSource:
         return self._length
 
     def first(self, limit: int) -> BatchSource:
-        """Return a source of at most the first `limit` samples."""
+        """Return a copy of this source that is limited to the first `limit` samples."""
         shortened = copy.copy(self)
         shortened._length = min(self._length, limit)
         return shortened
@@ -94,14 +94,14 @@ class BatchSource:
             self._stream = self.reader.stream(jobs)
 
     def batch(self, low: int, high: int) -> Any:
-        """Return the samples [low, high), with the fixed seeds of evaluation."""
+        """Return samples [low, high) as a batch. Random transforms use fixed seeds."""
         if self._expected and self._expected[0] == range(low, high):
             self._expected.popleft()
             return next(self._stream)[0]
         return self.take(np.arange(low, high))
 
     def take(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
-        """Read and collate the samples at `indices`, which must not be empty and may be unsorted.
+        """Read and collate the samples at `indices` (at least one, in any order).
 
         Given the run's seed and an epoch, the samples are the same as in that epoch of training.
 

@@ -31,14 +31,14 @@ def is_custom(config: Config) -> bool:
 
 
 def build_step_model(config: ModelConfig, ops: Ops, precision: str = "float32") -> Model:
-    """Return the model, with zero parameters.
+    """Build the model for a module with `training_step`, with all parameters zero.
 
     Raises:
         ConfigError: The settings name no module with `training_step`.
     """
     if not isinstance(config.chosen, OwnModel):
         raise ConfigError(
-            f"the task {CUSTOM!r} needs a module with training_step, not the model {config.name!r}",
+            f"the task {CUSTOM!r} needs a module with training_step; {config.name!r} is built in",
             setting="task.name",
             remedy='set model.name = "job.py:Job", or remove task.name',
         )
@@ -47,5 +47,5 @@ def build_step_model(config: ModelConfig, ops: Ops, precision: str = "float32") 
 
 
 def step_layer(model: Model) -> StepModule:
-    """Return the layer of a model that `build_step_model` has built."""
+    """Return the layer that wraps the user's module, in a model from `build_step_model`."""
     return cast("StepModule", model.layers[0])

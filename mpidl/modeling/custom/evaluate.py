@@ -1,4 +1,4 @@
-"""Evaluates a custom step with batches and seeds that do not depend on the number of ranks.
+"""Runs a module's `validation_step`, with the same batches and seeds for any number of ranks.
 
 The dataset is split into consecutive global batches, and each global batch into micro-batches,
 which are distributed over the ranks. If the step calls `step.gather`, a rank that has any
@@ -53,7 +53,7 @@ class EvaluationPlan:
 
 
 class _Partial(msgspec.Struct, array_like=True):
-    """One micro-batch's metrics: (sum, count) pairs, and the tensors of `step.over_dataset`."""
+    """The loss and metrics of one micro-batch, before they are combined over the dataset."""
 
     loss: list[tuple[float, float]]
     named: dict[str, tuple[float, float]]
@@ -138,7 +138,7 @@ class _LocalEvaluation:
                 if not self.is_lockstep:
                     raise
                 raise ConfigError(
-                    "step.gather cannot run in an evaluation under stage 3 of ZeRO",
+                    "step.gather cannot be used during evaluation with ZeRO stage 3",
                     where=self._where,
                     setting="sync.stage",
                     remedy="set sync.stage = 2, or define a validation_step without step.gather",
@@ -176,7 +176,7 @@ class _LocalEvaluation:
             result = self._layer.call_metric(name, function, tensors, self._plan.context)
             values[name] = to_number(name, result, self._where)
             if not math.isfinite(values[name]):
-                what = f"the term {name!r} must be finite, but is {values[name]}"
+                what = f"the metric {name!r} must be finite, but is {values[name]}"
                 remedy = (
                     "correct the function that computes this value; the last checkpoint is intact"
                 )

@@ -1,4 +1,4 @@
-"""Runs the forward passes of a custom step, whose micro-batches `step.gather` may couple.
+"""Runs the forward passes of `training_step`, and implements `step.gather` across micro-batches.
 
 With one micro-batch per rank, a gather is a collective inside the pass. With several, each pass is
 abandoned at the first gather whose result is unknown. Once all passes have reached it, their parts
@@ -44,7 +44,7 @@ _NEUTRAL = -(2**31)
 
 
 class PassEvent(IntEnum):
-    """The next synchronization point that the forward passes of a rank have reached."""
+    """A point in `training_step` at which the ranks synchronize."""
 
     BATCH_NORM = 0
     GATHER = 1
@@ -52,7 +52,7 @@ class PassEvent(IntEnum):
 
 
 class PeerFailure(BaseException):
-    """Another rank has failed. Not an `Exception`, because it passes through the user's code."""
+    """Another rank has failed. Not an `Exception`, so that user code does not catch it."""
 
 
 def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> ConfigError:
@@ -74,10 +74,10 @@ def diverged(first: tuple[int, int], second: tuple[int, int], where: str) -> Con
 
 
 class BatchPeers:
-    """Connects the ranks that share a global batch.
+    """Communication between the ranks that process the same global batch.
 
     Args:
-        context: These ranks; None if this rank has the whole batch.
+        context: The ranks that process the batch; None if this rank has the whole batch.
         exact: Sum along one binary tree, so that the bits do not depend on the number of ranks.
         before: Called before each collective.
 
@@ -105,7 +105,7 @@ class BatchPeers:
         return self._context is not None
 
     def agree(self, state: tuple[int, int] | None, where: str) -> tuple[int, int]:
-        """Check that all ranks have reached the same event with the same number of loss terms.
+        """Check that all ranks are at the same `PassEvent`, with equally many loss terms.
 
         Args:
             state: None on a rank without samples, which follows the others.
@@ -125,7 +125,7 @@ class BatchPeers:
         return highest
 
     def fail(self) -> None:
-        """Make the other ranks give up the step, if they are still in its forward passes."""
+        """Tell the other ranks to abort the step, if they are still in its forward passes."""
         if self.is_expected and self._group is not None:
             self._maximum([1, *[_NEUTRAL] * 4])
         self.is_expected = False
@@ -146,7 +146,7 @@ class BatchPeers:
         return [item for part in lists for item in part], sum(map(len, lists[: self._context.rank]))
 
     def sum(self, rows: Sequence[NDArray[Any]]) -> NDArray[Any]:
-        """Sum one flat array per micro-batch over all ranks, in the gradients' summation order."""
+        """Sum one array per micro-batch over all ranks, in the same order as the gradients."""
         while len(rows) > 1:
             rows = [a + b for a, b in zip(rows[::2], rows[1::2], strict=True)]
         total = rows[0]
@@ -161,7 +161,7 @@ Call = tuple[Any, StepContext]  # a micro-batch and its position
 
 
 class GatherPending(BaseException):
-    """Abandons a pass at a gather. Not an `Exception`, because it passes through user code."""
+    """Aborts a forward pass at `step.gather`. Not an `Exception`, so user code cannot catch it."""
 
     def __init__(self, parts: list[EncodedTensor]) -> None:
         super().__init__()
@@ -229,7 +229,7 @@ class ForwardPasses:
         self.gathers: list[list[GatheredTensor]] = []
 
     def prepare_repeats(self) -> None:
-        """Save the module's state and copy the batches, if `step.gather` can restart a pass."""
+        """Save the module's state, so that `step.gather` can make a forward pass run again."""
         if not self._is_alone:
             self._restore, self._clone = self._layer.save_state(), True
 
@@ -279,7 +279,7 @@ class ForwardPasses:
         return passes, parts, state
 
     def run(self, call: Call, position: int = 0) -> MicroPass:
-        """Run one pass.
+        """Run the forward pass of one micro-batch.
 
         Args:
             position: Index of the micro-batch among those of this rank that run.
@@ -348,5 +348,5 @@ class ForwardPasses:
 
     def _reject_inner_gradient(self) -> None:
         if self._is_running:
-            what = "a step cannot call autograd through step.gather"
+            what = "training_step must not compute gradients through the result of step.gather"
             raise step_error(what, self._where, "take the derivative first, and gather the result")

@@ -1,4 +1,4 @@
-"""Rejects the settings that a custom step cannot honor."""
+"""Rejects the settings that do not work with a module's own `training_step`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def check_settings(config: Config) -> None:
 
 
 def check_standard(config: Config, model: Model) -> None:
-    """Reject features that require a custom step, in a run that uses a built-in task.
+    """Reject settings that need a `training_step`, in a run that trains with a built-in task.
 
     Raises:
         ConfigError: A setting requires a custom step, or the module's `training_step` would be
@@ -58,8 +58,8 @@ def check_standard(config: Config, model: Model) -> None:
             raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or add that method")
     if config.task.name == AUTO and defines(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
-            "a function that returns a module with training_step cannot take sizes from the data "
-            "(the arguments input_shape and outputs)",
+            "the model function takes input_shape or outputs, but mpidl cannot supply these "
+            "arguments for a module with training_step",
             where=config.model.name,
             setting="model.name",
             remedy="replace input_shape and outputs with options of [model], or set task.name to a "

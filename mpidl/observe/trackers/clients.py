@@ -101,7 +101,7 @@ class MlflowRun:
         self._client.log_batch(self.run_id, params=new, tags=changed, synchronous=True)
 
     def send(self, points: Sequence[MetricPoint]) -> None:
-        """Log points in as few requests as possible."""
+        """Log the metrics to MLflow in one batch."""
         now = int(time.time() * 1000)
         metrics = [
             self._entities.Metric(_mlflow_key(name), value, now, point.step)

@@ -65,7 +65,7 @@ class AsyncGossip(AsynchronousStrategy):
         self._put_own(whole)
 
     def _put_own(self, values: Any) -> None:
-        """Overwrite this rank's window between two barriers. Collective."""
+        """Overwrite this rank's parameters in its MPI window. Collective."""
         self.context.barrier()
         self._window.replace(self.context.rank, values)
         self.context.barrier()
@@ -108,7 +108,7 @@ class AsyncGossip(AsynchronousStrategy):
         self.sent += 2 * self._other.nbytes
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
-        """Return True only directly after `synchronize`."""
+        """Return whether all ranks have equal parameters, which holds only after `synchronize`."""
         return synchronized
 
     def synchronize(self) -> StepScalars:

@@ -129,13 +129,13 @@ class Hogwild(AsynchronousStrategy):
         self.parameters.values[indices] += values
 
     def end_epoch(self) -> None:
-        """Run the remaining cross-node averages, so that all node leaders do the same number."""
+        """Run the remaining averages across nodes, so that every node runs equally many."""
         if self.leaders is not None:
             while self._rounds < self._round_limit:
                 self._average_nodes(self.leaders)
 
     def _average_nodes(self, leaders: Group) -> None:
-        """Average across nodes by adding (mean - old value), which preserves concurrent updates."""
+        """Average the parameters across nodes, without losing updates that are made meanwhile."""
         if self._rounds >= self._round_limit:
             return
         self._rounds += 1

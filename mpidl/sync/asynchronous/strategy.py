@@ -17,7 +17,7 @@ Update = Callable[[float], None]
 
 
 class AsynchronousStrategy(Strategy):
-    """A strategy in which each free rank claims the next step from the epoch's budget.
+    """A strategy in which ranks take steps independently until the epoch's steps are used up.
 
     Slow ranks therefore take fewer steps. An error on one rank aborts the job. In each epoch, every
     rank (including servers) runs:
@@ -119,7 +119,7 @@ class AsynchronousStrategy(Strategy):
 
     # --- figures ---
     def meet(self, scalars: StepScalars) -> StepScalars:
-        """Return the scalars summed over all ranks. Collective."""
+        """Sum the losses, counts and flags of all ranks. Collective."""
         total = StepScalars()
         for other in self.context.allgather_object(scalars, StepScalars):
             total.add(other)

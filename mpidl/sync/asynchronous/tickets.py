@@ -15,7 +15,7 @@ TICKETS, UPDATES, OWN = 0, 1, 2
 
 
 class Tickets:
-    """Hands out the steps of an epoch one by one, and counts updates, by one-sided communication.
+    """Hands out step numbers and counts parameter updates, with one-sided MPI atomics.
 
     Args:
         home: The rank that stores the counters.
@@ -52,18 +52,18 @@ class Tickets:
         return self._counters.fetch_and_add(self.home, TICKETS)
 
     def updates(self, rank: int | None = None) -> int:
-        """Return the update counter of `rank`, by default of the home rank."""
+        """Return the update counter stored on `rank`; by default on the rank `self.home`."""
         return self._counters.fetch(self.home if rank is None else rank, UPDATES)
 
     def count_update(self, rank: int | None = None) -> int:
-        """Increment the update counter of `rank` (default: home); return its old value."""
+        """Increment the update counter on `rank` (default: `self.home`); return its old value."""
         return self._counters.fetch_and_add(self.home if rank is None else rank, UPDATES)
 
     def advance(self, by: int = 1) -> None:
-        """Advance this rank's clock."""
+        """Add `by` to this rank's count of finished steps (its clock)."""
         self._counters.fetch_and_add(self.home, OWN + self.rank, by)
 
     def slowest(self) -> int:
-        """Return the lowest worker clock."""
+        """Return the number of steps that the slowest worker has finished."""
         self._counters.get(self.home, self._clocks, OWN)
         return int(self._clocks.min())

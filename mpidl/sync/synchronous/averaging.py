@@ -38,12 +38,12 @@ class ParameterAveraging(SynchronousStrategy):
         self._pending = StepScalars()
 
     def remember(self, scalars: StepScalars) -> StepScalars:
-        """Keep the failure and stop flags for the next sync; return the scalars without flags."""
+        """Store the failure and stop flags until the ranks next synchronize; return the rest."""
         self._pending.add(StepScalars(failed=scalars.failed, stop=scalars.stop))
         return replace(scalars, failed=0.0, stop=0.0, written=0.0, due=0.0)
 
     def meet(self, scalars: StepScalars) -> StepScalars:
-        """All-reduce the scalars, including the deferred flags. Collective."""
+        """All-reduce the loss, counts and flags, including those that `remember` has stored."""
         self._pending.add(scalars)
         message = np.array(astuple(self._pending))
         self._pending = StepScalars()
@@ -96,7 +96,7 @@ class ParameterAveraging(SynchronousStrategy):
 
     # --- checkpoints ---
     def state(self) -> RunState:
-        """Return the state, with the local parameters and optimizer state if replicas differ."""
+        """Return the state to save. It includes this rank's own weights if the replicas differ."""
         state = super().state()
         if self.replicas_differ:
             to_host = self.parameters.ops.to_host

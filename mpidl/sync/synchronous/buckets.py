@@ -36,7 +36,7 @@ class Bucket:
     name: str
 
     def layouts(self, parameters: FlatParameters) -> dict[str, list[Tensor]]:
-        """Return the bucket's tensors by the mesh axis that shards them, or "" if unsharded."""
+        """Group the bucket's tensors by the parallel axis that shards them; "" if none does."""
         tensors: dict[str, list[Tensor]] = {}
         for slot in parameters.slots.values():
             if self.start <= slot.start and slot.stop <= self.stop:
@@ -61,7 +61,7 @@ def lengths(parameters: FlatParameters) -> dict[str, int]:
 
 
 def cut_buckets(parameters: FlatParameters, sizes: Mapping[str, int], nbytes: int) -> list[Bucket]:
-    """Split the flat buffer at parameter boundaries into buckets of about `nbytes`, last first.
+    """Split the gradients into buckets of about `nbytes`, starting with the last parameter.
 
     Args:
         sizes: The result of `lengths`.
@@ -141,7 +141,7 @@ class BucketTuner:
         return next(size for size in self.candidates if len(self.times[size]) < self.steps)
 
     def record(self, seconds: float) -> bool:
-        """Record a step time, which must be equal on all ranks; return whether the size changes."""
+        """Record a step's duration (equal on all ranks); return whether the bucket size changes."""
         if self.best is not None:
             return False
         before = self.current

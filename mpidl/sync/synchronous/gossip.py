@@ -77,7 +77,7 @@ class Gossip(ParameterAveraging):
         return self.meet(scalars) if self.count % MEET == 0 else self.remember(scalars)
 
     def _mix(self) -> None:
-        """Send the weighted parameters to this step's receivers, and add what comes in."""
+        """Replace the parameters with a weighted average of this rank's and its neighbors'."""
         mixing = self.graph.mixing(self.group.rank, self.exchanges)
         values = self.parameters.values
         self.exchanges += 1

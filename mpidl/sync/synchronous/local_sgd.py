@@ -90,7 +90,7 @@ class LocalSGD(ParameterAveraging):
         return self.count <= self.start_step
 
     def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
-        """Take a step with the mean gradient, weighting ranks by their non-ignored samples."""
+        """Take an ordinary data-parallel step, with gradients averaged over all ranks."""
         sums = self.meet(scalars)
         if not sums.failed:
             gradients = self.parameters.gradients
@@ -165,7 +165,7 @@ class SlowMomentum:
         self.before[...] = self.parameters.values
 
     def step(self, decay: float, rate: float) -> None:
-        """Replace the new average with a momentum step from the previous average."""
+        """Apply outer momentum to the change in the parameters since the previous average."""
         values = self.parameters.values
         self.before -= values  # the change, backwards
         self.momentum *= self.momentum.dtype.type(decay)

@@ -27,7 +27,7 @@ class SynchronousStrategy(Strategy):
 
     @property
     def queues(self) -> bool:
-        """Return whether communication is stream-ordered, so that it does not block the host.
+        """Return whether communication can be enqueued on a CUDA stream without blocking the host.
 
         If true, the engine may call `begin_step` and the `queue_*` methods instead of `step`, and
         may capture the `queue_*` calls in a CUDA graph.

@@ -1,4 +1,4 @@
-"""Constructs and validates callbacks, and provides the module copy that their hooks see."""
+"""Constructs and validates callbacks, and gives their hooks a copy of the PyTorch module."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ModuleCopy:
         self._has_warned = False
 
     def get(self) -> Any:
-        """Return the copy.
+        """Return the copy of the module, with the current weights and in evaluation mode.
 
         Raises:
             ConfigError: The model is not a module, or this rank has only a part of it.
@@ -92,11 +92,11 @@ _PACKAGE = f"{Path(__file__).parents[2]}/"
 def load_callbacks(
     entries: Sequence[Mapping[str, Any]], objects: Sequence[Any], *, is_root: bool
 ) -> dict[str, Any]:
-    """Return the callbacks that run on this rank, by the names under which they are saved.
+    """Return the callbacks that run on this rank, keyed by their names in checkpoints.
 
     Args:
-        entries: The entries of `train.callbacks` that name code.
-        objects: Callbacks that the program has constructed.
+        entries: The entries of `train.callbacks` that refer to a user's class or function.
+        objects: Callback objects that were passed in from Python.
 
     Raises:
         ConfigError: A callback cannot be constructed, or has an invalid hook.

@@ -45,7 +45,7 @@ def _is_plain(value: Any, depth: int = 0) -> bool:
 
 
 def encode_callback_state(state: Any, title: str) -> bytes:
-    """Encode the result of `state_dict`.
+    """Serialize the result of a callback's `state_dict` method for a checkpoint.
 
     Raises:
         CheckpointError: A value cannot be restored.
@@ -85,7 +85,7 @@ _RESERVED = ("kind", "step", "epoch", "loss", "samples", "split", "seconds", "se
 
 @dataclass
 class RunView:
-    """The argument of every callback hook: the state of the run, and `log` and `stop`.
+    """The argument of every callback hook: the state of the run, with `log` and `stop` methods.
 
     Attributes:
         step: Number of finished steps.
@@ -137,7 +137,7 @@ _REMEDY = "correct the callback and resume the run; no training step is lost"
 
 
 class CallbackRunner(Observer):
-    """The callbacks of a run. Every rank has one, and its public methods are collective.
+    """Runs the user's callbacks. Every rank has a runner, and its public methods are collective.
 
     Args:
         trainer: The trainer under construction; only its settings and ranks are used at first.
@@ -229,6 +229,7 @@ class CallbackRunner(Observer):
         return logged
 
     def _epoch_of(self, step: int) -> int:
+        """Return the zero-based epoch of the last step, after `step` finished steps."""
         return max(step - 1, 0) // self._trainer.parts.steps
 
     def agree(self) -> None:
@@ -240,7 +241,7 @@ class CallbackRunner(Observer):
             self.has_stopped |= status == 1
 
     def raise_failure(self) -> None:
-        """Raise the exception of a callback on all ranks, if there is one."""
+        """If a callback has failed on any rank, raise its exception on all ranks."""
         if self.has_failed:
             self._context.raise_on_all(self._error, "running a callback")
 
@@ -287,7 +288,7 @@ class CallbackRunner(Observer):
         return "on_epoch_end" in self.hooks and is_end and self._ended_epoch != step
 
     def extend(self, result: Evaluation, step: int) -> Evaluation | None:
-        """Call the hooks that follow an evaluation, and add the metrics they log to `result`.
+        """Call the callback hooks that follow an evaluation, and add their metrics to `result`.
 
         Returns:
             None if a hook has failed. The resumed run then repeats the evaluation and the hooks.
@@ -354,7 +355,7 @@ class CallbackRunner(Observer):
 
     # --- checkpoints ---
     def _encode_states(self) -> None:
-        """Update `_states`; a callback whose state cannot be encoded keeps its previous one."""
+        """Serialize each callback's state; if that fails, keep the callback's previous state."""
 
         def encode(name: str, callback: Any) -> bytes:
             has_state = hasattr(callback, "state_dict")
@@ -365,10 +366,10 @@ class CallbackRunner(Observer):
                 self._states[name] = data
 
     def add_state(self, state: RunState, alone: bool) -> None:
-        """Add the states of the callbacks to the state of a run.
+        """Add the state of each callback to `state`, which will be saved.
 
         Args:
-            alone: Do not communicate, because ranks were lost.
+            alone: Do not communicate with other ranks, because some ranks have failed.
         """
         if not self.hooks:
             return

@@ -36,7 +36,7 @@ def augment(
     chosen = config.entries
     if not chosen:
         return None
-    crops = f"the task {inputs.spec.task!r} takes parts of samples, which"
+    crops = f"the task {inputs.spec.task!r} uses random crops of the samples, which"
     in_forward = ", and augment in the forward pass of the module"
     for is_unsupported, subject, advice in (
         (inputs.ids, "tokens", ""),
@@ -74,8 +74,8 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
     apart = inputs.scalar is None
     if "jitter" in chosen and apart:
         raise ConfigError(
-            "augment.jitter mixes channels, so they need a common normalization, but each has a "
-            "normalization of its own",
+            "augment.jitter mixes the channels, so it needs one normalization for all channels, "
+            "but each channel is normalized separately",
             setting="augment.jitter",
             remedy='set data.normalize = "field"',
         )
@@ -89,9 +89,8 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
     ):
         if getattr(options, key) and separate:
             raise ConfigError(
-                f"augment.rotate.{key} turns components of vectors, which mixes channels, but each "
-                "channel has a "
-                "normalization of its own",
+                f"augment.rotate.{key} rotates vectors, so it needs one normalization for all "
+                "channels, but each channel is normalized separately",
                 setting=f"augment.rotate.{key}",
                 remedy=remedy,
             )
@@ -118,14 +117,14 @@ class AugmentedInputs:
     def stage(self, batch: Batch, low: int, high: int) -> MicroBatch:
         """Return the inputs and targets of samples [low, high) of this rank's batch."""
         if self._pipeline.mixing is None:
-            return self._change(batch, low, high, self._space)[:2]
+            return self._transform(batch, low, high, self._space)[:2]
         if batch.partner is None:
             raise ValueError("the sampler does not pair the samples")
-        partner = self._change(batch.partner, low, high, self._partners)
+        partner = self._transform(batch.partner, low, high, self._partners)
         # Copy the partner's targets, because `Inputs` reuses their buffer.
         other = self._partners.get("kept", partner[1].shape, partner[1].dtype)
         other[...] = partner[1]
-        return self._mix(*self._change(batch, low, high, self._space), partner[0], other)
+        return self._mix(*self._transform(batch, low, high, self._space), partner[0], other)
 
     def _mix(
         self, x: Array, targets: Array, drawn: Drawn, other_x: Array, other: Array
@@ -136,7 +135,7 @@ class AugmentedInputs:
         share = self._space.get("share", (len(x),), exact)
         mixing.apply(ops, x, other_x, share, table, drawn)
         if self._pipeline.samples.has_field_targets:
-            real, rest = self._real(targets), self._real(other)
+            real, rest = self._as_float(targets), self._as_float(other)
             if mixing.mix_fields(ops, real, rest, table, drawn):
                 targets[...] = real
                 return x, targets
@@ -145,10 +144,10 @@ class AugmentedInputs:
         augmentations.mix_targets(ops, share, targets, other, mixed)
         return x, mixed
 
-    def _change(
+    def _transform(
         self, batch: Batch, low: int, high: int, space: Workspace
     ) -> tuple[Array, Array, Drawn]:
-        """Apply the per-sample transforms. Return inputs, targets and their random keys."""
+        """Augment each sample; return the inputs, the targets and the samples' random keys."""
         inputs, ops = self._inputs, self._inputs.ops
         numbers, arrays = batch.samples, batch.arrays
         if high - low < batch.count:
@@ -164,14 +163,14 @@ class AugmentedInputs:
         return x, self._targets(inputs.targets(arrays), drawn, space), drawn
 
     @staticmethod
-    def _real(targets: Array) -> Array:
+    def _as_float(targets: Array) -> Array:
         """Return targets as floats; class indices become float64, which is exact."""
         return targets if targets.dtype.kind == "f" else targets.astype(np.float64)
 
     def _targets(self, given: Array, drawn: Drawn, space: Workspace) -> Array:
         if not self._pipeline.moves_targets:
             return given
-        real = self._real(given)
+        real = self._as_float(given)
         shape = self._pipeline.samples.taken_target(real.shape)
         moved = space.get("moved", shape, real.dtype)
         self._pipeline.targets(real, moved, drawn)

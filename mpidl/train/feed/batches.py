@@ -53,24 +53,24 @@ class Feed:
 
     @property
     def local_micro_batches(self) -> int:
-        """Micro-batches per step on this rank; 1 if the total is no multiple of the rank count."""
+        """Micro-batches per step on this rank; 1 if the ranks cannot divide the total evenly."""
         even = self.micro_batches % self.sampler.size == 0
         return self.micro_batches // self.sampler.size if even else 1
 
     @property
     def stages_empty(self) -> bool:
-        """Whether empty micro-batches must run too, because the passes contain collectives."""
+        """Whether a rank must also run empty micro-batches, because the model uses collectives."""
         model = self.inputs.model
         return model.needs_collective or model.parameters.gathers_in_passes
 
     @property
     def _counts_passes(self) -> bool:
-        """Whether the model has state that must advance once per step on every rank."""
+        """Whether the model has state, such as a counter, that every rank must update each step."""
         holders = (layer for layer in self.inputs.model.walk() if isinstance(layer, PythonState))
         return self.local_micro_batches == 1 and any(layer.counts_passes for layer in holders)
 
     def divide(self, borders: tuple[int, ...]) -> None:
-        """Change each rank's share of the global batch, from the next `epoch` on. Collective.
+        """Set how many samples of the global batch each rank gets, from the next epoch. Collective.
 
         Args:
             borders: The position in the global batch at which each rank's samples start, followed
@@ -125,7 +125,7 @@ class Feed:
                 yield self.inputs.features(arrays), self.inputs.targets(arrays)
 
     def _cut(self, batch: Batch, low: int, high: int) -> Arrays:
-        """Return samples [low, high) of a batch, cropped to a random window if the task does so."""
+        """Return samples [low, high) of a batch, randomly cropped if the task uses random crops."""
         arrays = {name: array[low:high] for name, array in batch.arrays.items()}
         task = self.inputs.task
         if not task.draws:
@@ -136,7 +136,7 @@ class Feed:
 
 
 def _read_together(batches: Iterator[Batch], ranks: Context) -> Iterator[Batch]:
-    """Yield the batches; raise the error of any rank's read on all ranks."""
+    """Yield the batches. If reading fails on one rank, raise that error on all ranks."""
     while True:
         with ranks.fail_together("reading a batch"):
             batch = next(batches, None)

@@ -1,4 +1,4 @@
-"""Opens the custom datasets of a run on all ranks, and checks that they agree."""
+"""Opens user-defined datasets on all ranks, and checks that all ranks see the same data."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SCAN_FILE = "dataset-statistics.json"
 
 
 class DatasetScan(msgspec.Struct, frozen=True):
-    """The content of `SCAN_FILE`: the length of a dataset, and its scanned fields."""
+    """The cached result of reading a whole custom dataset: its length and field statistics."""
 
     samples: int
     fields: dict[str, Field]
@@ -38,12 +38,12 @@ class DatasetScan(msgspec.Struct, frozen=True):
 def open_custom_readers(
     config: Config, context: Context, *, collates: bool
 ) -> dict[str, CustomReader]:
-    """Return the readers of the custom datasets, keyed by setting. Collective.
+    """Open the user-defined datasets, and return their readers keyed by setting. Collective.
 
     All workers are forked now, before the run has a model, a GPU context or checkpoint threads.
 
     Args:
-        collates: The run has a custom step.
+        collates: Whether samples are collated for a module's own `training_step`.
 
     Raises:
         MpidlError: A dataset cannot be opened, differs between ranks, or conflicts with a setting.
@@ -154,7 +154,7 @@ def describe_training(
 
 
 def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:
-    """Save the result of the dataset scan for resumed jobs, encrypted like the checkpoints."""
+    """Cache the dataset statistics for resumed jobs, encrypted if the checkpoints are."""
     path = Path(config.train.output) / SCAN_FILE
     protection = choose_protection(config.security.seal_for, context, stored=True)
 
@@ -169,14 +169,14 @@ def _write_scan(reader: CustomReader, config: Config, context: Context) -> None:
 
 
 def _needs_no_scan(config: Config, fields: dict[str, Field]) -> bool:
-    """Return whether the run is a regression that takes no statistics from the data."""
+    """Return whether the run needs neither classes nor normalization statistics of the data."""
     is_real = LABEL in fields and fields[LABEL].dtype.startswith("float")
     is_raw = config.task.to_tree().get("normalize") is False
     return is_real and is_raw and None not in (config.data.mean, config.data.std)
 
 
 def _read_scan(path: Path, samples: int, first: dict[str, Field]) -> dict[str, Field]:
-    """Return the fields of an earlier scan, or none if it is missing, damaged or does not fit."""
+    """Return the cached field statistics; empty if the cache is missing, corrupt or outdated."""
     if not ckpt.list_checkpoints(path.parent / "checkpoints"):
         return {}
     try:
@@ -191,7 +191,7 @@ def _read_scan(path: Path, samples: int, first: dict[str, Field]) -> dict[str, F
 
 
 def forget_scan(config: Config, context: Context) -> None:
-    """Delete the scan of an earlier run, before a new run in the same directory. Collective."""
+    """Delete the dataset statistics that an earlier run cached in this directory. Collective."""
     if "train" in config.data.custom_splits:
         path = Path(config.train.output) / SCAN_FILE
         context.on_root(lambda: path.unlink(missing_ok=True), f"removing {path}")

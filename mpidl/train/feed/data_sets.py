@@ -1,4 +1,4 @@
-"""Opens the datasets of a run, in place or from node-local copies."""
+"""Opens the datasets of a run, from their original location or from node-local copies."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class DataSets:
         return stage(self._places, copies, self.context, verify=self.config.verify)
 
     def _folders(self) -> Sequence[str]:
-        """Return the directories that the ranks read from, in the order of `_places`."""
+        """Return the directory of each stored dataset: its node-local copy, if there is one."""
         return self._places if self._staging is None else [*map(str, self._staging.folders)]
 
     def _open_training(self) -> Reader | Mixture:

@@ -80,7 +80,7 @@ class Speedometer(Observer):
         self._before = NodeLoad.read()
 
     def time(self, ready: GradientsReady) -> GradientsReady:
-        """Wrap the callback that sends gradients, so that its time is not counted as compute."""
+        """Wrap the callback that sends gradients, so that sending is not counted as compute."""
         if not self._waits:
             return ready
 
@@ -113,7 +113,7 @@ class Speedometer(Observer):
 
 
 class RankSpeeds:
-    """Periodically log which ranks are stragglers, without rebalancing."""
+    """Periodically log which ranks are stragglers. The division of the batch is not changed."""
 
     def __init__(self, feed: Feed, context: Context, speedometer: Speedometer) -> None:
         self.feed = feed
@@ -138,7 +138,7 @@ class RankSpeeds:
                 logger.info(f'{text}; train.shares = "measured" gives slow ranks fewer samples')
 
     def _gather(self) -> list[SpeedReport]:
-        """Return the reports of all ranks; empty if any rank has no measurement. Collective."""
+        """Return the speed reports of all ranks; empty if a rank has no measurement. Collective."""
         reports = self.context.allgather_object(self.speedometer.report(), SpeedReport)
         return reports if all(math.isfinite(report.seconds) for report in reports) else []
 
@@ -157,7 +157,7 @@ class RankSpeeds:
 
 
 class MeasuredShares(RankSpeeds):
-    """Rebalance the global batch by measured speed, after the first steps and between epochs.
+    """Give faster ranks more of the global batch, after the first steps and between epochs.
 
     The sample order does not depend on the shares, so they can change at any step.
     """
@@ -221,7 +221,8 @@ def choose_shares(
         if feed.stages_empty:
             raise ConfigError(
                 'train.shares = "measured" cannot be used with synchronized batch norm or ZeRO '
-                "stage 3, because the ranks wait for each other within passes",
+                "stage 3: the ranks then wait for each other in the forward and backward pass, "
+                "so their individual speeds cannot be measured",
                 setting="train.shares",
                 remedy="give a list of one number for each rank",
             )

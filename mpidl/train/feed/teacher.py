@@ -33,7 +33,7 @@ SETTING = "task.distill"
 
 
 class Teacher:
-    """A trained, frozen model that is run on the inputs of the student.
+    """The teacher for knowledge distillation: a frozen model that gets the student's inputs.
 
     Args:
         precision: The compute precision, which is the student's.
@@ -81,7 +81,8 @@ class Teacher:
             values = saved.buffers.get(name, np.empty(0))
             if values.shape != array.shape or values.dtype not in (array.dtype, np.float32):
                 raise CheckpointError(
-                    "does not fit its own model, which its saved settings describe",
+                    "the weights in this checkpoint do not match the model settings stored with "
+                    "them",
                     file=saved.path,
                     remedy="use the version of mpidl that wrote this file",
                 )
@@ -189,12 +190,11 @@ def open_teacher(
     run, task = config.run, inputs.task
     with context.fail_together("checking the teacher"):
         if task.soft is None:
-            raise _refused(f"outputs of the task {task.spec.task!r} are not compared with those "
-                           "of a teacher", run)  # fmt: skip
+            raise _refused(f"the task {task.spec.task!r} does not support a teacher", run)
         output = Path(train.output).resolve()
         if output == Path(run).resolve() or output in Path(run).resolve().parents:
             raise ConfigError(
-                "the teacher must not be inside the output folder of the run itself",
+                "the teacher model must not be stored inside this run's output folder",
                 setting=SETTING,
                 remedy="choose another train.output",
             )
@@ -218,36 +218,37 @@ def _check(teacher: InputSpec, student: InputSpec, where: str) -> None:
     """Reject a teacher with a different task, different inputs or different targets."""
     mine, theirs = teacher.target, student.target
     pairs = (
-        ("the task", teacher.task, student.task),
+        ("task", teacher.task, student.task),
         ("inputs", [(f.name, f.shape) for f in teacher.features],
          [(f.name, f.shape) for f in student.features]),
-        ("inputs of the shape", teacher.shape, student.shape),
+        ("input shape", teacher.shape, student.shape),
         ("targets", [(f.name, f.shape) for f in mine.fields],
          [(f.name, f.shape) for f in theirs.fields]),
-        ("this number of classes", mine.classes, theirs.classes),
+        ("number of classes", mine.classes, theirs.classes),
     )  # fmt: skip
     for what, had, wanted in pairs:
         if had != wanted:
-            raise _refused(f"it was trained for {what} {had!r}, this run has {wanted!r}", where)
+            raise _refused(f"it has the {what} {had!r}, but this run has {wanted!r}", where)
     if mine.class_names and theirs.class_names and mine.class_names != theirs.class_names:
-        raise _refused("its classes have other names, or another order", where)
+        raise _refused("the class names or their order differ", where)
     for trained, current in zip(teacher.features, student.features, strict=True):
         if trained.is_integer and (trained.mean, trained.std) != (current.mean, current.std):
             raise _refused(
-                f"it takes {current.name!r} as integers, which this run normalizes", where
+                f"the teacher expects integers for {current.name!r}, but this run normalizes them",
+                where,
             )
         if trained.columns and current.columns and trained.columns != current.columns:
-            what = f"the columns of its {current.name!r} have other names, or another order"
+            what = f"the columns of {current.name!r} differ in name or order"
             raise _refused(what, where)
 
 
 def _refused(why: str, where: str) -> ConfigError:
     return ConfigError(
-        f"cannot be the teacher of this run: {why}",
+        f"this model cannot be used as the distillation teacher: {why}",
         where=where,
         setting=SETTING,
         file=where,
-        remedy=f"name a run of the same task on the same fields in {SETTING}, or remove it",
+        remedy=f"set {SETTING} to a run with the same task and fields, or remove {SETTING}",
     )
 
 

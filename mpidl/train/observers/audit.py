@@ -42,7 +42,7 @@ def security_observers(config: Config, context: Context) -> list[Observer]:
 
 
 class AuditObserver(Observer):
-    """Record a run in the audit log. Every rank has one, and rank 0 writes.
+    """Record the events of a run in the audit log. Exists on every rank; only rank 0 writes.
 
     Args:
         config: The configuration, whose digest the log keeps.
@@ -97,7 +97,7 @@ class AuditObserver(Observer):
         self._journal.sign_head()
 
     def step_finished(self, record: StepRecord) -> None:
-        """Record newly quarantined ranks."""
+        """Record the ranks whose gradients the strategy has newly excluded (quarantined)."""
         if len(self._quarantined) == self._logged_ranks:
             return
         for rank in self._quarantined[self._logged_ranks :]:
@@ -123,7 +123,7 @@ class AuditObserver(Observer):
         self._journal.add("train.evaluated", related=self._start, details=details)
 
     def saved(self, record: SavedRecord) -> None:
-        """Record the checkpoint, and the data files that ranks have read since the last one."""
+        """Record the checkpoint, and the data files read since the previous checkpoint."""
         news = [
             (str(reader.folder.absolute()), reader.files_read[logged:])
             for reader, logged in zip(self._readers, self._logged_files, strict=True)

@@ -44,7 +44,7 @@ class StopObserver(StopRequest, Observer):
         self.install()
 
     def stopping(self, step: int) -> None:
-        """Record the early end for `mpidl.cluster.start`."""
+        """Record that the run ended early, so that the job script can requeue the job."""
         StopRequest.ended_early = True
 
 
@@ -62,7 +62,7 @@ class ResumeHint(Observer):
         self._output = output
         self._command = shlex.join(resuming(sys.argv, ranks))
         self._launcher = os.getppid()
-        self._out = _open_errors(self._launcher)
+        self._out = _open_stderr(self._launcher)
         self._saved = 0
 
     def run_started(self, start: RunStart) -> None:
@@ -72,7 +72,7 @@ class ResumeHint(Observer):
         self._saved = record.step
 
     def tell(self) -> None:
-        """Print the hint. Called from a signal handler."""
+        """Print the command that resumes the run. Called from a signal handler."""
         if self._out is None:
             return
         kept = f"{self._output} has the state of step {self._saved}; resume from there with"
@@ -107,7 +107,7 @@ def resuming(arguments: Sequence[str], ranks: int) -> list[str]:
     return ["mpirun", "-n", str(ranks), *command, *left, *more]
 
 
-def _open_errors(process: int) -> int | None:
+def _open_stderr(process: int) -> int | None:
     """Open the stderr of a process; return None if it is not an MPI launcher."""
     try:
         if Path(f"/proc/{process}/comm").read_text().strip() not in LAUNCHERS:
@@ -122,7 +122,7 @@ BAD_INPUT = (CheckpointError, ConfigError, DataError, SecurityError, ShapeError)
 
 
 class FlightObserver(Observer):
-    """Records what each rank does, and how the job ends. Collective.
+    """Records each rank's activity and the end of the job for `mpidl why`. Collective.
 
     Raises:
         RunLockError: Another job is training in the run directory; on all ranks.
@@ -151,7 +151,7 @@ class FlightObserver(Observer):
                 logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
 
     def run_started(self, start: RunStart) -> None:
-        """Delete the records of the oldest jobs."""
+        """Delete the flight recorder files of all but the most recent jobs."""
         self._has_started = True
         self._prune()
 
@@ -177,7 +177,7 @@ class FlightObserver(Observer):
         self._lock.release()
 
     def _discard(self, record: Path) -> None:
-        """Delete the records of a job whose input was rejected, so that it leaves no files."""
+        """Delete the flight recorder files of a job that failed at start-up from bad input."""
         if self._is_root:
             shutil.rmtree(record.parent, ignore_errors=True)
             with suppress(OSError):
@@ -248,7 +248,7 @@ def default_observers(
 
 
 class NoCallbacks(Observer):
-    """Takes the place of a `CallbackRunner` in a run without callbacks."""
+    """A `CallbackRunner` that does nothing, for runs without callbacks."""
 
     hooks: frozenset[str] = frozenset()
     trackers: Sequence[Observer] = ()
@@ -273,6 +273,6 @@ class NoCallbacks(Observer):
 
 
 def note_missing_callbacks(names: Collection[str], context: Context) -> None:
-    """Log the callbacks that have a state in the checkpoint, but are not part of this job."""
+    """Log the callbacks whose state is in the checkpoint, but which this job does not use."""
     if names and context.is_root:
         logger.info(f"the run had the callbacks {', '.join(names)}, but this job does not")

@@ -163,7 +163,7 @@ class Recovery:
     seconds: float = 0.0
 
     def finished(self, step: int, ranks: int) -> Recovery:
-        """Return this record completed with the first step that finished after the failure."""
+        """Return a copy with the results of the first step that finished after the failure."""
         return replace(self, step=step, ranks=ranks, seconds=time.monotonic() - self.since)
 
     def __str__(self) -> str:
@@ -234,7 +234,7 @@ class Observer:
         """Handle the start of a step's forward passes."""
 
     def pass_finished(self, own: StepScalars) -> None:
-        """Handle the end of a step's backward passes. `own` has this rank's scalars."""
+        """Handle the end of a step's backward passes. `own` has this rank's loss and counts."""
 
     def step_finished(self, record: StepRecord) -> None:
         """Handle a finished step, after the parameter update."""
@@ -252,7 +252,7 @@ class Observer:
         """Handle an evaluation on the validation set."""
 
     def metrics_added(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
-        """Handle metrics that a callback or LightningModule logs outside a step's record."""
+        """Handle extra metrics from a callback or a LightningModule, such as epoch means."""
 
     def saved(self, record: SavedRecord) -> None:
         """Handle a completed checkpoint. Called on all ranks at the same point."""

@@ -12,7 +12,7 @@ from mpidl.train.observers.events import Observer, RunResult
 
 
 class SlowRank(Observer):
-    """Makes the passes of this rank take `factor` times as long, for experiments."""
+    """Makes this rank's forward and backward passes `factor` times slower, for experiments."""
 
     def __init__(self, factor: float) -> None:
         self.factor = factor
@@ -43,7 +43,7 @@ class SimulatedFaults(Observer):
             own.loss = math.nan
 
     def run_finished(self, result: RunResult) -> None:
-        """Report the scheduled faults that never occurred, and so were not tested."""
+        """Report the simulated faults that were scheduled for after the end of the run."""
         for fault in self.injector.waiting:
             logger.notice(f"{fault.text} did not happen: the run has ended before", LOUD)
 

@@ -50,14 +50,14 @@ class MetricsObserver(Observer):
             self._log.add(kind, step, values)
 
     def _spent(self, step: int, *, often: bool = False) -> dict[str, float | None]:
-        """Return the privacy budget spent; with `often`, omit it for the slow PLD accountant."""
+        """Return the privacy budget spent. With `often`, return nothing if computing it is slow."""
         private = self._privacy
         if private is None or (often and private.mechanism.accountant == "pld"):
             return {}
         return {"epsilon": private.mechanism.epsilon(step)}
 
     def run_started(self, start: RunStart) -> None:
-        """Open the files. Mark a resume in them, since repeated steps supersede older records."""
+        """Open the files, and write a "resume" record if the run is resumed."""
         # After a rank failure, the new rank 0 must not delay the recovery with an import.
         self._log = MetricsLog(self._folder, wait=not losses.survivable())
         self._privacy = start.privacy
@@ -95,7 +95,7 @@ class MetricsObserver(Observer):
         self._add("callback", step, {"epoch": epoch, **metrics})
 
     def run_finished(self, result: RunResult) -> None:
-        """Write the final test."""
+        """Write the result on the test set, if there is one."""
         if result.test is not None:
             self._add("test", result.steps, result.test.record())
 
@@ -141,7 +141,7 @@ class ProgressObserver(Observer):
 
 
 class CurvesObserver(Observer):
-    """Plot the metrics of the whole run to training.png at its end.
+    """Plot the loss and metric curves to training.png at the end of a run.
 
     Args:
         folder: The output folder of the run.

@@ -43,7 +43,7 @@ def read_steps(text: str) -> tuple[int, int]:
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 1 <= first <= last < first + MOST:
         raise ConfigError(
-            f"train.trace must be a range of steps, but is {text!r}",
+            f"train.trace must be a range of steps; got {text!r}",
             setting="train.trace",
             remedy=f'write the steps, at most {MOST:,}, as "steps 100-120"',
         )
@@ -51,7 +51,7 @@ def read_steps(text: str) -> tuple[int, int]:
 
 
 class TraceObserver(Observer):
-    """Write trace-FIRST-LAST.pftrace to the output directory. Every rank has one.
+    """Write a Perfetto trace of some steps to the output directory. Needed on every rank.
 
     Args:
         folder: The output folder of the run.
@@ -131,7 +131,7 @@ class TraceObserver(Observer):
                 self._write()
 
     def run_finished(self, result: RunResult) -> None:
-        """Write a partial trace if the run ended within the range."""
+        """Write a partial trace if the run ended before the last step to trace."""
         if not self._written and any(self._context.allgather_object(bool(self._phases), bool)):
             self._write()
 

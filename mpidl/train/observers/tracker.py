@@ -52,7 +52,7 @@ class TrackerObserver(Observer):
         self._process: subprocess.Popen[bytes] | None = None
 
     def run_started(self, start: RunStart) -> None:
-        """Start the process."""
+        """Start the subprocess that sends the metrics to the tracker."""
         try:
             self._log.parent.mkdir(exist_ok=True)
             spec = self._describe(is_resumed=start.step > 0)
@@ -91,7 +91,7 @@ class TrackerObserver(Observer):
         )
 
     def _identify(self, parameters: Mapping[str, Any], is_resumed: bool) -> str:
-        """Return the identity of the run in the tracker.
+        """Return the run ID to use in the experiment tracker.
 
         If a job starts at step 0 with the same settings as the previous job, the previous job is
         taken to have been killed before its first checkpoint. The new job then reuses the same
@@ -117,7 +117,7 @@ class TrackerObserver(Observer):
         self._outcome = "stopped" if result.stopped else "finished"
 
     def close(self) -> None:
-        """Let the logging process send its last records; that process has its own timeout."""
+        """Wait until the logging subprocess has sent its last records or has timed out."""
         process, self._process = self._process, None
         if process is None or process.stdin is None:
             return

@@ -1,4 +1,4 @@
-"""Builds the optimizer and the learning rate of a run, from `[optim]` or from its module."""
+"""Builds the optimizer and the learning rate schedule, from `[optim]` or the user's module."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Rates:
         return self.schedule.at(step)
 
     def observe(self, result: Evaluation, step: int) -> None:
-        """Pass an evaluation to the schedule, unless it was mid-epoch (for reproducibility)."""
+        """Pass an evaluation to the scheduler. Mid-epoch evaluations are ignored."""
         if step % self._steps == 0:
             value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
             self.schedule.observe(value, maximize=self._maximize)
@@ -104,7 +104,7 @@ def _build(config: OptimConfig, peak: float, epochs: int, steps: int) -> Schedul
 def build_run_optimizer(
     config: Config, model: Model, strategy: AnyStrategy, context: Context
 ) -> Optimizer:
-    """Return the optimizer, or a `GradientRecorder` if the module has optimizers. Collective.
+    """Build the optimizer; a placeholder if the module defines its own optimizers. Collective.
 
     Raises:
         ConfigError: A setting is invalid, or would be ignored; on all ranks.
@@ -162,7 +162,7 @@ def find_configuring_layer(model: Model) -> Any:
 
 
 def _check_settings(config: Config, strategy: AnyStrategy) -> None:
-    """Reject the settings that the optimizers of a module would ignore or cannot work with."""
+    """Reject settings that have no effect or do not work with `configure_optimizers`."""
     defaults = OptimConfig.read({}, Place()).to_tree()
     given = config.optim.to_tree()
     ignored = [

@@ -17,7 +17,7 @@ SETTING = "optim.groups"
 
 
 def assign_groups(config: OptimConfig, parameters: FlatParameters) -> list[ParameterGroup]:
-    """Return the configured groups and one for the remaining parameters.
+    """Return the configured parameter groups, plus a group of all remaining parameters.
 
     Raises:
         ConfigError: A pattern matches no parameter, or earlier groups leave a group empty.
@@ -29,7 +29,8 @@ def assign_groups(config: OptimConfig, parameters: FlatParameters) -> list[Param
         names = [spec.name for spec in remaining if is_selected(spec, patterns, SETTING)]
         if not names:
             raise ConfigError(
-                f"group {number} is empty: earlier groups match all of {list(patterns)}",
+                f"parameter group {number} is empty: all parameters that match {list(patterns)} "
+                "already belong to earlier groups",
                 setting=SETTING,
                 remedy="list this group before the earlier groups: a parameter belongs to the "
                 "first group that matches",

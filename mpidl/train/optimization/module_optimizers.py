@@ -101,7 +101,7 @@ class ModuleOptimizers:
 
     @contextmanager
     def together(self, activity: str, step: int, phase: int = 0) -> Iterator[None]:
-        """Run an optimizer or scheduler, and raise its error on all ranks. Collective."""
+        """Wrap an optimizer or scheduler step, so that its error is raised on all ranks."""
         error = None
         try:
             with self.bound.running(activity, step, phase):
@@ -141,7 +141,7 @@ class ModuleOptimizers:
         self._advance(due, step)
 
     def _record(self, terms: Mapping[str, tuple[float, float]], *, is_first: bool) -> None:
-        """Store the latest value of each training metric, or its mean over the epoch so far."""
+        """Store each training metric: its latest value, or for epoch metrics the mean so far."""
         latest, counts = self._metrics["train"], self._metrics.setdefault("counts", {})
         if is_first:
             counts.clear()
@@ -205,7 +205,7 @@ class ModuleOptimizers:
 
 
 def _with_prefixes(metrics: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
-    """Return each metric as NAME and as val_NAME or train_NAME; validation takes precedence."""
+    """Return all metrics as val_NAME or train_NAME, and as NAME (the validation value wins)."""
     prefixed = {
         f"{split}_{name}": value
         for split in ("val", "train")
@@ -230,9 +230,10 @@ def _validation_names(names: list[str]) -> set[str]:
 
 
 class PhasedStep(TrainingStep):
-    """Compute gradients once for each optimizer, and again whenever one calls its closure.
+    """A training step for a module with its own optimizers, which are stepped one by one.
 
-    Each computation is a full `TrainingStep` up to the all-reduced, clipped gradients.
+    The gradients are computed, all-reduced and clipped once for each optimizer, and again whenever
+    an optimizer calls its closure.
 
     Attributes:
         rates: Holds the optimizers. Set before the first step.
@@ -292,7 +293,7 @@ class PhasedStep(TrainingStep):
         return next((term[0] for term in rates if term), lr)
 
     def _replay(self, batches: Iterator[StepBatch]) -> Iterator[StepBatch]:
-        """Yield the next batch any number of times."""
+        """Take the next batch, and yield copies of that batch indefinitely."""
         batch = next(batches)
         kept = list(self._copies(batch))
         batch = replace(batch, micro_batches=kept)
@@ -321,7 +322,7 @@ class PhasedStep(TrainingStep):
             )  # matches `together` on a rank that has failed
             self._require_plain_sums(f"{name}, which calls its closure several times,")
             if self.scaler.dynamic:
-                what = f"{name} calls its closure several times, which loss scaling does not allow"
+                what = f"{name} calls its closure several times, which float16 does not support"
                 raise _unsupported(what, "train.precision", 'use "bfloat16" or "float32"')
             return self._evaluate(batches, step).mean_loss, gradients
 
@@ -335,7 +336,7 @@ class PhasedStep(TrainingStep):
     def _require_plain_sums(self, feature: str) -> None:
         """Reject strategies that do more than sum the gradients, such as compression."""
         if not self.strategy.sums_gradients(self.strategy.options):
-            what = f"{feature} cannot be used with this gradient synchronization"
+            what = f"{feature} cannot be used with the current [sync] settings"
             remedy = 'use "allreduce" without sync.compression and sync.noise_scale'
             raise _unsupported(what, "sync.strategy", remedy)
 

@@ -1,4 +1,4 @@
-"""Continues training after rank failures, in the surviving processes and from their memory."""
+"""Continues training after rank failures, from the state in the surviving ranks' memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class Recovered(Observer):
-    """Notify the other observers of a recovery, once its first step has finished."""
+    """Notify the other observers when the first step after a rank failure has finished."""
 
     def __init__(self, trainer: Trainer, recovery: Recovery) -> None:
         self._trainer = trainer
@@ -122,7 +122,7 @@ class TrainingJob(Generic[T]):
 
     # --- the interface of `survive` ---
     def fits(self, ranks: int) -> int:
-        """Return how many of `ranks` survivors the parallel layout can use."""
+        """Return how many of the `ranks` surviving ranks the model-parallel layout can use."""
         from mpidl.parallel.fewer import count_fitting
 
         return count_fitting(self._config.parallel, ranks)

@@ -52,10 +52,10 @@ class NodeSnapshots(Observer):
 
 
 class PartnerSnapshots(Observer):
-    """Send periodic snapshots to partner ranks, if the state is not replicated on all ranks.
+    """Periodically back up this rank's training state in the memory of another rank.
 
-    Asynchronous strategies have a consistent state only when the ranks synchronize, so their
-    snapshots are taken then.
+    This is needed if the ranks do not all hold the full state. Asynchronous strategies have a
+    consistent state only when the ranks synchronize, so their snapshots are taken then.
 
     Args:
         every: Interval in steps. If 0, snapshots are taken only when the ranks synchronize.

@@ -1,4 +1,4 @@
-"""Keeps the numerical behavior of the release that started a run when the run is resumed."""
+"""Makes a resumed run keep the numerical behavior of the mpidl release that started it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LAMB_EPS = 1e-8
 def follow_checkpoint(
     config: Config, context: Context, *, resumes: bool = False, file: Path | None = None
 ) -> Config:
-    """Return the configuration with the model options of the checkpoint that a run starts from.
+    """Return `config` with the model options stored in the checkpoint that the run starts from.
 
     Defaults of model options can differ between releases. Collective.
 
@@ -59,7 +59,7 @@ def follow_checkpoint(
 
 
 def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:
-    """Set `data.legacy_inputs` if the starting checkpoint used the legacy input conversion."""
+    """Set `data.legacy_inputs` if the run starts from a checkpoint that was trained that way."""
     data = config.data
     has_only_std = data.std is not None and data.mean is None
     if data.legacy_inputs is not None or not (has_only_std or is_code(config.model.name)):
@@ -84,7 +84,7 @@ def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Pat
 def _read_start(
     config: Config, *, resumes: bool, file: Path | None
 ) -> tuple[ckpt.Meta | None, bool]:
-    """Return the checkpoint that a run begins from, if any, and whether the run is new."""
+    """Return the metadata of the run's starting checkpoint (or None), and if the run is new."""
     weights = Path(config.model.weights or "")
     paths = [file] if file is not None else []
     if resumes and not paths:
@@ -99,7 +99,7 @@ def _read_start(
 
 
 def _find_added(config: Config, *, resumes: bool, file: Path | None) -> dict[str, Any]:
-    """Return the starting checkpoint's values of the options in `ADDED`. Not collective."""
+    """Return the starting checkpoint's values of the model options added after mpidl 0.1.0."""
     meta, is_new_run = _read_start(config, resumes=resumes, file=file)
     model = {} if meta is None else meta.config.get("model", {})
     if meta is None or model.get("name") != config.model.name:
@@ -121,7 +121,7 @@ def _inherit_generation_options(
 
 
 class FormerRelease:
-    """Record in checkpoints that mpidl 0.1.0 started the run, and keep that release's behavior.
+    """Keeps the behavior of mpidl 0.1.0 for a run that this release started.
 
     Args:
         window_bytes: The setting `data.window_bytes`.
@@ -134,14 +134,14 @@ class FormerRelease:
         self._by = 0
 
     def state(self) -> RunState:
-        """Return the marker of 0.1.0, or an empty state for runs of later releases."""
+        """Return a state that records that mpidl 0.1.0 started the run; empty for other runs."""
         state = RunState()
         if self._by:
             state.set_numbers(by=self._by)
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Restore the sample order and the LAMB default of 0.1.0, if that release began the run."""
+        """If mpidl 0.1.0 started the run, restore that release's sample order and LAMB `eps`."""
         if int(state.take_number("by", 0)) != FIRST or self._by:
             return
         from mpidl.data.loading.legacy_sampler import FormerSampler

@@ -48,7 +48,7 @@ class Position:
     def add(
         self, result: Evaluation, step: int, *, warming: bool = False, mid_epoch: bool = False
     ) -> None:
-        """Record an evaluation; during warm-up or mid-epoch it does not count for patience."""
+        """Record an evaluation. Early stopping ignores those made during warm-up or mid-epoch."""
         self.last, self.evaluated, self.warming = result, step, warming
         if warming or mid_epoch:
             return
@@ -61,7 +61,7 @@ class Position:
         self.best_score, self.highest, self.stalled = None, None, 0
 
     def has_stalled(self, patience: int) -> bool:
-        """Return whether `patience` evaluations brought no improvement; False for patience 0."""
+        """Return whether the last `patience` evaluations brought no improvement; False if 0."""
         return 0 < patience <= self.stalled
 
 
@@ -84,7 +84,7 @@ def choose_best_metric(
     task, evaluator = parts.task, parts.evaluator
     known = ["loss", *task.metric_names]
     if task.declares_metrics and task.maximized is not None and not is_open:
-        what = "task.maximize names metrics of a custom step or a callback, but the run has neither"
+        what = "task.maximize is set, but the run has no training_step or callback with metrics"
         raise ConfigError(what, setting="task.maximize", remedy="remove it", agreed=True)
     if wanted != AUTO:
         if wanted not in known and task.declares_metrics and not is_open:
@@ -104,7 +104,7 @@ def choose_best_metric(
     elif evaluator is not None and task.best == "accuracy" and RARE in known:
         label = task.spec.target.names
         reader, split = evaluator.reader, parts.data.config.selection_split
-        spread = context.on_root(lambda: _spread(reader, label), "counting classes", float)
+        spread = context.on_root(lambda: _imbalance_ratio(reader, label), "counting classes", float)
         if spread >= UNEVEN:
             task.choose_best(RARE)
             logger.info(
@@ -113,7 +113,7 @@ def choose_best_metric(
             )
 
 
-def _spread(reader: Reader, label: str) -> float:
+def _imbalance_ratio(reader: Reader, label: str) -> float:
     """Return the size ratio of the largest class to the smallest nonempty class."""
     try:
         counts = count_class_samples([reader], label)

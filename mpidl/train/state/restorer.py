@@ -57,7 +57,7 @@ class Restorer:
         return NodeStore(Path(self.config.train.output), self.context, chosen.local)
 
     def exists(self) -> bool:
-        """Return whether there is a checkpoint or snapshot to resume from, and count the restart.
+        """Return whether there is a saved state to resume from. Also counts this job as a restart.
 
         Raises:
             CheckpointError: Too many consecutive jobs have resumed without making progress.
@@ -97,7 +97,7 @@ class Restorer:
         return snapshots, file or self.files.saved
 
     def _load_nodes(self, nodes: NodeStore) -> list[ckpt.Snapshot]:
-        """Return the snapshots of a crashed job, if they are newer than every checkpoint."""
+        """Return the in-memory snapshots that a crashed job left, if no checkpoint is as recent."""
 
         def step_in_files() -> int:
             return max(self.files.newest_here(), ckpt.bad_in_memory(self.folder))
@@ -168,9 +168,9 @@ class Restorer:
         return self.context.on_root(differs, "comparing the validation set", bool)
 
     def _best_score(self, known: float | None, *, in_memory: bool) -> float | None:
-        """Return the best score so far under the current `task.best`, which may have changed.
+        """Return the best validation score so far, by the metric that `task.best` now selects.
 
-        An in-memory snapshot can predate a best.h5 that was still being written.
+        The score of best.h5 is considered too, because an in-memory snapshot can be older than it.
         """
         before, now = (ckpt.read_best_score(self.folder, how) for how in (None, self.task.score))
         if before != now:
@@ -195,9 +195,9 @@ class Restorer:
             )
 
     def check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
-        """Reject a checkpoint of a different run. All ranks reach the same result."""
+        """Reject a checkpoint that belongs to a different run. All ranks reach the same result."""
         if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
-            what = "the set of frozen parameters differs from that of the run to resume"
+            what = "the checkpoint was trained with a different set of frozen parameters"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
             raise _mismatch(what, "model.frozen", where, remedy)
         self._check_dataset(meta, where)
@@ -208,9 +208,9 @@ class Restorer:
             remedy = (
                 "resume with the configuration it was made with, or choose another train.output"
             )
-            what = "belongs to another model or another kind of data"
+            what = "this checkpoint belongs to another model or another kind of data"
             if is_same_model and inputs.normalized_as(self.task.spec) == self.task.spec:
-                what = "data.train has other samples than those that this run has begun with"
+                what = "data.train now has other samples than when this run was started"
                 remedy = (
                     "keep data.train; to continue with new data, start a run in another "
                     "train.output "
@@ -277,8 +277,8 @@ class Restorer:
                 remedy = "the order of the data depends on it: keep it, or start a new run"
                 raise _mismatch(what, setting, where, remedy)
         if meta.teacher != self.teacher:
-            what = "the run to resume has another teacher than task.distill names"
-            remedy = "resume with the teacher that it had, unchanged, or start a new run"
+            what = "the checkpoint was trained with another teacher than task.distill specifies"
+            remedy = "resume with the original, unchanged teacher, or start a new run"
             raise _mismatch(what, "task.distill", where, remedy)
         if meta.privacy or self.private:
             from mpidl.privacy.steps import check_resumed
@@ -294,13 +294,13 @@ class Restorer:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]
             what = f"optim.name is {optim!r}, but the run to resume has {had!r}"
             if optim == had:
-                what = "only one of this run and the run to resume uses configure_optimizers"
+                what = "configure_optimizers was added or removed since the checkpoint was written"
             remedy = "resume with the optimizer it was made with, or start a new run"
             raise _mismatch(what, "optim.name", where, remedy)
 
 
 def _describe_code(section: Mapping[str, Any], key: str) -> tuple[Any, Any]:
-    """Return the checksum and the arguments of the code that a setting of [data] names."""
+    """Return the code checksum and the arguments of the dataset or function in `data.KEY`."""
     return section.get("code", {}).get(key), section.get(f"{key}_args")
 
 

@@ -64,7 +64,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         newest = ckpt.step_in_name(existing[0]) >= 0
         resume = Option("--resume") if newest else Option("--resume-from", str(existing[0]))
         raise ConfigError(
-            "holds the checkpoints of an earlier run",
+            "this directory already holds the checkpoints of an earlier run",
             file=output,
             remedy=MessageText(
                 "resume it with ",
@@ -150,7 +150,7 @@ class Saver:
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
     def _set_window(self, data: DataConfig) -> None:
-        """Size the sampler's windows by `data`, and keep the sizes for the stored settings.
+        """Set the size of the sampler's shuffle windows from `data`, and record it for checkpoints.
 
         The sample order depends on the windows. `data.read_bytes` is stored only if it has made
         them grow, so a checkpoint without it resumes in the order of all earlier releases.
@@ -169,7 +169,7 @@ class Saver:
         return self._current == (position.step, position.evaluated)
 
     def check_protection(self) -> None:
-        """Check that checkpoints can be encrypted if the run's inputs require it. Collective.
+        """If the run has encrypted inputs, check that it can encrypt checkpoints. Collective.
 
         Raises:
             SecurityError: No valid recipient is left.
@@ -186,7 +186,7 @@ class Saver:
 
     # --- a new run ---
     def prepare_folder(self, overwrite: bool) -> None:
-        """Prepare the output directory for a new run; see the function `prepare_folder`."""
+        """Prepare the output directory for a new run, and write config.json."""
         if self.config.data.read_bytes:  # checked only now: a resumed run keeps its windows
             sampler, manifest = self._parts.feed.sampler, self._parts.data.train.manifest
             with self.context.fail_together("sizing the read windows"):
@@ -288,7 +288,7 @@ class Saver:
 
     # --- saving ---
     def state(self) -> RunState:
-        """Return the state, apart from the flat buffers, that a bitwise identical resume needs.
+        """Return all state that an exact resume needs, except weights and optimizer buffers.
 
         Call it before the ranks synchronize (see `Strategy.state`).
         """
@@ -305,7 +305,7 @@ class Saver:
             log_dropped(section.names(), "the run has other buckets or settings now")
 
     def select(self, position: Position, steps: int, state: RunState) -> ckpt.Snapshot:
-        """Return this rank's part of a checkpoint, as views that the next step invalidates.
+        """Return this rank's part of a checkpoint. The arrays are views, valid until the next step.
 
         Args:
             steps: Number of steps per epoch.
@@ -324,7 +324,7 @@ class Saver:
         return self.arrays.select(meta, state)
 
     def select_replica(self, position: Position, steps: int) -> tuple[ckpt.Snapshot, RunState]:
-        """Snapshot this rank's full replica after a rank failure, without communication.
+        """Take a snapshot of the whole model on this rank after a rank failure. Not collective.
 
         Returns:
             A snapshot that any rank can resume from, and the run state with its per-rank entries.
@@ -358,7 +358,9 @@ class Saver:
                     partial(self._wins_tie, last.loss), "reading best.h5", bool
                 )
             saved_position = replace(position, best_score=last.score) if best else position
-        snapshot = self._hold(self._without_frozen(self.select(saved_position, steps, state)))
+        snapshot = self._copy_if_needed(
+            self._without_frozen(self.select(saved_position, steps, state))
+        )
         self._current = (step, position.evaluated)
         record = SavedRecord(step, ckpt.checkpoint_path(self.files.folder, step), best)
 
@@ -370,7 +372,7 @@ class Saver:
         self.files.save(snapshot, best=best, since=started, then=on_saved)
 
     def _without_frozen(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
-        """Replace a snapshot's frozen weights with a reference to their file. Collective."""
+        """Replace a snapshot's frozen weights with a reference to a shared file. Collective."""
         constants = self._constants
         if self.model.parameters.whole.state_length:
             for names in self.context.allgather_object(sorted(constants.changed), list[str]):
@@ -378,13 +380,13 @@ class Saver:
         ranges = constants.ranges(constant=True, whole=True)
         return self.files.frozen.split(selected, ranges, self.model.ops.to_host)
 
-    def _hold(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
+    def _copy_if_needed(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
         """Copy a snapshot to the host if it is on a device or will be written in the background."""
         gib = sum(piece.values.nbytes for piece in selected.pieces) / 2**30
         if self._background and self.files.saved is None and gib > 1:
             logger.info(
-                f"a copy of {gib:.1f} GiB a rank is in memory while a checkpoint is written; "
-                'with checkpoint.mode = "sync" there is none'
+                f"each rank keeps a {gib:.1f} GiB copy in memory while a checkpoint is written; "
+                'checkpoint.mode = "sync" avoids that copy'
             )
         copies = self._background or self.model.ops.name != "numpy"
         return selected.copy(self.model.ops.to_host) if copies else selected
@@ -401,15 +403,15 @@ class Saver:
             if error.agreed:
                 with suppress(MpidlError):  # the first error is the cause
                     self.files.finish()
-                self._ended_in_order()
+                self._reset_crash_count()
             if isinstance(error, (ConfigError, PlatformError, UnreadableError)):
                 self.proven()  # it is not the checkpoint that is bad
             raise
         self.files.finish()
         self.proven()
-        self._ended_in_order()
+        self._reset_crash_count()
 
-    def _ended_in_order(self) -> None:
+    def _reset_crash_count(self) -> None:
         """Reset the crash counter, because this job did not crash."""
         if self.context.is_root and not has_lost_lock(self.output):
             ckpt.forget_attempts(self.files.folder)
@@ -425,7 +427,7 @@ class Saver:
         if position.last is not None:
             metrics = position.last.record() | {"step": position.evaluated}
             metrics |= {"stalled": position.stalled} if position.stalled else {}
-        config = _describe(self.config)
+        config = _stored_settings(self.config)
         return self.arrays.describe(
             config,
             position.step,
@@ -449,8 +451,8 @@ class Saver:
         return origin
 
 
-def _describe(config: Config) -> dict[str, Any]:
-    """Return the settings to store, without newer settings at their defaults, for mpidl 0.2.0."""
+def _stored_settings(config: Config) -> dict[str, Any]:
+    """Return the settings to store. New ones are omitted at their defaults, for older readers."""
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
     tree["train"].pop("callbacks", None)

@@ -14,7 +14,7 @@ from mpidl.nn import FlatParameters
 
 
 class TreeSum:
-    """Pairwise sum of the gradients that each micro-batch leaves in `parameters.message`.
+    """Sums the gradients of a step's micro-batches pairwise, in `parameters.message`.
 
     It works like a binary counter and needs log2(count) extra buffers: `_partial[level]` holds the
     sum of 2**level micro-batches if bit `level` of the number of finished micro-batches is set.

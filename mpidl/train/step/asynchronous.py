@@ -1,4 +1,4 @@
-"""Steps of asynchronous strategies, and delayed reading of the results of GPU steps."""
+"""The step loop of asynchronous strategies, and a queue for the results of GPU steps."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def take_steps(
     report: Report,
     stops: Callable[[], bool],
 ) -> tuple[StepScalars, int]:
-    """Run asynchronous steps until the strategy has none left or this rank must stop.
+    """Run asynchronous training steps until the round is finished or this rank must stop.
 
     Args:
         strategy: Hands out the steps. `begin_epoch` must have been called.
@@ -51,7 +51,7 @@ def take_steps(
 
 
 class PendingSteps:
-    """A queue of steps whose results have not been read yet.
+    """A queue of training steps whose results the host has not yet read from the GPU.
 
     Args:
         report: Called for each step read, with (step number, scalars, learning rate, samples).

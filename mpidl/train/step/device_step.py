@@ -39,7 +39,7 @@ Staged = Sequence[MicroBatch | None]
 
 
 class DeviceStep(TrainingStep):
-    """A `TrainingStep` that is enqueued on the GPU as a whole. See `serves` for the conditions.
+    """A `TrainingStep` that runs on the GPU without host synchronization (see `serves`).
 
     Args:
         strategy: A strategy with a stream-ordered all-reduce (`strategy.queues`).
@@ -154,7 +154,7 @@ class DeviceStep(TrainingStep):
             self._ops.write(StepScalars(failed=1.0).row(float), self._flags)
             self._finish_step()
         self._unread += 1
-        return partial(self._settle, self.model.ops.read_later(self._outcome), step)
+        return partial(self._wait_for_step, self.model.ops.read_later(self._outcome), step)
 
     # --- before a step ---
     def _upload_state(self) -> None:
@@ -174,10 +174,10 @@ class DeviceStep(TrainingStep):
         return self.model.runtime.key
 
     def _stage(self, batches: Iterator[StepBatch]) -> tuple[StepScalars, Staged | None, int]:
-        """Read a batch. Return its scalars, micro-batches (None on failure) and global size."""
+        """Read a batch; return its counts, micro-batches (None on failure) and global size."""
         try:
             batch = next(batches)
-            staged = [self._keep(*given) for given in enumerate(batch.micro_batches)]
+            staged = [self._copy_micro_batch(*given) for given in enumerate(batch.micro_batches)]
         except Exception as error:
             # After an error on all ranks, no rank starts a pass. That includes the next step, which
             # is enqueued before the error is raised.
@@ -188,7 +188,7 @@ class DeviceStep(TrainingStep):
             return StepScalars(failed=1.0), None, 1
         return StepScalars(count=batch.count), staged, batch.global_count
 
-    def _keep(self, index: int, pair: MicroBatch | None) -> MicroBatch | None:
+    def _copy_micro_batch(self, index: int, pair: MicroBatch | None) -> MicroBatch | None:
         """Copy a micro-batch to a buffer of its own, because the feed reuses its buffer."""
         if pair is None or self.micro_batches == 1:
             return pair
@@ -339,8 +339,8 @@ class DeviceStep(TrainingStep):
         self.dynamic.step(control[_CONTROL["rate"]])
 
     # --- after a step ---
-    def _settle(self, read: Callable[[], Any], step: int) -> StepScalars:
-        """Wait for a step and return its summed scalars, or raise its error on all ranks."""
+    def _wait_for_step(self, read: Callable[[], Any], step: int) -> StepScalars:
+        """Wait for a step, and return its loss and counts, or raise its error on all ranks."""
         with self.strategy.group.during("a step on the device"):
             outcome = read().tolist()
         self._unread -= 1

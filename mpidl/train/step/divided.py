@@ -30,7 +30,7 @@ def check_divisible(config: Config, task: Task) -> None:
     """Reject the features that need the whole model on one rank.
 
     Raises:
-        ConfigError: One of them is combined with `[parallel]`.
+        ConfigError: Such a feature is combined with `[parallel]`.
     """
     needs = {
         f"the task {task.spec.task!r}": (not task.divisible, "task.name"),
@@ -51,7 +51,7 @@ def check_divisible(config: Config, task: Task) -> None:
 
 @dataclass
 class _Flight:
-    """A micro-batch whose forward pass in a pipeline stage is done, but not yet its backward pass.
+    """A micro-batch that has run forward through a pipeline stage and awaits its backward pass.
 
     Attributes:
         gradient: Receive buffer for the output gradient; in the last stage, the loss gradient.
@@ -194,20 +194,20 @@ class DividedStep(TrainingStep):
         if given is not None and stage:
             shape = (len(given[1]), *self.samples.input_shapes[chunk])
             dtype, before = self.model.parameters.compute_dtype, (stage - 1) % self.stages.size
-            self.neighbors.expect(shape, dtype, before, ACTIVATIONS, self._number(stage, index))
+            self.neighbors.expect(shape, dtype, before, ACTIVATIONS, self._message_id(stage, index))
 
     def _keep(self, given: MicroBatch | None) -> MicroBatch | None:
-        """Copy the targets if a later local stage needs them, as the feed reuses its buffer."""
+        """Copy the targets if a later stage on this rank needs them, as buffers are reused."""
         if given is None or len(self._trees) == 1:
             return given
         return given[0], given[1].copy()
 
     def _stage(self, chunk: int) -> tuple[int, int]:
-        """Return the pipeline stage index of a local stage (chunk), and the last stage's index."""
+        """Return the global index of this rank's `chunk`-th pipeline stage, and the last index."""
         size = self.stages.size
         return chunk * size + self.stages.rank, size * len(self._trees) - 1
 
-    def _number(self, stage: int, micro_batch: int) -> int:
+    def _message_id(self, stage: int, micro_batch: int) -> int:
         """Return the id of the message that carries a micro-batch to a stage."""
         return stage * self.micro_batches + micro_batch
 
@@ -216,17 +216,17 @@ class DividedStep(TrainingStep):
         _, index, chunk = action
         (stage, last), ranks = self._stage(chunk), self.stages.size
         shape = (len(targets), *self.samples.input_shapes[chunk])
-        inputs = self._memory("input", action, shape, None if stage else x.dtype)
+        inputs = self._buffer("input", action, shape, None if stage else x.dtype)
         if stage:
-            number = self._number(stage, index)
+            number = self._message_id(stage, index)
             self.neighbors.take(inputs, (stage - 1) % ranks, ACTIVATIONS, number)
         else:  # layers keep their inputs, and the next micro-batch comes into the loader's memory
             inputs[...] = self.samples.take_inputs(x)
         outputs, backward = self.model.forward(inputs, train=True, chunk=chunk)
-        gradient = self._memory("gradient", action, outputs.shape)
+        gradient = self._buffer("gradient", action, outputs.shape)
         if stage < last:
-            after, number = (stage + 1) % ranks, self._number(stage, index)
-            self.neighbors.send(outputs, after, ACTIVATIONS, self._number(stage + 1, index))
+            after, number = (stage + 1) % ranks, self._message_id(stage, index)
+            self.neighbors.send(outputs, after, ACTIVATIONS, self._message_id(stage + 1, index))
             self.neighbors.expect(gradient.shape, gradient.dtype, after, GRADIENTS, number)
             return _Flight(backward, gradient, StepScalars())
         parts = self.division.sequence.size
@@ -235,7 +235,7 @@ class DividedStep(TrainingStep):
         return _Flight(backward, gradient, self._scalars(result, len(targets)))
 
     def _scalars(self, result: LossResult, count: int) -> StepScalars:
-        """Return this rank's contribution to the scalars of its model replica."""
+        """Return this rank's contribution to the loss and the counts of its model replica."""
         division = self.division
         if division.tensor.rank > 0:  # the others have the same samples and outputs
             return StepScalars()
@@ -253,7 +253,7 @@ class DividedStep(TrainingStep):
         _, index, chunk = action
         (stage, last), ranks = self._stage(chunk), self.stages.size
         if stage < last:
-            number = self._number(stage, index)
+            number = self._message_id(stage, index)
             self.neighbors.take(flight.gradient, (stage + 1) % ranks, GRADIENTS, number)
         whole = not self.apart and self._trees[chunk].at_last
         runtime = self.model.runtime
@@ -263,7 +263,7 @@ class DividedStep(TrainingStep):
         finally:
             runtime.later = None
         if stage and gradient is not None:
-            number = self._number(stage - 1, index)
+            number = self._message_id(stage - 1, index)
             self.neighbors.send(gradient, (stage - 1) % ranks, GRADIENTS, number)
 
     def _add_gradients(self, flight: _Flight | None, chunk: int) -> None:
@@ -282,7 +282,7 @@ class DividedStep(TrainingStep):
         tree.advance()
 
     def _exchange(self, chunk: int) -> None:
-        """Send a finished stage's gradients, unless its last backward pass has sent them."""
+        """Start the all-reduce of a stage's gradients, unless its backward pass has done so."""
         self.lending.give_back(chunk, self.scaler.unscale)
         tree = self._trees[chunk]
         if self._waits:
@@ -298,16 +298,16 @@ class DividedStep(TrainingStep):
             self.lending.collect(start, stop)
         self.division.sum_gradients(self.model.parameters, start, stop)
 
-    def _memory(
+    def _buffer(
         self, name: str, action: Action, shape: tuple[int, ...], dtype: DTypeLike | None = None
     ) -> Array:
-        """Return a buffer for a micro-batch, which is reused after its last backward pass."""
+        """Return a buffer for a micro-batch. It is reused once that micro-batch is finished."""
         wanted = self.model.parameters.compute_dtype if dtype is None else dtype
         place = action.micro_batch % self._kept
         return self._space.get(f"{name}{action.chunk}.{place}", shape, wanted)
 
     def _replica_scalars(self, local: StepScalars) -> StepScalars:
-        """Sum the scalars within the model replica, so that every stage knows loss and flags."""
+        """Sum the loss, counts and flags over the ranks that hold one model replica."""
         row = local.row(self.model.parameters.dtype)
         all_reduce(row, comm=self.division.replica, name="scalars of the replica")
         return StepScalars(*row.tolist())

@@ -74,10 +74,11 @@ _NOBODY = np.iinfo(np.int32).max
 
 
 def merge_change(change: ParameterChange, target: NDArray[Any], rank: int, reduce: Reduce) -> bool:
-    """Give each element the value of the lowest rank that has changed it. Collective.
+    """Merge the in-place changes that the ranks have made to one parameter. Collective.
 
-    The result equals that of one process if ranks change different elements, or the same elements
-    in the same way, as max-norm constraints do.
+    Each element gets the value from the lowest rank that has changed it. The result matches
+    single-process training if the ranks change different elements, or change the same elements in
+    the same way, as max-norm constraints do.
 
     Args:
         change: The parameter on this rank.
@@ -102,7 +103,7 @@ def merge_change(change: ParameterChange, target: NDArray[Any], rank: int, reduc
 
 
 class DeferredGradients:
-    """Holds the compressed gradients that arrive for a parameter in steps that do not update it.
+    """Stores compressed gradients that arrive for a parameter in a step that skips it.
 
     With error feedback, part of a gradient is sent in later steps. If a step that does not use the
     parameter dropped that part, a rarely used parameter would lose most of its gradient. The part
@@ -114,7 +115,7 @@ class DeferredGradients:
         self._sums: dict[str, Array] = {}
 
     def exchange(self, skipped: Set[str]) -> None:
-        """Store the gradients of skipped parameters, and add stored ones to all the others."""
+        """Store the gradients of skipped parameters; add stored gradients to those not skipped."""
         parameters, xp = self._parameters, self._parameters.ops.xp
         for name in self._sums.keys() - skipped:
             parameters.gradient(name)[...] += self._sums.pop(name)
@@ -206,11 +207,11 @@ _USED, _ROWS = 0, len(fields(ParameterUsage))
 
 
 class DynamicParameters:
-    """Gives the parameters of PyTorch modules the semantics of `torch.optim` in one process.
+    """Handles parameters that a PyTorch module leaves unused, unfreezes or changes in place.
 
-    A step calls `prepare` after the gradients are reduced, then `step` in place of the optimizer's,
-    and `end_step` at its end. If every parameter got a gradient and none was changed, the only cost
-    is one small all-reduce.
+    They are updated as `torch.optim` would in one process. A training step calls `prepare` after
+    the gradient all-reduce, then `step` instead of `optimizer.step`, then `end_step`. If every
+    parameter got a gradient and none was changed, the only cost is one small all-reduce.
 
     Args:
         strategy: The strategy of the run.
@@ -264,7 +265,7 @@ class DynamicParameters:
         self._track(extra=extra and strategy.allows_extra_gradients and not private)
 
     def divide(self, groups: Sequence[Group], rank: int) -> None:
-        """Adapt to model parallelism.
+        """Also take into account the other ranks of a model-parallel replica.
 
         Args:
             groups: Further axes of the mesh over which gradients are summed.
@@ -286,7 +287,7 @@ class DynamicParameters:
     # --- a step ---
     @property
     def is_regular(self) -> bool:
-        """Whether the prepared step is a plain optimizer step over the whole buffer."""
+        """Whether this step updates all trainable parameters with one plain optimizer step."""
         return not (self._skipped or self._optimizer.missed or self._unfrozen_gradients)
 
     def prepare(self, loss_scale: float = 1.0) -> None:
@@ -388,7 +389,7 @@ class DynamicParameters:
             all_reduce(array, comm=group, op=op, name="use of parameters")
 
     def _merge(self, names: Sequence[str]) -> None:
-        """Give the changed parameters the same values on all ranks and in all shards."""
+        """Give parameters that were changed in place the same values on all ranks."""
         ops, values = self._parameters.ops, self._strategy.values()
         conflicts = []
         for name in names:
@@ -442,7 +443,7 @@ class DynamicParameters:
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Restore the result of `state`. If it is absent, assume that no update was skipped."""
+        """Restore the result of `state`. Without saved state, assume that no update was skipped."""
         table = state.take("table")
         if table is None or table.shape != (2, len(self._names)):
             return

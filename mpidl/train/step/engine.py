@@ -61,7 +61,7 @@ class StepBatch:
 
     @classmethod
     def whole(cls, inputs: Array, targets: Array, ranks: int = 1) -> StepBatch:
-        """Return a batch of one micro-batch, assuming that all `ranks` have the same size."""
+        """Return a batch with one micro-batch, assuming that each rank has equally many samples."""
         return cls([(inputs, targets)], len(inputs), len(inputs) * ranks)
 
 
@@ -147,7 +147,7 @@ class OptimizerStep:
 
     @staticmethod
     def _correct(gradients: Parameters, scalars: StepScalars) -> None:
-        """Rescale the gradients from a mean over all targets to one over non-ignored targets."""
+        """Rescale the gradients so that ignored targets do not count in the mean."""
         if (factor := scalars.correction) != 1:
             values = gradients.gradients
             values *= values.dtype.type(factor)
@@ -305,7 +305,7 @@ class TrainingStep:
         return sums
 
     def _raise_if_ranks_wait(self, error: Exception) -> None:
-        """Raise an error if the other ranks are blocked in a pass and cannot receive a flag."""
+        """Raise `error` at once if other ranks may be blocked in a collective inside the model."""
         if self.waits_in_passes:
             explained = explain_memory(error, self.model, len(self.optimizer.state))
             if explained is None or explained is error:
@@ -320,16 +320,16 @@ class TrainingStep:
         step: int = 0,
         flags: StepScalars | None = None,
     ) -> Taken:
-        """Start a step like `run`, and return a function that waits for its result or error.
+        """Start a step like `run`, and return a function that waits for the step's result.
 
-        Call these functions once for each step, in order, and before reading the model or the
-        optimizer.
+        Call each returned function exactly once, in step order, and before reading the model or
+        the optimizer. It raises the step's error, if any.
         """
         sums = self.run(batches, lr, step=step, flags=flags)
         return lambda: sums
 
     def used_rate(self, lr: float) -> float:
-        """Return the learning rate to log for the last step, which was given `lr`."""
+        """Return the learning rate that the last step really used; `lr` is the scheduled rate."""
         return lr
 
     @property
@@ -339,7 +339,7 @@ class TrainingStep:
         return self.model.parameters.gathers_in_passes or has_synchronized_layers
 
     def _replica_scalars(self, local: StepScalars) -> StepScalars:
-        """Return the scalars that this rank contributes to the data-parallel sum."""
+        """Return the loss, counts and flags that this rank adds to the data-parallel sum."""
         return local
 
     def synchronize(self, step: int) -> StepScalars:
@@ -421,14 +421,14 @@ class TrainingStep:
         self._tree.add_part(start, stop)
 
     def _complete(self, start: int, stop: int) -> None:
-        """Add partial gradients of model-parallel ranks. `DividedStep` overrides this."""
+        """Sum gradients [start, stop) over model-parallel ranks. `DividedStep` overrides this."""
 
     def _unscale(self, start: int, stop: int) -> None:
         if self.scaler.scale != 1:
             self.scaler.unscale(*self.model.parameters.storage.gradient_range(start, stop))
 
     def _raise_failures(self, sums: StepScalars, local: StepScalars, step: int) -> None:
-        """Raise on all ranks if the summed scalars show an error or a non-finite loss."""
+        """Raise on all ranks if any rank has failed in this step or the loss is not finite."""
         if sums.failed:
             error = explain_memory(self._error, self.model, len(self.optimizer.state))
             self.context.raise_on_all(error, f"training step {step + 1}")

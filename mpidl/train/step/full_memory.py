@@ -55,7 +55,7 @@ def explain_memory(error: Exception | None, model: Model, states: int) -> Except
             remedy="shard it: sync.strategy = 'zero', or a section [parallel]",
         )
     return BackendError(
-        f"the {size} of the GPU are full; about {count} samples at once fit ({error})",
+        f"out of GPU memory ({size}); a micro-batch can have about {count} samples ({error})",
         remedy=MessageText(
             "raise train.micro_batches or lower ",
             SettingName("train.global_batch"),

@@ -29,7 +29,7 @@ class ReplicaGuard:
         self._group = step.strategy.group
 
     def check(self, step: int, *, synchronized: bool = False) -> None:
-        """Compare the parameters, if the strategy keeps them identical at this point. Collective.
+        """Check that the replicas have equal parameters, if the strategy ensures that. Collective.
 
         Args:
             step: Number of finished steps.

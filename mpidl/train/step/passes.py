@@ -43,13 +43,13 @@ class CapturedGraph:
 
 
 class GraphCache(dict[Hashable, CapturedGraph | None]):
-    """The graphs of a model by key; None for a key that has been seen, but not captured."""
+    """A model's CUDA graphs by key. The value is None if a key was seen but not yet captured."""
 
     def __init__(self, model: Model) -> None:
         self._model = model
 
     def find(self, key: Hashable) -> CapturedGraph | None:
-        """Return the graph of a key if it is still valid. Record a new key as seen."""
+        """Return the graph for `key` if it is still valid, else None. Record `key` as seen."""
         if key not in self and len(self) >= KEPT:
             self.clear()
         graph = self.setdefault(key, None)
@@ -82,7 +82,7 @@ class _Recorded:
 
 
 def located(array: Any) -> tuple[int, tuple[int, ...]]:
-    """Return the device address and shape of an array, on which a CUDA graph depends."""
+    """Return the device address and shape of an array; a CUDA graph is valid only for these."""
     return array.data.ptr, array.shape
 
 
@@ -148,7 +148,7 @@ class TrainingPasses:
         return result
 
     def _repeat(self, x: Array, targets: Array, count: int) -> LossResult:
-        """Replay the pass recorded for these buffers, or record it if the buffers recur."""
+        """Replay the CPU kernel calls recorded for these buffers; record them on second use."""
         key = (id(x), id(targets), count, self.loss.gradient_scale)
         recorded = self._recorded.get(key)
         if recorded is not None and recorded.storage is self.model.parameters.storage:

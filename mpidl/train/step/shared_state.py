@@ -60,7 +60,7 @@ class SharedState:
         self.python.begin()
 
     def state(self) -> RunState:
-        """Return a copy of the state that `synchronize` or an evaluation may change."""
+        """Return a copy of the layer state that `synchronize` or an evaluation may change."""
         state = self.python.state()
         is_local = self.group is not None and self._has_local_statistics
         if is_local or (self.python.has_modules and self._statistics.size):
@@ -72,7 +72,7 @@ class SharedState:
         return state
 
     def varying(self) -> list[tuple[int, int]]:
-        """Return the ranges of the state buffer that do not hold unchanged frozen parameters."""
+        """Return the ranges of the model's state buffer, except for unchanged frozen weights."""
         self.python.constants.check(self.python.unfrozen)
         return self.python.constants.ranges(constant=False)
 
@@ -101,7 +101,7 @@ class SharedState:
         return state
 
     def load_state(self, state: RunState) -> None:
-        """Resume from saved statistics and Python state."""
+        """Restore the batch norm statistics and the Python attributes of the user's modules."""
         is_used = self._has_local_statistics or self.python.has_modules
         saved = state.take(STATISTICS) if is_used else None
         ranges = state.take(RANGES)

@@ -122,7 +122,8 @@ class ParameterServer(ServerStrategy):
             )
         if options.servers > 1 and run.per_tensor:
             raise ConfigError(
-                f"{run.optimizer} needs whole tensors, but several servers split them",
+                f"the optimizer {run.optimizer} needs whole parameter tensors, but with several "
+                "parameter servers each has only a slice",
                 setting="sync.servers",
                 remedy='set servers = 1, strategy = "one_sided_server", or another optimizer',
             )
@@ -174,7 +175,7 @@ class ParameterServer(ServerStrategy):
             self.worker.end_epoch()
 
     def pause(self) -> None:
-        """Let the other workers continue without this one until its next step."""
+        """Let the other workers continue without waiting for this rank, until its next step."""
         if self.worker is not None:
             self.worker.pause()
 

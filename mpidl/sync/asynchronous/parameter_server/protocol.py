@@ -102,7 +102,7 @@ class Clocks:
             self.join(worker)
 
     def join(self, worker: int) -> int:
-        """Add a worker at the slowest clock; return the number of its last applied gradient."""
+        """Add a worker, level with the slowest; return the number of its last applied gradient."""
         self.clocks[worker] = min(self.clocks.values(), default=0)
         self.waiting.discard(worker)
         return self.used.setdefault(worker, 0)
@@ -141,7 +141,7 @@ class Clocks:
 
     @property
     def complete(self) -> bool:
-        """Whether all active workers have equal clocks; with staleness 0 this ends a round."""
+        """Whether all active workers have finished the same number of steps."""
         return len(set(self.clocks.values())) <= 1
 
 
@@ -230,7 +230,7 @@ class ShardServer:
         self._update(gradient, message.lr / self.workers, optimizer)
 
     def _finish_round(self, optimizer: Optimizer) -> None:
-        """Staleness 0: use the mean of a round's gradients, once all workers have sent theirs."""
+        """With staleness 0, apply the mean gradient once all workers have sent their gradients."""
         if self._summed and self.clocks.complete:
             self._sum *= self._sum.dtype.type(1 / self._summed)
             self._update(self._sum, self._lr, optimizer)
@@ -286,7 +286,7 @@ class GradientWorker:
         self._asked = False
 
     def next_step(self) -> int | None:
-        """Wait for new parameters; return the step number, or None after the last."""
+        """Wait for new parameters; return the next step's number, or None if the epoch is over."""
         if not self._asked:
             self._asked = True
             self._send(RequestKind.ASK)

@@ -32,7 +32,7 @@ def share_message(parameters: FlatParameters, group: Group) -> None:
 
 
 class BucketExchange:
-    """Sums buckets of `parameters.message` over the ranks.
+    """All-reduces the gradients bucket by bucket, optionally with compression.
 
     Args:
         algorithm: See `mpidl.collectives.all_reduce`.
@@ -162,7 +162,7 @@ def choose_overlap(
 
 
 def split_state(state: RunState, buckets: set[str]) -> RunState:
-    """Remove and return the entries of a compressor's state that belong to none of `buckets`.
+    """Remove and return the compressor state of all gradient buckets not named in `buckets`.
 
     Entry names have the form "kind:bucket", optionally followed by ", part N".
     """

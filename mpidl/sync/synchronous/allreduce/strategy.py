@@ -39,7 +39,7 @@ TUNED = tuple(1 << power for power in (19, 20, 21, 22, 23, 24, 25))  # bytes
 
 
 class AllReduce(SynchronousStrategy):
-    """Sums gradients and step scalars over all ranks with an all-reduce.
+    """Sums the gradients and the loss over all ranks with an all-reduce in every step.
 
     Each rank divides its gradients by the global batch size, so the sum is the mean. Gradients are
     sent either in one message after the backward pass, or in buckets that overlap it (see
@@ -198,7 +198,7 @@ class AllReduce(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Whether the all-reduce is stream-ordered; False with compression, noise scale, tuning."""
+        """Whether the all-reduce can be enqueued on a CUDA stream, without blocking the host."""
         needs_host = self.compressor is not None or self.meter is not None or self.tuner is not None
         return self.group.stream_ordered and not needs_host
 
@@ -217,7 +217,7 @@ class AllReduce(SynchronousStrategy):
         return "packed, through host memory" if packed else super().way
 
     def queue_exchange(self) -> None:
-        """All-reduce the remaining buckets and the step scalars."""
+        """All-reduce the remaining gradient buckets, and then the loss, counts and flags."""
         self.dispatcher.flush()
         self.exchange.finish()
         if not self._single:

@@ -79,7 +79,7 @@ class Screening:
         return usual
 
     def usual_directions(self, cosines: Values, present: Flags) -> Flags:
-        """Return a mask of the ranks whose gradient does not oppose the others, now or on average.
+        """Return a mask that is False for ranks whose gradient points against the aggregate.
 
         Args:
             cosines: Cosine similarity of each rank's gradient to the aggregate.
@@ -182,8 +182,8 @@ class Robust(SynchronousStrategy):
         most = AGGREGATORS[options.aggregate].most_bad(run.ranks)
         if run.ranks and options.tolerate > most:
             raise ConfigError(
-                f"{options.aggregate} of {run.ranks} rank(s) tolerates {most} faulty rank(s), not "
-                f"{options.tolerate}",
+                f"sync.tolerate is {options.tolerate}, but with {run.ranks} rank(s) the aggregate "
+                f"{options.aggregate} tolerates {most} faulty rank(s) at most",
                 setting="sync.tolerate",
                 remedy="use more ranks, lower sync.tolerate, or choose another aggregate",
             )
@@ -242,8 +242,7 @@ class Robust(SynchronousStrategy):
         return total.reshape(small.shape)
 
     def _combine(self, counts: NDArray[np.float64], candidates: Flags) -> Flags:
-        """Replace the gradients with their aggregate, and return a mask of the ranks that were
-        used.
+        """Replace the gradients with their robust aggregate; return a mask of the ranks used.
 
         Args:
             counts: Number of samples of each rank.
@@ -271,7 +270,7 @@ class Robust(SynchronousStrategy):
         return used
 
     def _aggregate(self, rows: Array, counts: NDArray[np.float64], used: Flags) -> Array:
-        """Return this rank's slice of the aggregate of the ranks in `used`."""
+        """Aggregate the gradients of the ranks in `used`, and return this rank's slice."""
         indices = np.flatnonzero(used)
         most = self._aggregator.most_bad(len(indices))
         wanted = self.options.tolerate

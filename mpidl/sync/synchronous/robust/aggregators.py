@@ -25,7 +25,7 @@ Sums = NDArray[np.float64]
 
 @dataclass(frozen=True)
 class RankGradients:
-    """This rank's column slice of the gradients of the k contributing ranks.
+    """The same slice of the gradient vector from each of k ranks, as a matrix.
 
     Attributes:
         rows: (k, n), one row per rank.

@@ -93,7 +93,7 @@ Windows = dict[int, Array]  # bucket -> memory of at least its length
 
 
 class PartitionedStorage(Storage):
-    """Holds a bucket's full values and gradients in temporary buffers (windows) while it is in use.
+    """ZeRO storage, which holds a bucket's full values and gradients only while they are used.
 
     Args:
         parameters: The model's parameters, whose buffers this storage replaces.
@@ -137,7 +137,7 @@ class PartitionedStorage(Storage):
         return self._view(self._values, slot)
 
     def assign(self, slot: Slot, values: Array) -> None:
-        """In stage 3, keep the elements that belong to this rank's shard."""
+        """Set a parameter. In ZeRO stage 3, only this rank's shard of `values` is stored."""
         index = self.layout.bucket_index(slot.spec.name)
         if not self.gathers_in_passes or index is None:
             super().assign(slot, values)
@@ -166,7 +166,7 @@ class PartitionedStorage(Storage):
         return views
 
     def enter(self, layer: str, *tied: str) -> None:
-        """In stage 3, gather the buckets of a layer and release all others."""
+        """In ZeRO stage 3, all-gather a layer's parameters, and free those of other buckets."""
         indices = {self.layout.bucket_index(name) for name in (layer, *tied)}
         needed = {index for index in indices if index is not None}
         if not self.gathers_in_passes or needed <= self._values.keys():

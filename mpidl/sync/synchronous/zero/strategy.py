@@ -26,7 +26,7 @@ from mpidl.sync.synchronous.zero.storage import PartitionedStorage, ShardLayout,
 
 
 class OnDemandStorage(PartitionedStorage):
-    """Stage 3 storage for PyTorch modules: gathers or reduces a bucket on any rank's request.
+    """ZeRO-3 storage for PyTorch modules: all ranks communicate when one rank needs a bucket.
 
     Args:
         gather: Fills an array with the values of a bucket. Collective.
@@ -52,7 +52,7 @@ class OnDemandStorage(PartitionedStorage):
         self._requests.servers[ShardRequest.GRADIENTS] = self._serve_gradients
 
     def enter(self, layer: str, *tied: str) -> None:
-        """Do nothing: the module calls `fetch`."""
+        """Do nothing, because a PyTorch module requests its parameters with `fetch`."""
 
     def serving(self, activity: str) -> AbstractContextManager[None]:
         return self._requests.serving(activity)
@@ -64,14 +64,14 @@ class OnDemandStorage(PartitionedStorage):
         self._target = self.values
 
     def send(self, start: int, stop: int) -> None:
-        """Add the gradients of the buckets within [start, stop) to the shards."""
+        """Reduce-scatter the gradient buckets that start in [start, stop)."""
         for index in list(self._gradients):
             if start <= self.layout.buckets[index].start < stop:
                 self._requests.ask(ShardRequest.GRADIENTS, index)
                 self.drop_gradients(index)
 
     def finish_step(self) -> None:
-        """Zero the shard's gradients of the buckets that no rank has used."""
+        """Zero the gradients of the buckets that no rank has used in this step."""
         for index, (low, high) in enumerate(self.layout.placed):
             if index not in self._reduced:
                 self._sums[low:high] = 0
@@ -149,7 +149,7 @@ class Zero(SynchronousStrategy):
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
-        """Return True for stage 1, the only stage with full gradients for clipping."""
+        """Return True only for ZeRO stage 1, in which each rank has full-length gradients."""
         return bool(options.stage == 1)
 
     @classmethod
@@ -274,7 +274,7 @@ class Zero(SynchronousStrategy):
 
     @property
     def queues(self) -> bool:
-        """Return whether communication is stream-ordered; never in stage 3."""
+        """Whether communication can be enqueued on a CUDA stream; never in ZeRO stage 3."""
         return self.group.stream_ordered and self.options.stage < 3
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
@@ -288,7 +288,7 @@ class Zero(SynchronousStrategy):
         self._done = 0
 
     def queue_exchange(self) -> None:
-        """Reduce the remaining gradients and the step scalars."""
+        """Reduce-scatter the remaining gradients, and all-reduce the loss, counts and flags."""
         if isinstance(self.storage, OnDemandStorage):
             self.storage.finish_step()
             self._done = self.micro_batches

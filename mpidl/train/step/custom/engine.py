@@ -69,7 +69,7 @@ def add_gathered_parts(
     passes: Sequence[MicroPass | None],
     roots: Sequence[Roots],
 ) -> None:
-    """Add each micro-batch's inputs of `step.gather` to its backward roots. Collective.
+    """Backpropagate through `step.gather`, and add its inputs to `roots`. Collective.
 
     The gradient of a gathered tensor is the sum over all micro-batches that have used it. Later
     gathers may depend on earlier ones, so they are resolved from the last to the first.
@@ -112,7 +112,7 @@ def add_gathered_parts(
 
 
 def _sum_gradients(exchange: BatchPeers, values: Any, gradients: list[Any]) -> Any:
-    """Sum the gradients of a gathered tensor over all micro-batches; None if none has used it."""
+    """Sum a gathered tensor's gradients over all micro-batches; None if it has no gradient."""
     zeros = torch.zeros_like(values, dtype=torch.promote_types(values.dtype, torch.float32))
     rows = []
     for gradient in gradients:
@@ -123,11 +123,11 @@ def _sum_gradients(exchange: BatchPeers, values: Any, gradients: list[Any]) -> A
 
 
 class _Skipped(BaseException):
-    """Ends a step early if no rank has a loss and the ranks have no flags to exchange."""
+    """Ends a step early if `training_step` returned no loss and no all-reduce is needed."""
 
 
 class CustomStep(TrainingStep):
-    """Run training steps for a model from `build_step_model`.
+    """Run training steps for a PyTorch module that defines `training_step`.
 
     Attributes:
         position: The fields of `step.current()` that are constant throughout the run.
@@ -183,7 +183,7 @@ class CustomStep(TrainingStep):
 
     @property
     def waits_in_passes(self) -> bool:
-        """Whether other ranks may block in a collective within a pass if this rank fails."""
+        """Whether a failure on this rank would leave other ranks blocked in a collective."""
         is_unaware = self._shares_norms and not self._is_reported
         return self.model.parameters.gathers_in_passes or is_unaware
 
@@ -247,7 +247,7 @@ class CustomStep(TrainingStep):
         return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
 
     def _list_calls(self, batch: StepBatch, step: int) -> list[Call | None]:
-        """Return each micro-batch with the value of `step.current()` for its pass."""
+        """Pair each micro-batch with the value that `step.current()` returns while it runs."""
         self.shared.begin(step, 0, self.micro_batches)
         first = self.model.runtime.micro_batch
         epoch, index = divmod(step, self.position.epoch_steps)
@@ -284,7 +284,7 @@ class CustomStep(TrainingStep):
         self.layer.before_norm = None
 
     def _stream(self, forward: ForwardPasses, call: Call | None) -> MicroPass | None:
-        """Run the next micro-batch's forward pass, for a one-term loss without `step.gather`."""
+        """Run the forward pass of a later micro-batch, after the earlier backward passes."""
         if call is None:
             return None
         self._expect_forward()
@@ -304,7 +304,8 @@ class CustomStep(TrainingStep):
         self._has_gathered = True
         if self.strategy.averages_locally and self.context.size > 1:
             raise ConfigError(
-                "step.gather needs a global batch, but with this strategy each rank trains alone",
+                "step.gather needs a global batch, but with this sync.strategy each rank trains on "
+                "its own batch",
                 where=self._where,
                 setting="sync.strategy",
                 remedy='set sync.strategy = "allreduce" or "zero"',
@@ -312,7 +313,7 @@ class CustomStep(TrainingStep):
 
     def _skip(self, passes: Sequence[MicroPass | None]) -> None:
         if not self.may_skip:
-            error = step_error("the step must return a loss, but returns none", self._where)
+            error = step_error("training_step must return a loss, but returned none", self._where)
             raise error.replace(agreed=self._exchange.is_shared)
         self.is_skipped = True
         if not self._has_flags and not self.strategy.averages_locally:
@@ -330,7 +331,7 @@ class CustomStep(TrainingStep):
     def _backward(
         self, micro_pass: MicroPass | None, roots: Roots, counts: Sequence[float], samples: int
     ) -> StepScalars:
-        """Add the gradients of a micro-batch to the sum of this rank, and return its scalars."""
+        """Run the backward pass of a micro-batch, and return its loss and sample count."""
         parameters, last = self.model.parameters, self._tree.at_last
         ready = self._on_final if last else None
         phases.enter("backward")
@@ -369,7 +370,7 @@ def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]
 
 
 def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> StepScalars:
-    """Return a micro-batch's scalars, scaled so that `mean_loss` of the global sum is the loss."""
+    """Return a micro-batch's loss and counts, scaled for summation over the global batch."""
     loss = micro_pass.terms.loss
     scalars = StepScalars(count=len(micro_pass.step_pass.context.samples))
     if len(loss) == 1:

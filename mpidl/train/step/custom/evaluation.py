@@ -46,7 +46,7 @@ class StepEvaluator(Evaluator):
         self.needed = dict(needed)
 
     def plan_at(self, step: int) -> EvaluationPlan:
-        """Return the plan of the evaluation after `step` training steps."""
+        """Return the batch sizes and step context for an evaluation after `step` steps."""
         position = self.plan.context
         epoch = max(step - 1, 0) // position.epoch_steps
         return replace(self.plan, context=replace(position, step=step, epoch=epoch))
@@ -58,7 +58,7 @@ class StepEvaluator(Evaluator):
         )
 
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
-        """Return the metric names; evaluate all samples only if a few do not give enough names."""
+        """Return the metric names. Evaluates a few samples, and all only if names are missing."""
         with self._ranks.fail_together("saving the state of the module"):
             restore = step_layer(self.inputs.model).save_state()
         names = _names_of(self._evaluate(step, is_trial=True))
@@ -69,10 +69,11 @@ class StepEvaluator(Evaluator):
         return names
 
     def try_out(self, step: int) -> None:
-        """Evaluate a few samples of each held-out dataset, and restore all state. Collective.
+        """Do a dry run on a few validation and test samples, without changing state. Collective.
 
         Raises:
-            MpidlError: The evaluation fails, or lacks a term that a setting names; on all ranks.
+            MpidlError: The evaluation fails, or lacks a metric that a setting requires; on all
+                ranks.
         """
         names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
         for setting, name in self.needed.items():
@@ -104,7 +105,7 @@ def describe_run(config: Config, epoch_steps: int, context: Context) -> StepCont
 def open_step_evaluator(
     config: Config, data: DataSets, inputs: Inputs, epoch_steps: int
 ) -> Evaluator | None:
-    """Open the held-out datasets, as `open_evaluator` does for built-in tasks. Collective."""
+    """Open the validation and test sets of a module with `training_step`. Collective."""
     needed = {"task.best": "loss" if config.task.best == AUTO else config.task.best}
     if config.optim.schedule == "plateau":
         needed["optim.plateau.metric"] = config.optim.plateau.metric

@@ -24,9 +24,11 @@ TOLERANCE = 1e-3  # relative; 50 times as much with mixed precision
 
 
 class SplitProbe:
-    """Compare the loss of a small batch with the combined loss of its two parts, in eval mode.
+    """Checks that the loss of `training_step` does not depend on the split into micro-batches.
 
-    A step that gathers, draws random numbers or fails cannot be judged, and gets no warning.
+    It compares the loss of a small batch with the combined loss of two parts of that batch, in
+    evaluation mode. There is no warning if `training_step` calls `step.gather`, draws random
+    numbers or fails.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class SplitProbe:
         self._position = replace(position, split="validation")
 
     def run(self, context: Context) -> None:
-        """Run the comparison, and restore the state of the module. Collective."""
+        """Warn if the loss depends on the split. The module's state is preserved. Collective."""
         layer, parts = self._layer, max(self._train.micro_batches, context.size)
         size = min(MOST_SAMPLES, self._train.global_batch // parts)
         if parts == 1 or size < 2:
@@ -75,7 +77,7 @@ class SplitProbe:
         return [total[:1], total[1:]]
 
     def _measure(self, indices: Any, seed: int) -> Any:
-        """Return a row for each term of the loss: its count, its sum and the sum's gradients."""
+        """Return one row per loss term, with its count, its sum and a gradient summary."""
         layer = self._layer
 
         def measure(batch: Any) -> Any:
@@ -94,7 +96,7 @@ class SplitProbe:
             return layer.run(measure, batch, context, abandon).result
 
     def _gradient(self, value: Any) -> Any:
-        """Return a few sums that summarize the last parameters' gradients; zeros if unavailable."""
+        """Return partial sums of the gradient of `value` for the module's last few parameters."""
         projections = np.zeros((PARAMETERS, 4))
         if getattr(value, "requires_grad", False) and not self._layer.parameters.gathers_in_passes:
             last = [p for p in self._layer.module.parameters() if p.requires_grad][-PARAMETERS:]

@@ -18,7 +18,7 @@ def test_a_signal_tells_what_is_saved_and_how_to_go_on(
 ) -> None:
     shown = tmp_path / "errors"
     monkeypatch.setattr(
-        stopping, "_open_errors", lambda process: os.open(shown, os.O_WRONLY | os.O_CREAT)
+        stopping, "_open_stderr", lambda process: os.open(shown, os.O_WRONLY | os.O_CREAT)
     )
     monkeypatch.setattr("sys.argv", ["/bin/mpidl", "train", "my run.toml", "--overwrite"])
     hint = ResumeHint(tmp_path / "run", 2)
@@ -40,7 +40,7 @@ def test_a_signal_tells_what_is_saved_and_how_to_go_on(
 
 
 def test_a_parent_that_is_no_launcher_is_left_alone() -> None:
-    assert stopping._open_errors(os.getpid()) is None
+    assert stopping._open_stderr(os.getpid()) is None
 
 
 def test_the_command_of_a_script_is_kept() -> None:
@@ -51,7 +51,7 @@ def test_the_command_of_a_script_is_kept() -> None:
 def test_a_signal_during_close_does_not_use_the_closed_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stopping, "_open_errors", lambda process: os.open(os.devnull, os.O_WRONLY))
+    monkeypatch.setattr(stopping, "_open_stderr", lambda process: os.open(os.devnull, os.O_WRONLY))
     hint, close, closed = ResumeHint(tmp_path, 1), os.close, []
 
     def close_then_signal(descriptor: int) -> None:

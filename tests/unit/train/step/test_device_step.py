@@ -200,7 +200,7 @@ def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, conte
     np.testing.assert_array_equal(gpu_ops.to_host(step.model.parameters.values), values)
 
 
-@pytest.mark.parametrize("phase", ["_keep", "_run_pass"])
+@pytest.mark.parametrize("phase", ["_copy_micro_batch", "_run_pass"])
 def test_an_error_skips_the_all_reduce_if_ranks_wait_in_passes(
     gpu_ops, context, monkeypatch, phase
 ):
