@@ -96,54 +96,29 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *_PUBLIC} - {"TYPE_CHECKING", "Any", "import_module", "sys"})
 
 
-class _MpiBeforeHdf5:
-    """Import hook that loads MPI just before h5py; see `mpidl.comm.mpi`."""
+class _FirstFinder:
+    """Import hook that runs before the standard finders."""
 
     @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> None:
-        if name == "h5py":
+    def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
+        if name == "h5py":  # MPI must be loaded first; see `mpidl.comm.mpi`
             from mpidl.comm.mpi import preload
 
             preload()
+        # An upgraded clone may still have this directory, with only bytecode in it, which Python
+        # would import as an empty namespace package.
+        return _FallbackFinder.find_spec(name) if name == "mpidl.train.checkpoint" else None
 
 
-sys.meta_path.insert(0, _MpiBeforeHdf5)  # type: ignore[arg-type]
-
-
-class _InstalledKernels:
-    """Fallback import hook for `mpidl._kernels`; see `mpidl.installed`."""
-
-    @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        if name != "mpidl._kernels":
-            return None
-        from mpidl.installed import find_kernels
-
-        return find_kernels()
-
-
-sys.meta_path.append(_InstalledKernels)  # type: ignore[arg-type]
-
-
-class _FormerPackage:
-    """Import hook that redirects `mpidl.train.checkpoint` before the standard finders run.
-
-    An upgraded clone may still have that directory, with only bytecode in it, which Python would
-    import as an empty namespace package.
-    """
+class _FallbackFinder:
+    """Import hook that finds the compiled kernels and deprecated module paths."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        if name != "mpidl.train.checkpoint":
-            return None
-        return _FormerModules.find_spec(name)
+        if name == "mpidl._kernels":
+            from mpidl.installed import find_kernels
 
-
-class _FormerModules:
-    """Fallback import hook for deprecated module paths; see `mpidl.compat.modules`."""
-
-    @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
+            return find_kernels()
         if not name.startswith("mpidl.") or name.startswith("mpidl._"):
             return None
         from mpidl.compat.modules import find_module
@@ -151,6 +126,6 @@ class _FormerModules:
         return find_module(name)
 
 
-sys.meta_path.insert(0, _FormerPackage)  # type: ignore[arg-type]
-sys.meta_path.append(_FormerModules)  # type: ignore[arg-type]
+sys.meta_path.insert(0, _FirstFinder)  # type: ignore[arg-type]
+sys.meta_path.append(_FallbackFinder)  # type: ignore[arg-type]
 _reduce_path_lookups()

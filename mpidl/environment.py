@@ -183,30 +183,7 @@ CODE = Variable(
     "[pytorch.md](../how-to/pytorch.md#inference-and-trusted-code)",
 )
 
-VARIABLES = (
-    BACKEND,
-    BIND,
-    WATCHDOG,
-    GUARD,
-    TUNE,
-    GPU_AWARE,
-    GPU_TRIALS,
-    NCCL,
-    WINOGRAD,
-    CPU_LEVEL,
-    BFLOAT16,
-    CHANNEL,
-    JOB_CERTIFICATE,
-    KEYS,
-    SITE,
-    PASSPHRASE_FILE,
-    PASSPHRASE_COMMAND,
-    SECURITY,
-    CLUSTER,
-    JOBS,
-    SAVED,
-    CODE,
-)
+VARIABLES = tuple(value for value in globals().values() if isinstance(value, Variable))
 
 
 # Set while an NCCL communicator is being aborted. Freeing GPU memory then would wait for its calls.

@@ -194,19 +194,10 @@ _SERVER = (
 _NETWORK = "the connection to the file server is broken: wait until it is back, then start again"
 # Errors that say nothing about the content of a file: it may be intact.
 _UNREACHABLE = {
-    errno.EAGAIN: _LOCKS,
-    errno.ENOLCK: _LOCKS,
-    errno.EDEADLK: _LOCKS,
-    errno.EOPNOTSUPP: _LOCKS,
-    ENOTSUPP: _LOCKS,
-    errno.EACCES: _PERMISSION,
-    errno.EPERM: _PERMISSION,
-    errno.ENOKEY: _PERMISSION,
-    errno.EKEYEXPIRED: _PERMISSION,
-    errno.EIO: _SERVER,
-    errno.EREMOTEIO: _SERVER,
-    errno.ENXIO: _SERVER,
-    errno.ENODEV: _SERVER,
+    **dict.fromkeys((errno.EAGAIN, errno.ENOLCK, errno.EDEADLK), _LOCKS),
+    **dict.fromkeys((errno.EOPNOTSUPP, ENOTSUPP), _LOCKS),
+    **dict.fromkeys((errno.EACCES, errno.EPERM, errno.ENOKEY, errno.EKEYEXPIRED), _PERMISSION),
+    **dict.fromkeys((errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV), _SERVER),
     errno.ESTALE: "the file was replaced, or its server restarted, while it was open: start again",
     errno.EMFILE: "raise the limit of open files (ulimit -n)",
     errno.ENFILE: "this machine has too many open files: close programs, "
@@ -214,14 +205,9 @@ _UNREACHABLE = {
     errno.ENOMEM: "this machine is out of memory: use fewer ranks per node",
     errno.EBUSY: "another program uses it: start again when it is free",
     errno.EINTR: "start again",
-    errno.ETIMEDOUT: _NETWORK,
-    errno.ENOTCONN: _NETWORK,
-    errno.ESHUTDOWN: _NETWORK,
-    errno.ECONNREFUSED: _NETWORK,
-    errno.ECONNRESET: _NETWORK,
-    errno.EHOSTDOWN: _NETWORK,
-    errno.EHOSTUNREACH: _NETWORK,
-    errno.ENETUNREACH: _NETWORK,
+    **dict.fromkeys((errno.ETIMEDOUT, errno.ENOTCONN, errno.ESHUTDOWN), _NETWORK),
+    **dict.fromkeys((errno.ECONNREFUSED, errno.ECONNRESET), _NETWORK),
+    **dict.fromkeys((errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH), _NETWORK),
 }
 _REMEDIES = _UNREACHABLE | {
     errno.ENOSPC: "free space on that file system, or choose another place",
@@ -306,22 +292,19 @@ def os_remedy(code: int) -> str:
     return _REMEDIES.get(code, "check the path and the file system")
 
 
-def unreadable(
-    code: int, where: str, *, file: str | os.PathLike[str] = ""
-) -> UnreadableError | None:
-    """Return an UnreadableError if errno `code` means "inaccessible, but maybe intact".
+def unreadable(code: int, where: str) -> UnreadableError | None:
+    """Return an UnreadableError if errno `code` means "inaccessible, but maybe intact", else None.
 
     Args:
         code: Error number of the operating system.
-        file: Path of the file, if `where` is not just that path.
+        where: Path of the file.
     """
     if code not in _UNREACHABLE:
         return None
     locked = " (a lock)" if _UNREACHABLE[code] is _LOCKS else ""
     return UnreadableError(
         f"cannot be read now: {strerror(code)}{locked}; the file may be intact",
-        where=where,
-        file=file or where,
+        file=where,
         remedy=_UNREACHABLE[code],
     )
 

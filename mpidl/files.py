@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import difflib
 import errno
+import functools
 import json
 import os
 import re
@@ -235,26 +236,22 @@ def read_toml(path: Path | str, where: str = "") -> dict[str, Any]:
     Raises:
         ConfigError: The file is unreadable or is not valid TOML.
     """
+    invalid = functools.partial(ConfigError, where=where or str(path), file=path)
     try:
         with Path(path).open("rb") as file:
             raw = file.read(LARGEST_TOML + 1)  # a device may have no end
-        if len(raw) > LARGEST_TOML or LONG_KEY.search(raw):
-            what = f"is not a file of settings: it has more than {LARGEST_TOML >> 20} MiB"
-            if len(raw) <= LARGEST_TOML:
-                what = f"is not a file of settings: a name in it has more than {MOST_DOTS} dots"
-            raise ConfigError(
-                what, where=where or str(path), file=path, remedy="name the right file"
-            )
-        return tomllib.loads(raw.decode("utf-8-sig"))
     except OSError as error:
         remedy = meant(Path(path)) or os_remedy(error.errno or 0)
-        what = f"cannot be read: {error.strerror}"
-        raise ConfigError(what, where=where or str(path), file=path, remedy=remedy) from error
-    # also for text that is no UTF-8, and for numbers with thousands of digits
-    except (ValueError, RecursionError) as error:
-        what = f"is not valid TOML: {error}"
-        remedy = _correct(str(error), raw)
-        raise ConfigError(what, where=where or str(path), file=path, remedy=remedy) from error
+        raise invalid(f"cannot be read: {error.strerror}", remedy=remedy) from error
+    if len(raw) > LARGEST_TOML or LONG_KEY.search(raw):
+        why = f"it has more than {LARGEST_TOML >> 20} MiB"
+        if len(raw) <= LARGEST_TOML:
+            why = f"a name in it has more than {MOST_DOTS} dots"
+        raise invalid(f"is not a file of settings: {why}", remedy="name the right file")
+    try:
+        return tomllib.loads(raw.decode("utf-8-sig"))
+    except (ValueError, RecursionError) as error:  # also invalid UTF-8, and very long numbers
+        raise invalid(f"is not valid TOML: {error}", remedy=_correct(str(error), raw)) from error
 
 
 def _correct(error: str, raw: bytes) -> str:

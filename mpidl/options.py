@@ -320,11 +320,8 @@ def describe(kind: Any) -> str:
     if origin in (typing.Union, types.UnionType):
         return " or ".join(describe(arg) for arg in args if arg is not type(None))
     if origin is tuple:
-        return (
-            f"a list (each item {describe(args[0])})"
-            if args[-1] is Ellipsis
-            else f"a list of {len(args)} (each item {describe(args[0])})"
-        )
+        length = "" if args[-1] is Ellipsis else f" of {len(args)}"
+        return f"a list{length} (each item {describe(args[0])})"
     plain = {
         bool: "true or false",
         int: "an integer",

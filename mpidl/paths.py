@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -82,19 +81,15 @@ def map_settings(
         change: Maps a value and the name of its setting to the new value.
     """
     for setting in settings:
-        tree = _replace(tree, setting.split("."), partial(_call, change, setting))
+        tree = _replace(tree, setting.split("."), setting, change)
     return tree
 
 
-def _call(change: Callable[[str, str], str], setting: str, value: str) -> str:
-    return change(value, setting)
-
-
-def _replace(tree: Any, keys: list[str], change: Callable[[str], str]) -> Any:
+def _replace(tree: Any, keys: list[str], setting: str, change: Callable[[str, str], str]) -> Any:
     if isinstance(tree, str):
-        return change(tree) if not keys or keys in _SHORT_FORMS else tree
+        return change(tree, setting) if not keys or keys in _SHORT_FORMS else tree
     if isinstance(tree, list | tuple) and (not keys or keys in _SHORT_FORMS):
-        return [_replace(item, keys, change) for item in tree]
+        return [_replace(item, keys, setting, change) for item in tree]
     if not keys or not isinstance(tree, dict) or keys[0] not in tree:
         return tree
-    return {**tree, keys[0]: _replace(tree[keys[0]], keys[1:], change)}
+    return {**tree, keys[0]: _replace(tree[keys[0]], keys[1:], setting, change)}

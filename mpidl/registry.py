@@ -224,14 +224,8 @@ class Selection(Section, frozen=True):
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
-        check_keys(tree, cls.keys() if tree else {}, place)
-        section = cls(entries=cls._read_entries(tree, place))
-        section.check(place)
-        return section
-
-    @classmethod
-    def _read_entries(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Section]:
-        known, entries = cls.keys() if tree else {}, {}
+        known, entries = cls.keys() if tree else {}, {}  # `keys` imports every implementation
+        check_keys(tree, known, place)
         for key, value in tree.items():
             if not isinstance(value, Mapping):
                 raise place.error(
@@ -240,7 +234,9 @@ class Selection(Section, frozen=True):
                     remedy=f"write {key} = {{}} for its defaults",
                 )
             entries[key] = known[key].read(value, place.inside(key))
-        return entries
+        section = cls(entries=entries)
+        section.check(place)
+        return section
 
     def to_tree(self) -> dict[str, Any]:
         return {name: options.to_tree() for name, options in self.entries.items()}

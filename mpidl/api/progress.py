@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from typing import Any
@@ -133,12 +133,10 @@ class NotebookProgress(Observer):
 
     Args:
         display: The module IPython.display.
-        clock: Function that returns the time in seconds.
     """
 
-    def __init__(self, display: Any, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, display: Any) -> None:
         self._display = display
-        self._clock = clock
         self._lines: list[str] = []
         self._handle: Any = None
         self._shown = 0.0
@@ -152,7 +150,7 @@ class NotebookProgress(Observer):
             self._handle = self._display.display(data, raw=True, display_id=True)
         else:
             self._handle.update(data, raw=True)
-        self._shown = self._clock()
+        self._shown = time.monotonic()
 
     def run_started(self, start: RunStart) -> None:
         self._total, self._seen = start.total_samples, start.seen
@@ -160,7 +158,7 @@ class NotebookProgress(Observer):
     def step_finished(self, record: StepRecord) -> None:
         """Update the progress bar, at most once every `SECONDS`."""
         self._seen += record.samples
-        if self._clock() - self._shown < SECONDS:
+        if time.monotonic() - self._shown < SECONDS:
             return
         share = min(1.0, self._seen / max(1, self._total))
         done = round(WIDTH * share)

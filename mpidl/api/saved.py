@@ -185,11 +185,9 @@ def wait_for_copy(source: Path, target: Path, about: About) -> None:
     """
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:
-        try:
+        with suppress(OSError):
             if (target / MARK).read_bytes() == _mark(source, about):
                 return
-        except OSError:
-            pass
         time.sleep(0.05)
     raise CheckpointError(
         f"rank 0 has not saved the run to this folder within {PATIENCE:.0f} seconds",

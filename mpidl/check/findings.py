@@ -31,12 +31,8 @@ class Difference(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return the difference as a phrase."""
-        subject = (
-            f"{self.quantity} of"
-            if self.quantity in ("gradient", "update", "average")
-            else self.quantity
-        )
-        subject = f"{subject} {self.tensor}".strip()
+        of = " of" if self.quantity in ("gradient", "update", "average") else ""
+        subject = f"{self.quantity}{of} {self.tensor}".strip()
         return f"step {self.step}: {subject} differs by {self.error:.1e} (relative)"
 
 
@@ -96,14 +92,7 @@ def format_table(rows: Sequence[CheckRow]) -> str:
 
 
 def _wrap(text: str) -> str:
-    return "\n".join(
-        textwrap.fill(
-            line,
-            WIDTH,
-            initial_indent="  ",
-            subsequent_indent="    ",
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-        for line in text.splitlines()
+    wrapper = textwrap.TextWrapper(
+        WIDTH, "  ", "    ", break_long_words=False, break_on_hyphens=False
     )
+    return "\n".join(map(wrapper.fill, text.splitlines()))

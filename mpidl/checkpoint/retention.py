@@ -8,10 +8,11 @@ import re
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
-from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, Meta, NotAdmitted
+from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, NotAdmitted
 from mpidl.checkpoint.file.reader import frozen_files, read_checkpoint, read_step
+from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
 from mpidl.log import logger, route_messages
@@ -113,15 +114,7 @@ def _link(path: Path, name: Path) -> None:
     partial.replace(name)
 
 
-class HasMeta(Protocol):
-    """An object loaded from a checkpoint."""
-
-    @property
-    def meta(self) -> Meta:
-        """The metadata."""
-
-
-T = TypeVar("T", bound=HasMeta)
+T = TypeVar("T", Checkpoint, Snapshot)
 
 
 def load_latest(folder: Path, warn: Callable[[str], None]) -> Checkpoint:

@@ -94,32 +94,18 @@ def build_for_data(
     raise task.refuse_model(config.name, model.ends.output_shape)
 
 
-def build_model(
-    config: ModelConfig,
-    shape: tuple[int, ...],
-    outputs: int,
-    ops: Ops,
-    precision: str = "float32",
-    *,
-    input_gradient: bool = False,
-    part: Divide | None = None,
-    fields: Mapping[str, Shape] | None = None,
-) -> Model:
-    """Build a model with all parameters zero.
+def build_model(config: ModelConfig, shape: Shape, outputs: int, ops: Ops) -> Model:
+    """Build a float32 model with all parameters zero, without a task or a dataset.
 
     Args:
         shape: Shape of one input sample.
         outputs: Number of output classes, channels or elements.
-        precision: The dtype of activations and matmuls.
-        input_gradient: Also compute the gradient of the input in the backward pass.
-        part: Partitions the layers for model parallelism, if given.
-        fields: Shapes of the input fields, if the model takes them as separate arguments.
 
     Raises:
         ConfigError: A model option is invalid.
     """
-    layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
-    return model_of_layers(layers, config, shape, ops, precision, input_gradient, chunks)
+    layers, _ = _make_layers(config, shape, shape, outputs, ops, None)
+    return model_of_layers(layers, config, shape, ops, "float32")
 
 
 def _make_layers(

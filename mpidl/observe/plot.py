@@ -225,8 +225,6 @@ def plot_load(
 
 def _nines(share: Any) -> Any:
     """Map percentiles to a scale on which 90 %, 99 % and 99.9 % are equally spaced."""
-    import numpy as np
-
     return -np.log10(np.maximum(1 - share, 1e-9))
 
 

@@ -20,6 +20,7 @@ from mpidl.sync import (
     Gossip,
     Graph,
     LocalSGD,
+    ParameterServer,
     RunInfo,
     StepScalars,
     Strategy,
@@ -218,8 +219,7 @@ def read_scalars(
     new: Callable[..., StepScalars], kind: Any, spare: Array, parameters: FlatParameters
 ) -> StepScalars:
     """Support the deprecated `StepScalars.read(spare, parameters)`, which reads from `spare`."""
-    count = StepScalars().row(spare.dtype).size
-    return StepScalars(*parameters.ops.to_host(spare[:count]).tolist())
+    return StepScalars(*parameters.ops.to_host(spare[: StepScalars.NUMBER]).tolist())
 
 
 # --- attributes and checks ---
@@ -256,9 +256,4 @@ def check_host_memory(ops: Ops, name: str) -> None:
 
 def check_servers(servers: int, size: int) -> None:
     """Check that at least one rank is left as a worker."""
-    if servers >= size:
-        raise ConfigError(
-            f"{servers} parameter server(s) among {size} rank(s) leave no worker",
-            setting="sync.servers",
-            remedy=f"set servers to at most {size - 1}" if size > 1 else "start 2 ranks or more",
-        )
+    ParameterServer.check(ParameterServer.Options(servers=servers), RunInfo(ranks=size))

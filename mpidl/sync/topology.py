@@ -64,11 +64,7 @@ class Graph:
         """Steps after which the graph repeats; 0 for random ones."""
         if self.kind == "random":
             return 0
-        return (
-            max(1, math.ceil(math.log2(self.size)))
-            if self.kind == "exponential" and self.size > 1
-            else 1
-        )
+        return max(1, (self.size - 1).bit_length()) if self.kind == "exponential" else 1
 
     def mixing(self, rank: int, step: int) -> MixingWeights:
         """Return the mixing weights of `rank` in `step`."""
@@ -100,14 +96,12 @@ class Graph:
         """
         if self.size == 1:
             return 1.0
-        mean = np.full((self.size, self.size), 1 / self.size)
         if not self.period:
-            rate = math.sqrt(self._mean_square())
-            return 1.0 - rate
+            return 1.0 - math.sqrt(self._mean_square())
         product = np.eye(self.size)
         for step in range(self.period):
             product = self.matrix(step) @ product
-        rate = float(np.linalg.norm(product - mean, 2)) ** (1 / self.period)
+        rate = float(np.linalg.norm(product - 1 / self.size, 2)) ** (1 / self.period)
         return 1.0 - min(rate, 1.0) if rate > 1e-9 else 1.0
 
     def _mean_square(self) -> float:
@@ -167,12 +161,8 @@ def _neighbors(graph: Graph) -> tuple[frozenset[int], ...]:
     if graph.kind == "torus":
         rows = next(r for r in range(math.isqrt(size), 0, -1) if size % r == 0)
         cols = size // rows
-        pairs = [
-            (r * cols + c, r * cols + (c + 1) % cols) for r in range(rows) for c in range(cols)
-        ]
-        pairs += [
-            (r * cols + c, (r + 1) % rows * cols + c) for r in range(rows) for c in range(cols)
-        ]
+        pairs = [(rank, rank - rank % cols + (rank + 1) % cols) for rank in range(size)]  # right
+        pairs += [(rank, (rank + cols) % size) for rank in range(size)]  # down
     for a, b in pairs:
         if a != b:
             adjacency[a].add(b)

@@ -105,14 +105,13 @@ def read_spec(text: str) -> Spec:
     name, _, options = text.partition(":")
     STRATEGIES.check(name, "--strategies")
     pairs = [pair for pair in options.split(",") if pair]
-    keys = [pair.partition("=")[0] for pair in pairs]
-    # options of 0.1.0, which choose another strategy now, are known by their former names
-    places = [f"sync.{name}." if key in ("mode", "transport") else "sync." for key in keys]
-    overrides = [
-        pair if "." in key else f"{place}{pair}"
-        for pair, key, place in zip(pairs, keys, places, strict=True)
-    ]
-    return Spec(text, name, (f"sync.strategy={name}", *overrides))
+    overrides = [f"sync.strategy={name}"]
+    for pair in pairs:
+        key = pair.partition("=")[0]
+        # options of 0.1.0, which choose another strategy now, are known by their former names
+        section = f"sync.{name}." if key in ("mode", "transport") else "sync."
+        overrides.append(pair if "." in key else section + pair)
+    return Spec(text, name, tuple(overrides))
 
 
 def split_specs(text: str) -> list[Spec]:
@@ -224,39 +223,24 @@ def describe(outcome: StrategyOutcome) -> str:
 def table(outcomes: Sequence[StrategyOutcome]) -> str:
     """Return the outcomes as a Markdown table."""
     slowed = any(outcome.kept is not None for outcome in outcomes)
-    on = " and ".join(sorted({result.evaluated_on for result in outcomes}))
-    metric = outcomes[0].metric if outcomes else "loss"
-    head = [
-        "strategy",
-        *([] if metric == "loss" else [f"{on} {metric.replace('_', ' ')}"]),
-        "loss" if metric != "loss" else f"{on} loss",
-        "seconds",
-        "samples/s",
-        "MB sent by a rank",
-        "staleness mean (largest)",
-        *(["others keep beside a slow rank"] if slowed else []),
-    ]
-    return markdown_table(
-        [dict(zip(head, _row(result, slowed), strict=True)) for result in outcomes]
-    )
+    split = " and ".join(sorted({outcome.evaluated_on for outcome in outcomes}))
+    return markdown_table([_row(outcome, split, slowed) for outcome in outcomes])
 
 
-def _row(outcome: StrategyOutcome, slowed: bool) -> list[str]:
-    late = mean_and_largest(outcome.report)
-    cells = [
-        outcome.name,
-        *([] if outcome.metric == "loss" else [_quality(outcome)]),
-        f"{outcome.quality.loss:.4f}",
-        f"{outcome.seconds:.1f}",
-        f"{outcome.samples / outcome.seconds:,.0f}",
-        f"{outcome.report.get('sent_bytes', 0) / 1e6:.1f}",
-        f"{late[0]:.2f} ({late[1]})" if late else "-",
-    ]
+def _row(outcome: StrategyOutcome, split: str, slowed: bool) -> dict[str, str]:
+    row, metric, late = {"strategy": outcome.name}, outcome.metric, mean_and_largest(outcome.report)
+    if metric != "loss":
+        value = outcome.quality.metrics.get(metric)
+        shown = "-" if value is None else format_metric(metric, value)
+        row[f"{split} {metric.replace('_', ' ')}"] = shown
+    row |= {
+        "loss" if metric != "loss" else f"{split} loss": f"{outcome.quality.loss:.4f}",
+        "seconds": f"{outcome.seconds:.1f}",
+        "samples/s": f"{outcome.samples / outcome.seconds:,.0f}",
+        "MB sent by a rank": f"{outcome.report.get('sent_bytes', 0) / 1e6:.1f}",
+        "staleness mean (largest)": f"{late[0]:.2f} ({late[1]})" if late else "-",
+    }
     if slowed:
-        cells.append("-" if outcome.kept is None else f"{100 * outcome.kept:.0f} %")
-    return cells
-
-
-def _quality(outcome: StrategyOutcome) -> str:
-    value = outcome.quality.metrics.get(outcome.metric)
-    return "-" if value is None else format_metric(outcome.metric, value)
+        kept = "-" if outcome.kept is None else f"{100 * outcome.kept:.0f} %"
+        row["others keep beside a slow rank"] = kept
+    return row

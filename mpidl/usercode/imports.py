@@ -13,6 +13,7 @@ import os
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -76,10 +77,8 @@ def imported_names(content: bytes, package: str) -> tuple[str, ...]:
             continue
         waiting += ast.iter_child_nodes(node)
         for name in _names_in(node, package):
-            try:
+            with suppress(ImportError):  # a relative import outside a package
                 names.append(importlib.util.resolve_name(name, package))
-            except ImportError:  # a relative import outside a package
-                continue
     return tuple(dict.fromkeys(names))
 
 

@@ -15,6 +15,7 @@ import sys
 import textwrap
 import types
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -133,10 +134,8 @@ def _scope(function: types.FunctionType) -> dict[str, Any]:
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     inner = {}
     for name, cell in cells:
-        try:
+        with suppress(ValueError):  # not assigned yet
             inner[name] = cell.cell_contents
-        except ValueError:  # not assigned yet
-            continue
     return function.__globals__ | inner
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -122,15 +122,16 @@ def write_down(samples: Any, seed: int = 0) -> Pair:
         return Pair(None, None)
     all_samples = chain([first], iterator)
     if not is_pair(first):
-        return Pair(_SpooledArray(to_numeric_array(first, "x")[None]).all(all_samples, "x"), None)
-    x, labels = _SpooledArray(_sample(first[0])[None]), []
+        to_numeric_array(first, "x")  # rejects scalars
+        return Pair(_spool(all_samples), None)
+    labels = []
 
     def inputs() -> Iterator[Any]:
         for features, label in all_samples:
             labels.append(_label(label))
             yield features
 
-    return Pair(x.all(inputs(), "x"), labels)
+    return Pair(_spool(inputs()), labels)
 
 
 def encode_samples(
@@ -161,28 +162,21 @@ def _sample(value: Any) -> NDArray[Any]:
     return np.asarray(value) if np.isscalar(value) else to_numeric_array(value, "x")
 
 
-class _SpooledArray:
-    """An array that is spooled to an anonymous file, since it may not fit in memory."""
-
-    def __init__(self, first: NDArray[Any]) -> None:
-        self._dtype, self._shape = first.dtype, first.shape[1:]
-        self._file = temporary_file()
-
-    def all(self, samples: Iterable[Any], name: str) -> NDArray[Any]:
-        """Write all samples, and map them into memory."""
-        count = 0
-        for sample in samples:
-            array = _sample(sample)
-            if array.shape != self._shape:
-                raise DataError(
-                    f"sample {count} has shape {array.shape}, but earlier ones have {self._shape}",
-                    where=name,
-                    remedy="give samples of one shape",
-                )
-            self._file.write(np.ascontiguousarray(array, self._dtype).tobytes())
-            count += 1
-        self._file.flush()
-        return np.memmap(self._file, self._dtype, "r", shape=(count, *self._shape))
+def _spool(samples: Iterator[Any]) -> NDArray[Any]:
+    """Write samples to an anonymous file, since they may not fit in memory, and map that file."""
+    first = _sample(next(samples))
+    file, count = temporary_file(), 0
+    for array in chain([first], map(_sample, samples)):
+        if array.shape != first.shape:
+            raise DataError(
+                f"sample {count} has shape {array.shape}, but earlier ones have {first.shape}",
+                where="x",
+                remedy="give samples of one shape",
+            )
+        file.write(np.ascontiguousarray(array, first.dtype).tobytes())
+        count += 1
+    file.flush()
+    return np.memmap(file, first.dtype, "r", shape=(count, *first.shape))
 
 
 def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Source, Coding]:

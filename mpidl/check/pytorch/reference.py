@@ -7,7 +7,7 @@ import inspect
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
@@ -122,6 +122,7 @@ class PlainTraining(ABC):
         return steps
 
 
+@dataclass(eq=False)
 class _Phase:
     """The part of a training step that one optimizer performs.
 
@@ -133,33 +134,25 @@ class _Phase:
         first: The first gradients by name, after clipping.
     """
 
-    def __init__(
-        self,
-        training: PlainTraining,
-        objective: Objective,
-        named: dict[str, Any],
-        optimized: list[Any],
-        loss_scale: float,
-    ) -> None:
-        self._training = training
-        self._objective = objective
-        self._named = named
-        self._optimized = optimized
-        self._loss_scale = loss_scale
-        self.loss: float | None = None
-        self.first: Tensors = {}
+    training: PlainTraining
+    objective: Objective
+    named: dict[str, Any]
+    optimized: list[Any]
+    loss_scale: float
+    loss: float | None = None
+    first: Tensors = field(default_factory=dict)
 
     def take(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
         loss, is_finite = self._evaluate(position, config.optim.clip_norm)
         if loss is None:
             return
         self.loss, pending = loss.item(), [loss]
-        optimized = {id(parameter) for parameter in self._optimized if parameter.grad is not None}
-        self.first = {n: copy_to_host(p.grad) for n, p in self._named.items() if id(p) in optimized}
-        before = [parameter.detach().clone() for parameter in self._optimized]
+        optimized = {id(parameter) for parameter in self.optimized if parameter.grad is not None}
+        self.first = {n: copy_to_host(p.grad) for n, p in self.named.items() if id(p) in optimized}
+        before = [parameter.detach().clone() for parameter in self.optimized]
 
         def closure() -> Any:
-            if pending and all(map(torch.equal, before, self._optimized)):
+            if pending and all(map(torch.equal, before, self.optimized)):
                 return pending.pop()
             return self._evaluate(position, config.optim.clip_norm)[0]
 
@@ -169,17 +162,17 @@ class _Phase:
 
     def _evaluate(self, position: StepContext, clip_norm: float) -> tuple[Any, bool]:
         """Compute the loss and its clipped gradients, and return whether these are finite."""
-        for parameter in self._named.values():
+        for parameter in self.named.values():
             parameter.grad = None
         with torch.enable_grad():
-            loss = self._objective(position)
+            loss = self.objective(position)
             if loss is None:
                 return None, False
             if loss.requires_grad:
-                self._training.backward(loss * self._loss_scale)
-        used = [parameter for parameter in self._optimized if parameter.grad is not None]
+                self.training.backward(loss * self.loss_scale)
+        used = [parameter for parameter in self.optimized if parameter.grad is not None]
         for parameter in used:
-            parameter.grad = parameter.grad.to_dense() / self._loss_scale
+            parameter.grad = parameter.grad.to_dense() / self.loss_scale
         norm = math.hypot(*(parameter.grad.abs().double().norm().item() for parameter in used))
         if 0 < clip_norm < norm < math.inf:  # not `clip_grad_norm_`, which adds 1e-6 to the norm
             for parameter in used:

@@ -82,8 +82,7 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
             for name, dataset in datasets.items()
             if name not in per_rank
         }
-        streamed = {name: dataset for name, dataset in datasets.items() if name in per_rank}
-        _verify(path, meta, buffers, streamed)
+        _verify(path, meta, datasets | buffers)
     if (reference := meta.frozen_file) is not None:
         buffers["state"] = _complete_state(path, reference, buffers.get("state"))
         meta = msgspec.structs.replace(meta, frozen_file=None)
@@ -341,13 +340,8 @@ def _completed(meta: Meta) -> Meta:
     return meta
 
 
-def _verify(path: Path, meta: Meta, buffers: Buffers, streamed: dict[str, Any]) -> None:
-    """Check that the checksums cover all data and match it.
-
-    Args:
-        streamed: Datasets that are not in memory.
-    """
-    every: dict[str, Any] = buffers | streamed
+def _verify(path: Path, meta: Meta, every: dict[str, Any]) -> None:
+    """Check that the checksums cover and match all data, given as arrays or HDF5 datasets."""
     covered = dict.fromkeys(every, 0)
     for part in meta.parts:
         if part.dataset not in every:

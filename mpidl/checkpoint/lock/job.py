@@ -22,7 +22,7 @@ class RunLock:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._launch = ""
+        self._launch = os.urandom(8).hex()  # `acquire` replaces it with that of rank 0
         self._file: LockFile | None = None
         self._release: Callable[[], object] = lambda: None
 
@@ -36,14 +36,12 @@ class RunLock:
         Raises:
             RunLockError: Another job holds the lock or has taken it over; on all ranks.
         """
-        self._launch = self._launch or os.urandom(8).hex()
         self._launch = context.bcast_object(self._launch, str)
         context.on_root(self.acquire_locally, f"locking {self._directory}")
 
     def acquire_locally(self) -> None:
         """Take or verify the lock in this process only; see `acquire`."""
         if self._file is None:
-            self._launch = self._launch or os.urandom(8).hex()
             self._file = acquire_lock(self._directory, self._launch)
             self._release = weakref.finalize(self, self._file.release)
         self._file.verify()

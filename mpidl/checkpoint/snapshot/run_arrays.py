@@ -7,7 +7,7 @@ Ranks with any layout find their elements by the offsets of the parameters.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -157,6 +157,7 @@ def _part_of(slab: ParameterPart, rank: int, size: int) -> ParameterPart:
 TOGETHER = 1 << 20  # elements checked at a time
 
 
+@dataclass(eq=False)
 class RunArrays:
     """This rank's parameters, optimizer buffers and layer state, for saving and restoring.
 
@@ -165,23 +166,18 @@ class RunArrays:
         division: The model-parallel layout, if any.
     """
 
-    def __init__(
-        self,
-        model: Model,
-        optimizer: Optimizer,
-        strategy: Strategy,
-        context: Context,
-        division: Division | None = None,
-    ) -> None:
-        self.model = model
-        self.optimizer = optimizer
-        self.strategy = strategy
-        self.context = context
-        self.division = division
+    model: Model
+    optimizer: Optimizer
+    strategy: Strategy
+    context: Context
+    division: Division | None = None
+
+    def __post_init__(self) -> None:
         self.places: dict[bool, Placement] = {}  # by `of_state`; empty without model parallelism
-        if division is not None:
+        if (division := self.division) is not None:
             for of_state in (False, True):
-                self.places[of_state] = Placement(model.parameters, division, of_state=of_state)
+                parameters = self.model.parameters
+                self.places[of_state] = Placement(parameters, division, of_state=of_state)
 
     def names(self) -> set[str]:
         """Return the names of the optimizer and layer state datasets of a checkpoint."""

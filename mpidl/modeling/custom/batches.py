@@ -71,9 +71,8 @@ class BatchSource:
     def __init__(self, config: Config, reader: Reader | Mixture) -> None:
         self.reader = reader
         self._length = len(reader)
-        self._collator = (
-            None if isinstance(reader, CustomReader) else field_collator(config, reader)
-        )
+        is_custom = isinstance(reader, CustomReader)
+        self._collator = None if is_custom else field_collator(config, reader)
         self._expected: deque[range] = deque()
         self._stream: Iterator[list[Any]] = iter(())
 

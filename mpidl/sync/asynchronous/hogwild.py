@@ -67,8 +67,7 @@ class Hogwild(AsynchronousStrategy):
     ) -> None:
         super().__init__(parameters, context, options, run)
         MPI = mpi.load()
-        self.node: Any
-        self.node = context.comm.Split_type(MPI.COMM_TYPE_SHARED, context.rank)
+        self.node: Any = context.comm.Split_type(MPI.COMM_TYPE_SHARED, context.rank)
         self.leads = self.node.Get_rank() == 0
         leaders = context.comm.Split(0 if self.leads else MPI.UNDEFINED, context.rank)
         several = self.leads and context.nodes > 1
@@ -86,10 +85,7 @@ class Hogwild(AsynchronousStrategy):
         self._seen = 0
 
     def start(self) -> None:
-        if self.context.is_root:
-            start = self.parameters.values.copy()
-        else:
-            start = np.empty_like(self.parameters.values)
+        start = self.parameters.values.copy()
         broadcast(start, comm=self.group, name="parameters")
         self.load_values(start)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from mpidl.train.feed.augmentation import AugmentedInputs
 
 
+@dataclass(eq=False)
 class Feed:
     """Yield this rank's training batches in the form that `TrainingStep` consumes.
 
@@ -34,22 +35,12 @@ class Feed:
             per step.
     """
 
+    loader: Loader
+    sampler: LaneSampler
+    inputs: Inputs
+    micro_batches: int
+    augmented: AugmentedInputs | None = None
     ranks: Context | None = None
-
-    def __init__(
-        self,
-        loader: Loader,
-        sampler: LaneSampler,
-        inputs: Inputs,
-        micro_batches: int,
-        *,
-        augmented: AugmentedInputs | None = None,
-    ) -> None:
-        self.loader = loader
-        self.sampler = sampler
-        self.inputs = inputs
-        self.micro_batches = micro_batches
-        self.augmented = augmented
 
     @property
     def local_micro_batches(self) -> int:

@@ -49,8 +49,6 @@ def open_custom_readers(
         MpidlError: A dataset cannot be opened, differs between ranks, or conflicts with a setting.
     """
     readers: dict[str, CustomReader] = {}
-    if not (config.data.custom_splits or config.data.source):
-        return readers
     try:
         with context.fail_together("opening the datasets"):
             check_supported(config)

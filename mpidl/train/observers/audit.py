@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -50,14 +51,13 @@ class AuditObserver(Observer):
 
     def __init__(self, journal: Journal, config: Config, context: Context) -> None:
         self._journal = journal
-        self._config = config
         self._context = context
         self._readers: Sequence[Reader] = ()
         self._logged_files: list[int] = []  # number of files recorded so far, per reader
         self._quarantined: Sequence[int] = ()
         self._logged_ranks = 0  # number of quarantined ranks recorded so far
         self._finished = False
-        self._start = journal.add(
+        start = journal.add(
             "train.started",
             object=Path(config.train.output).absolute(),
             digest=hashlib.sha256(
@@ -72,6 +72,9 @@ class AuditObserver(Observer):
                 "revision": revision(),
             },
         )
+        # Every later record refers to the first one.
+        self._add = partial(journal.add, related=start)
+        self._add_file = partial(journal.add_file, related=start)
 
     def run_started(self, start: RunStart) -> None:
         """Record the datasets and the checkpoint that the run resumes from."""
@@ -80,20 +83,14 @@ class AuditObserver(Observer):
         if not self._context.is_root:
             return
         for reader in start.readers:
-            self._journal.add(
+            self._add(
                 "data.opened",
                 object=reader.folder.absolute(),
                 digest=reader.digest,
-                related=self._start,
                 details={"samples": len(reader), "files": len(reader.manifest.shards)},
             )
         if start.resumed is not None and start.step:
-            self._journal.add_file(
-                "checkpoint.loaded",
-                start.resumed,
-                related=self._start,
-                details={"step": start.step},
-            )
+            self._add_file("checkpoint.loaded", start.resumed, details={"step": start.step})
         self._journal.sign_head()
 
     def step_finished(self, record: StepRecord) -> None:
@@ -101,26 +98,21 @@ class AuditObserver(Observer):
         if len(self._quarantined) == self._logged_ranks:
             return
         for rank in self._quarantined[self._logged_ranks :]:
-            self._journal.add(
-                "rank.quarantined",
-                rank=rank,
-                decision="denied",
-                related=self._start,
-                details={"step": record.step},
+            self._add(
+                "rank.quarantined", rank=rank, decision="denied", details={"step": record.step}
             )
         self._logged_ranks = len(self._quarantined)
         self._journal.sign_head()
 
     def recovered(self, record: Recovery) -> None:
-        self._journal.add(
+        self._add(
             "train.recovered",
-            related=self._start,
             details={"step": record.step, "lost": record.lost, "ranks": record.ranks},
         )
 
     def evaluated(self, record: EvaluationRecord) -> None:
         details = {"step": record.step, **record.result.record()}
-        self._journal.add("train.evaluated", related=self._start, details=details)
+        self._add("train.evaluated", details=details)
 
     def saved(self, record: SavedRecord) -> None:
         """Record the checkpoint, and the data files read since the previous checkpoint."""
@@ -135,28 +127,24 @@ class AuditObserver(Observer):
         for rank, parts in enumerate(self._context.allgather_object(news, kind)):
             for folder, files in parts:
                 for first in range(0, len(files), FILES):
-                    self._journal.add(
+                    self._add(
                         "data.read",
                         object=folder,
                         rank=rank,
-                        related=self._start,
                         details={"files": files[first : first + FILES]},
                     )
         details = {"step": record.step, "best": record.best}
-        self._journal.add_file(
-            "checkpoint.saved", record.path, related=self._start, details=details
-        )
+        self._add_file("checkpoint.saved", record.path, details=details)
         self._journal.sign_head()
 
     def run_finished(self, result: RunResult) -> None:
         self._finished = True
         if result.test is not None:
             details = {"step": result.steps, "split": "test", **result.test.record()}
-            self._journal.add("train.evaluated", related=self._start, details=details)
-        self._journal.add(
+            self._add("train.evaluated", details=details)
+        self._add(
             "train.stopped" if result.stopped else "train.finished",
             object=result.checkpoint or "",
-            related=self._start,
             details={"steps": result.steps, **result.quality.record()},
         )
 
@@ -165,10 +153,9 @@ class AuditObserver(Observer):
         if not self._finished:
             error = sys.exception()
             self._finished = True
-            self._journal.add(
+            self._add(
                 "train.failed",
                 decision="denied" if isinstance(error, SecurityError) else "failed",
-                related=self._start,
                 details={"error": str(error)[:2000]},
             )
         self._journal.close()

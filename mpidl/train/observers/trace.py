@@ -12,7 +12,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterator
 from hashlib import blake2b
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from time import monotonic, monotonic_ns
 from typing import Any
@@ -171,19 +171,11 @@ class TraceObserver(Observer):
         if not self._phases:
             return []
         slices = [*self._spans]
-        begun: tuple[int, int] | None = None  # time and number of the step
         entries = zip(*(self._phases[place::3] for place in range(3)), strict=True)
-        for (time, phase, step), (until, _, later) in pairwise(entries):
-            slices.append(Slice("steps", phase, time, until))
-            begun = begun or (time, step)
-            if later != step:
-                slices.append(Slice("steps", f"step {step}", begun[0], until, notes={"step": step}))
-                begun = None
-        if begun:
-            end = self._phases[-3]
-            slices.append(
-                Slice("steps", f"step {begun[1]}", begun[0], end, notes={"step": begun[1]})
-            )
+        for step, group in groupby(pairwise(entries), key=lambda pair: pair[0][2]):
+            parts = [Slice("steps", phase, time, until) for (time, phase, _), (until, *_) in group]
+            whole = parts[0].begun, parts[-1].ended
+            slices += [*parts, Slice("steps", f"step {step}", *whole, notes={"step": step})]
         slices += self._exchanges()
         slices += self._messages()
         return [

@@ -317,9 +317,7 @@ class PhasedStep(TrainingStep):
         activity = f"{name}.step"
 
         def evaluate() -> Evaluated:
-            self.context.raise_on_all(
-                None, activity
-            )  # matches `together` on a rank that has failed
+            self.context.raise_on_all(None, activity)  # matches `together` on a failed rank
             self._require_plain_sums(f"{name}, which calls its closure several times,")
             if self.scaler.dynamic:
                 what = f"{name} calls its closure several times, which float16 does not support"

@@ -147,9 +147,8 @@ class FormerRelease:
         from mpidl.data.loading.legacy_sampler import FormerSampler
 
         self._by, sampler, optimizer = FIRST, self._feed.sampler, self._optimizer
-        if (
-            type(sampler) is LaneSampler and sampler.strata is None
-        ):  # 0.1.0 had no weighted sampling
+        # 0.1.0 had no weighted sampling
+        if type(sampler) is LaneSampler and sampler.strata is None:
             sample_bytes = self._feed.loader.reader.manifest.sample_bytes
             self._feed.draw_as(FormerSampler.like(sampler, sample_bytes, self._window_bytes))
         if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:

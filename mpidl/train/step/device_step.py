@@ -89,7 +89,7 @@ class DeviceStep(TrainingStep):
         self._keys = self._inputs[SCALARS + 2 :].view(np.int64).reshape(-1, 3)
         self._squares = zeros(1, np.float64)
         self._device_state = zeros(_HELD["size"], np.float64)
-        self._control = zeros(codes("CONTROL")["size"], np.float64)
+        self._control = zeros(_CONTROL["size"], np.float64)
         # The results, read back in one copy: local scalars, summed scalars, device state.
         self._outcome = zeros(2 * SCALARS + _HELD["size"], np.float64)
         self._slots = self._ops.slots([(0, strategy.shard.length)])
@@ -346,19 +346,12 @@ class DeviceStep(TrainingStep):
         self._unread -= 1
         sums = StepScalars(*outcome[SCALARS : 2 * SCALARS])
         state = outcome[2 * SCALARS :]
-        self._uploaded = (
-            int(state[_HELD["updates"]]),
-            state[_HELD["scale"]],
-            int(state[_HELD["good"]]),
-        )
+        updates, scale, good = (state[_HELD[name]] for name in ("updates", "scale", "good"))
+        self._uploaded = int(updates), scale, int(good)
         self.optimizer.count, self.scaler.scale, self.scaler.good = self._uploaded
         if not state[_HELD["halted"]]:
             return sums
-        self._uploaded = (
-            -1,
-            0.0,
-            0,
-        )  # force an upload, which clears `halted`, before the next step
+        self._uploaded = -1, 0.0, 0  # forces an upload, which clears `halted`, before the next step
         if self._failure is not None:  # an earlier step failed after this one was enqueued
             raise self._failure
         try:

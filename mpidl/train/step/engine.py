@@ -97,6 +97,7 @@ class StepOptions:
     timed: Callable[[GradientsReady], GradientsReady] | None = None
 
 
+@dataclass(eq=False)
 class OptimizerStep:
     """The second half of a step: gradient synchronization, clipping and the parameter update.
 
@@ -108,23 +109,15 @@ class OptimizerStep:
         dynamic: Handles unused, unfrozen and modified parameters of PyTorch modules, if any.
     """
 
-    def __init__(
-        self,
-        strategy: AnyStrategy,
-        optimizer: Optimizer,
-        *,
-        clip_norm: float = 0.0,
-        scaler: LossScaler | None = None,
-        noise: GaussianNoise | None = None,
-        dynamic: DynamicParameters | None = None,
-    ) -> None:
-        self.strategy = strategy
-        self.optimizer = optimizer
-        self.clip_norm = clip_norm
-        self.scaler = scaler
-        self.noise = noise
-        self.dynamic = dynamic
-        strategy.optimizer = optimizer
+    strategy: AnyStrategy
+    optimizer: Optimizer
+    clip_norm: float = 0.0
+    scaler: LossScaler | None = None
+    noise: GaussianNoise | None = None
+    dynamic: DynamicParameters | None = None
+
+    def __post_init__(self) -> None:
+        self.strategy.optimizer = self.optimizer
 
     def run(self, local: StepScalars, lr: float) -> StepScalars:
         """Synchronize the gradients and update the parameters.
@@ -435,9 +428,8 @@ class TrainingStep:
         if not math.isfinite(sums.loss) and not self.strategy.averages_locally:
             local_error = None if math.isfinite(local.loss) else self._not_finite(step)
             self.context.raise_on_all(local_error, "training")
-            raise self._not_finite(
-                step, agreed=True
-            )  # the local losses are finite, their sum is not
+            # The local losses are finite, but their sum is not.
+            raise self._not_finite(step, agreed=True)
 
     def _not_finite(self, step: int, *, agreed: bool = False) -> NumericsError:
         """Return the error for a non-finite loss, naming the first non-finite parameter."""

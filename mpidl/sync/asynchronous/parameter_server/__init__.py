@@ -136,8 +136,7 @@ class ParameterServer(ServerStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        shard = parameters.make_shard([self.own])
-        self.shard = shard
+        self.shard = shard = parameters.make_shard([self.own])
         self.server: ShardServer | None = None
         self.worker: GradientWorker | None = None
         if self.serves:

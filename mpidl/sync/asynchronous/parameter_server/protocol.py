@@ -255,6 +255,7 @@ class ShardServer:
         self.sent += answer.words.nbytes
 
 
+@dataclass(eq=False)
 class GradientWorker:
     """A worker rank, which pushes gradients to all servers and pulls parameters.
 
@@ -264,20 +265,15 @@ class GradientWorker:
         ranges: The elements [start, stop) that each server holds.
     """
 
-    def __init__(
-        self,
-        parameters: FlatParameters,
-        group: Group,
-        first: int,
-        ranges: Sequence[tuple[int, int]],
-    ) -> None:
-        self.parameters = parameters
-        self.group = group
-        self.first = first
-        self.ranges = ranges
-        self.sent = 0
-        self._outbox = [ServerMessage(stop - start, parameters.dtype) for start, stop in ranges]
-        self._inbox = [ServerMessage(stop - start, parameters.dtype) for start, stop in ranges]
+    parameters: FlatParameters
+    group: Group
+    first: int
+    ranges: Sequence[tuple[int, int]]
+
+    def __post_init__(self) -> None:
+        self.sent, dtype = 0, self.parameters.dtype
+        self._outbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
+        self._inbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
         self._gradients = 0  # sent so far: their numbers
         self._asked = False  # for parameters, in this epoch
         self._expects_answer = False

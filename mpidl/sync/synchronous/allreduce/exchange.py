@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
@@ -31,6 +32,7 @@ def share_message(parameters: FlatParameters, group: Group) -> None:
         parameters.use(WholeStorage(parameters.values, shared))
 
 
+@dataclass(eq=False)
 class BucketExchange:
     """All-reduces the gradients bucket by bucket, optionally with compression.
 
@@ -44,22 +46,15 @@ class BucketExchange:
         sent: Number of bytes that this rank has sent.
     """
 
-    def __init__(
-        self,
-        parameters: FlatParameters,
-        group: Group,
-        *,
-        algorithm: str,
-        exact: bool,
-        compressor: Compressor | None,
-        overlap: str,
-    ) -> None:
-        self.parameters = parameters
-        self.group = group
-        self.algorithm = algorithm
-        self.exact = exact
-        self.compressor = compressor
-        on_device = parameters.ops.xp is not np
+    parameters: FlatParameters
+    group: Group
+    algorithm: str
+    exact: bool
+    compressor: Compressor | None
+    overlap: str
+
+    def __post_init__(self) -> None:
+        overlap, on_device = self.overlap, self.parameters.ops.xp is not np
         beside = overlap == "stream" or (overlap == "thread" and on_device)
         self._side = SideStream() if beside else None
         enter = self._side.enter if self._side is not None else None

@@ -118,14 +118,13 @@ class Screening:
         return new
 
     def state(self) -> RunState:
-        state = RunState()
-        state.shared |= {
+        history = {
             "in_a_row": self.in_a_row.copy(),
             "excluded": self.excluded.copy(),
             "quarantined": self.quarantined.astype(np.int64),
             "directions": self.directions.copy(),
         }
-        return state
+        return RunState(history)
 
     def load_state(self, state: RunState) -> None:
         """Restore the result of `state`, unless the number of ranks has changed."""

@@ -61,9 +61,9 @@ class Aggregator(ABC):
     """Combines the gradients of several ranks into one."""
 
     @classmethod
-    @abstractmethod
     def most_bad(cls, ranks: int) -> int:
-        """Return how many of `ranks` gradients may be faulty."""
+        """Return how many of `ranks` gradients may be faulty; by default fewer than half."""
+        return max(0, (ranks - 1) // 2)
 
     @classmethod
     @abstractmethod
@@ -87,20 +87,12 @@ class TrimmedMean(Aggregator):
     """The coordinate-wise trimmed mean (Yin et al., 2018)."""
 
     @classmethod
-    def most_bad(cls, ranks: int) -> int:
-        return max(0, (ranks - 1) // 2)
-
-    @classmethod
     def combine(cls, gradients: RankGradients) -> Array:
         return _mean_of_sorted(gradients, gradients.bad)
 
 
 class Median(Aggregator):
     """The coordinate-wise median (Yin et al., 2018)."""
-
-    @classmethod
-    def most_bad(cls, ranks: int) -> int:
-        return max(0, (ranks - 1) // 2)
 
     @classmethod
     def combine(cls, gradients: RankGradients) -> Array:
@@ -130,10 +122,6 @@ class GeometricMedian(Aggregator):
     """The point of least distance to all gradients (Weiszfeld; RFA: Pillutla et al., 2022)."""
 
     @classmethod
-    def most_bad(cls, ranks: int) -> int:
-        return max(0, (ranks - 1) // 2)
-
-    @classmethod
     def combine(cls, gradients: RankGradients) -> Array:
         weights = gradients.weights / gradients.weights.sum()
         estimate = Median.combine(gradients)  # the mean may be far away
@@ -153,14 +141,11 @@ AGGREGATORS: Registry[type[Aggregator]] = Registry(
     "aggregator",
     "sync.aggregate",
     {
-        name: f"mpidl.sync.synchronous.robust.aggregators:{kind}"
-        for name, kind in (
-            ("mean", "Mean"),
-            ("median", "Median"),
-            ("trimmed_mean", "TrimmedMean"),
-            ("krum", "Krum"),
-            ("geometric_median", "GeometricMedian"),
-        )
+        "mean": f"{__name__}:Mean",
+        "median": f"{__name__}:Median",
+        "trimmed_mean": f"{__name__}:TrimmedMean",
+        "krum": f"{__name__}:Krum",
+        "geometric_median": f"{__name__}:GeometricMedian",
     },
 )
 
