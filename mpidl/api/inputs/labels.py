@@ -148,7 +148,8 @@ def read_labels(data: Any) -> NDArray[Any]:
 def _plain(array: NDArray[Any]) -> NDArray[Any]:
     """Convert an object array to strings, booleans, or numbers with NaN for missing values."""
     values = array.reshape(-1).tolist()
-    lacking = [value is None or value != value or "NA" in type(value).__name__ for value in values]
+    # pandas.NA must be recognized first, because comparing it gives no boolean.
+    lacking = [value is None or "NA" in type(value).__name__ or value != value for value in values]
     kinds = {type(value) for value, lacks in zip(values, lacking, strict=True) if not lacks}
     if kinds <= {str} and kinds:
         if any(lacking):
@@ -162,9 +163,7 @@ def _plain(array: NDArray[Any]) -> NDArray[Any]:
         return array.astype(np.bool_)
     if str in kinds:
         others = ", ".join(sorted(kind.__name__ for kind in kinds))
-        raise DataError(
-            f"the labels mix the types {others}", where="y", remedy="give labels of one type"
-        )
+        raise DataError(f"y mixes the types {others}", where="y", remedy="give labels of one type")
     try:
         real = [np.nan if lacks else value for value, lacks in zip(values, lacking, strict=True)]
         return np.array(real).reshape(array.shape)

@@ -166,6 +166,11 @@ def _spool(samples: Iterator[Any]) -> NDArray[Any]:
     """Write samples to an anonymous file, since they may not fit in memory, and map that file."""
     first = _sample(next(samples))
     file, count = temporary_file(), 0
+
+    def written() -> NDArray[Any]:
+        file.flush()
+        return np.memmap(file, first.dtype, "r", shape=(count, *first.shape))
+
     for array in chain([first], map(_sample, samples)):
         if array.shape != first.shape:
             raise DataError(
@@ -173,10 +178,16 @@ def _spool(samples: Iterator[Any]) -> NDArray[Any]:
                 where="x",
                 remedy="give samples of one shape",
             )
-        file.write(np.ascontiguousarray(array, first.dtype).tobytes())
+        with np.errstate(invalid="ignore"):
+            stored = array.astype(first.dtype, copy=False)
+        is_cast = first.dtype.kind in "biu" and array.dtype != first.dtype
+        if is_cast and array.dtype.kind in "biuf" and not np.array_equal(stored, array):
+            # The first sample happened to hold only integers: start again with a wider dtype.
+            wider = np.promote_types(first.dtype, array.dtype)
+            return _spool(chain((row.astype(wider) for row in written()), [array], samples))
+        file.write(stored.tobytes())
         count += 1
-    file.flush()
-    return np.memmap(file, first.dtype, "r", shape=(count, *first.shape))
+    return written()
 
 
 def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Source, Coding]:

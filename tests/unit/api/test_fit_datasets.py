@@ -7,6 +7,7 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
+from mpidl.api.inputs.samples import write_down
 from mpidl.errors import ConfigError, DataError
 from tests.custom_runs import FILE
 from tests.raising import raises
@@ -109,3 +110,11 @@ def test_the_code_of_a_dataset_is_scanned_and_can_be_continued():
 def test_a_custom_step_rejects_an_iterator():
     with raises(DataError, setting="data.train", match="iterable-only"):
         mpidl.fit(iter(range(9)), model=Mean, **ONE_STEP)
+
+
+@pytest.mark.parametrize("later", [[0.5, 1.5], [np.nan, 1], [300, -1]])
+def test_an_iterator_whose_first_sample_has_a_narrower_dtype_loses_no_values(later):
+    rows = [np.array([1, 2], np.uint8), [3, 4], later, [5, 6]]
+    x, y = write_down(zip(rows, "abab", strict=True))
+    np.testing.assert_array_equal(x, np.array(rows))
+    assert y == list("abab")

@@ -89,3 +89,9 @@ def test_unknown_classes_are_named(alone: Context) -> None:
     coding = agree(LabelSummary.of(np.array(["a", "b"])), "", alone)
     with pytest.raises(DataError, match="'c'"):
         coding.encode(np.array(["a", "c"]))
+
+
+def test_a_missing_label_of_pandas_is_reported() -> None:
+    pandas = pytest.importorskip("pandas")
+    with pytest.raises(DataError, match="sample 1"):
+        read_labels(pandas.Series(["a", None], dtype="string"))
