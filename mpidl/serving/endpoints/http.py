@@ -47,7 +47,6 @@ from mpidl.serving.server import Server, max_inputs
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 TEXT = b"text/plain; version=0.0.4; charset=utf-8"
 EVENTS = b"text/event-stream; charset=utf-8"
-INFERENCE = ("infer", "generate", "generate_stream")  # the endpoints that run a model
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
 LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
@@ -123,9 +122,16 @@ class Application:
             raise NotFound(f"there is no {method[:20]} {scope['path'][:200]}")
         check_origin(access, allowed, scope)
         match parts:
-            case ["v2", "models", name, "versions", version, what] if what in INFERENCE:
+            case [
+                "v2",
+                "models",
+                name,
+                "versions",
+                version,
+                ("infer" | "generate" | "generate_stream") as what,
+            ]:
                 return await self._run(name, version, what, scope, receive, reservation)
-            case ["v2", "models", name, what] if what in INFERENCE:
+            case ["v2", "models", name, ("infer" | "generate" | "generate_stream") as what]:
                 return await self._run(name, "", what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
                 body = await reservation.read(scope, receive)
