@@ -159,7 +159,7 @@ def _mismatch_error(saved: ckpt.Checkpoint) -> CheckpointError:
     )
 
 
-def _sequential_reader(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
+def _stream_reader(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDArray[Any]]:
     """Return a function that reads the next `count` elements of a buffer on each call."""
     place = 0
 
@@ -174,7 +174,7 @@ def _sequential_reader(buffers: ckpt.Buffers, name: str) -> Callable[[int], NDAr
 def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> None:
     """Dequantize all parameters to float32, and enable int8 kernels in "dynamic" mode."""
     rest, numbers, scales = (
-        _sequential_reader(buffers, name) for name in ("parameters", "int8", "scales")
+        _stream_reader(buffers, name) for name in ("parameters", "int8", "scales")
     )
     owners = {name: layer for layer, name in matrices(model)}
     fast = about.mode == "dynamic" and model.ops.name == "numpy"

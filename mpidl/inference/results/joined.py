@@ -163,13 +163,11 @@ class PredictedRows:
             name: array[low:high].reshape(count, math.prod(array.shape[1:]))  # `count` may be 0
             for name, array in self._arrays.items()
         }
-        cells = (
-            _format_values(arrays[c.array][:, c.element], c.words, mark) for c in self._columns
-        )
+        cells = (_to_cells(arrays[c.array][:, c.element], c.words, mark) for c in self._columns)
         return [compute.fill_null(column.take(at), one("")) for column in cells]
 
 
-def _format_values(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
+def _to_cells(values: NDArray[Any], words: Sequence[str], mark: str) -> Any:
     """Format values as class names if `words` is given, else as shortest round-trip numbers."""
     if words:
         return to_texts(words).take(to_arrow(values.astype(np.int64)))

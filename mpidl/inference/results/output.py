@@ -108,9 +108,7 @@ def export_predictions(
     with hdf5.open_file(source) as file:
         columns = {name: file[name][...] for name in names}
         ids = ids or ("first" if _writer_version(file) == _BEFORE else "last")
-    named = (
-        _class_name_columns(columns, class_names) if path.suffix == TABLE and class_names else {}
-    )
+    named = _class_columns(columns, class_names) if path.suffix == TABLE and class_names else {}
     columns = _arrange(columns, named, ids)
     buffer = io.BytesIO()  # roughly bounded by `MOST_BYTES`
     WRITERS[path.suffix](buffer, columns)
@@ -153,7 +151,7 @@ def _writer_version(file: Any) -> str:
         return ""
 
 
-def _class_name_columns(columns: Columns, class_names: Sequence[str]) -> Columns:
+def _class_columns(columns: Columns, class_names: Sequence[str]) -> Columns:
     """Return class name columns, keyed by the name of the matching class index column."""
     words = np.array([name.encode() for name in class_names])
     return {

@@ -335,6 +335,4 @@ def check_pair(key: PrivateKey, certificate: x509.Certificate, where: Path) -> N
 
 def mismatch(where: Path) -> SecurityError:
     """Return the error for a private key that does not match its certificate."""
-    return SecurityError(
-        "this private key is not the key of its certificate", file=where, remedy=MATCH
-    )
+    return SecurityError("is not the key of its certificate", file=where, remedy=MATCH)

@@ -108,9 +108,7 @@ class SealedFile(io.RawIOBase):
         """
         view, each = memoryview(memory).cast("B"), self.header.segment
         if offset < 0 or offset + len(view) > self.size:
-            raise OSError(
-                f"the file ends at byte {self.size}, before the end of the requested range"
-            )
+            raise OSError(f"the file ends at byte {self.size}, before the end of the read")
         while view:
             number, within = divmod(offset, each)
             whole = 0 if within else self._whole_segments(number, len(view))

@@ -126,10 +126,7 @@ async def encode_prompt(version: Version, prompt: str) -> tuple[tuple[int, ...],
     """
     model, coder, most = version.model, version.coder, version.about.context
     if not most:
-        raise InvalidRequest(
-            f"model {model!r} does not generate text",
-            remedy="use infer, not generate",
-        )
+        raise InvalidRequest(f"model {model!r} does not generate text", remedy="use infer")
     if coder is None:
         raise InvalidRequest(
             f"the server does not know the tokenizer of model {model!r}",

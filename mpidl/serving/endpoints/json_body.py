@@ -218,9 +218,7 @@ def _flatten(tensor: _Input, numbers: list[Any], depth: int) -> list[Any]:
     """Flatten nested lists, checking each length against the tensor's shape."""
     for size in tensor.shape[1:depth]:
         if any(len(inner) != size for inner in numbers):
-            raise invalid_input(
-                tensor.name, "has nested lists of another shape than its declared shape"
-            )
+            raise invalid_input(tensor.name, "has nested lists of another shape than declared")
         numbers = [element for inner in numbers for element in inner]
     return numbers
 
