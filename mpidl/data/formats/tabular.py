@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -27,7 +26,7 @@ from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
 from mpidl.data.tables.text.content import is_workbook
-from mpidl.data.tables.text.dialect import SEPARATORS
+from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
 from mpidl.registry import NoOptions
@@ -36,10 +35,7 @@ if TYPE_CHECKING:
     from mpidl.data.tables.text.opening import TextHints
 
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
-_TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # which may hold tables
-
-
-_MARK = re.compile(r"[\t !#-/:-@\[-`{-~]")  # what may separate columns
+_TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # suffixes of either tables or prose
 
 
 class CsvImporter(TableImporter):
@@ -78,7 +74,7 @@ class CsvImporter(TableImporter):
         sheet: Annotated[str, Meta(min_length=1, max_length=1000)] | None = None
 
         def check(self, place: Place) -> None:
-            if self.separator is not None and not _MARK.fullmatch(_separator(self.separator)):
+            if self.separator is not None and not DELIMITER.fullmatch(_separator(self.separator)):
                 remedy = f"use one of {', '.join(SEPARATORS.values())}, or one character"
                 what = f"{self.separator!r} cannot separate columns"
                 raise place.error(what, "separator", remedy=remedy)
@@ -146,7 +142,7 @@ class CsvImporter(TableImporter):
 
 
 def _has_columns(path: Path, hints: TextHints, roles: Roles, context: Context | None) -> bool:
-    """Return whether `hints` give a file the header of the training data. Collective."""
+    """Return whether a file opened with `hints` has columns of the training data. Collective."""
     from mpidl.data.tables.text.opening import open_rows
 
     with together(context, "opening a table"), suppress(DataError):
@@ -201,8 +197,7 @@ class ParquetImporter(TableImporter):
     ) -> TableFile:
         from mpidl.data.tables.arrow_file import ArrowTable
 
-        share = (0, 1) if context is None else (context.rank, context.size)
-        return ArrowTable(paths, share, {*roles.plan.columns, *roles.labels, *roles.features})
+        return ArrowTable(paths, named={*roles.plan.columns, *roles.labels, *roles.features})
 
 
 class TableOptions(Section, frozen=True):
@@ -249,5 +244,4 @@ class Hdf5TableImporter(TableImporter):
     ) -> TableFile:
         from mpidl.data.tables.hdf5_table import Hdf5Table
 
-        share = (0, 1) if context is None else (context.rank, context.size)
-        return Hdf5Table(paths, options.table, share)
+        return Hdf5Table(paths, options.table)

@@ -46,21 +46,18 @@ def to_arrow(values: NDArray[Any]) -> Any:
 
 def to_texts(strings: Sequence[str]) -> Any:
     """Convert strings to an Arrow array."""
-    encoded = [text.encode() for text in strings]
-    stops = np.cumsum([0, *map(len, encoded)])
-    large = stops[-1] >= 1 << 31
-    buffers = [arrow.py_buffer(stops.astype(np.int64 if large else np.int32)), b"".join(encoded)]
+    data = "".join(strings).encode()
+    sizes = map(len, strings if data.isascii() else map(str.encode, strings))
+    large = len(data) >= 1 << 31
+    stops = np.cumsum([0, *sizes], dtype=np.int64 if large else np.int32)
+    buffers = [None, arrow.py_buffer(stops), arrow.py_buffer(data)]
     kind = arrow.large_string() if large else arrow.string()
-    return arrow.Array.from_buffers(
-        kind, len(encoded), [None, buffers[0], arrow.py_buffer(buffers[1])]
-    )
+    return arrow.Array.from_buffers(kind, len(strings), buffers)
 
 
-def places_in(strings: Any, known: Sequence[str]) -> NDArray[np.int64]:
-    """Return the index in `known` of each string of an Arrow array, or -1."""
-    indices = compute.index_in(strings, to_texts(known))
-    missing = to_numpy(indices.is_null())
-    return np.where(missing, -1, to_numpy(indices)).astype(np.int64)
+def commas_to_points(strings: Any) -> Any:
+    """Replace decimal commas with points, such that a string with a point is no longer a number."""
+    return compute.replace_substring(compute.replace_substring(strings, ".", "?"), ",", ".")
 
 
 @lru_cache(16, typed=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
@@ -12,10 +13,12 @@ from typing import Any, NamedTuple
 import pyarrow as arrow
 from pyarrow import compute, ipc, json, parquet
 
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.data.tables.arrays import one
 from mpidl.data.tables.folders import JSON_SUFFIXES, list_table_files, partition_columns
-from mpidl.data.tables.stored import ROWS, Share, StoredTable
+from mpidl.data.tables.source import check_same_columns
+from mpidl.data.tables.stored import ROWS, StoredTable, unique_names
 from mpidl.errors import DataError
 
 _REMEDY = "copy the file again; Parquet, Feather 2, and Arrow files and streams can be read"
@@ -60,7 +63,7 @@ class ArrowTable(StoredTable):
     def __init__(
         self,
         paths: Sequence[Path],
-        share: Share = (0, 1),
+        share: tuple[int, int] = (0, 1),
         named: Collection[str] = (),
         *,
         peek: bool = False,
@@ -71,48 +74,33 @@ class ArrowTable(StoredTable):
             _with_constants(_open(path, peek, text), {k: v[index] for k, v in constants.items()})
             for index, path in enumerate(files[:1] if peek else files)
         ]
+        self.paths, self.share = files, share
+        self.schema = self._parts[0].schema
+        self.names = unique_names(self.schema.names, paths[0])
         for part in self._parts[1:]:
             _check_schema(part, self._parts[0])
-        self.share = share
-        self.schema = self._parts[0].schema
-        self.names = _unique_names(self.schema.names, paths[0])
         groups = [(p, group, rows) for p in self._parts for group, rows in enumerate(p.rows)]
         self._groups = [(part, group) for part, group, rows in groups if rows]
         self._edges = [0, *accumulate(rows for *_, rows in groups if rows)]
         self.total, self.lengths = self._edges[-1], [sum(part.rows) for part in self._parts]
         self._open: _Cursor | None = None
 
-    def place(self, row: int) -> str:
-        row += self.own[0]
-        for part in self._parts:
-            if row < sum(part.rows):
-                break
-            row -= sum(part.rows)
-        return f"row {row}" + (f" of {part.path.name}" if len(self._parts) > 1 else "")
-
-    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
+    def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
         names = list(names)
         if start >= stop:
-            return [self.read(names, 0, 1)[0].slice(0, 0)]
-        reading = self._open
-        if reading is None or reading.names != names or not reading.low <= start:
-            reading = self._open = _Cursor(names, self._batches(names, start))
-            reading.low = reading.high = self._edges[self._group(start)]
-        batches = reading.take(start, stop)
+            return [self._read(names, 0, 1)[0].slice(0, 0)]
+        if self._open is None or self._open.names != names or start < self._open.low:
+            group = bisect_right(self._edges, start) - 1
+            self._open = _Cursor(names, self._batches(names, group), self._edges[group])
+        batches = self._open.take(start, stop)
         if sum(batch.num_rows for batch in batches) != stop - start:
-            raise DataError(
-                "has fewer rows than it promises in its metadata",
-                file=self._parts[0].path,
-                remedy=_REMEDY,
-            )
+            what = "has fewer rows than its metadata state"
+            raise DataError(what, file=self.paths[0], remedy=_REMEDY)
         return batches
 
-    def _group(self, row: int) -> int:
-        return next(index for index, edge in enumerate(self._edges[1:]) if row < edge)
-
-    def _batches(self, names: list[str], start: int) -> Iterator[Any]:
-        """Yield all batches, starting at the row group that contains row `start`."""
-        for part, group in self._groups[self._group(start) :]:
+    def _batches(self, names: list[str], first: int) -> Iterator[Any]:
+        """Yield all batches, starting at the row group `first`."""
+        for part, group in self._groups[first:]:
             try:
                 for batch in part.batches(group, names):
                     batch.validate(full=True)
@@ -129,29 +117,21 @@ class _Cursor:
         high: End of the buffered rows.
     """
 
-    def __init__(self, names: list[str], batches: Iterator[Any]) -> None:
+    def __init__(self, names: list[str], batches: Iterator[Any], first: int) -> None:
         self.names = names
-        self.low = self.high = 0
+        self.low = self.high = first
         self._batches = batches
         self._buffered: list[Any] = []
 
     def take(self, start: int, stop: int) -> list[Any]:
         """Return the batches of the rows [start, stop); `start` must be at least `low`."""
-        while self.high < stop:
-            batch = next(self._batches, None)
-            if batch is None:
-                break
+        while self.high < stop and (batch := next(self._batches, None)) is not None:
             self._buffered.append(batch)
             self.high += batch.num_rows
             while self._buffered and self.low + self._buffered[0].num_rows <= start:
                 self.low += self._buffered.pop(0).num_rows
-        slices, low = [], self.low
-        for batch in self._buffered:
-            first, last = max(start - low, 0), min(stop - low, batch.num_rows)
-            if first < last:
-                slices.append(batch.slice(first, last - first))
-            low += batch.num_rows
-        return slices
+        edges = list(accumulate(map(len, self._buffered), initial=self.low))
+        return [self._buffered[n][low:high] for n, low, high in overlaps(edges, start, stop)]
 
 
 def _open(path: Path, peek: bool, text: str) -> ArrowFile:
@@ -252,32 +232,12 @@ def _of_batches(path: Path, schema: Any, get_batch: Callable[[int], Any], count:
     return ArrowFile(path, schema, rows, batches)
 
 
-def _unique_names(names: Sequence[str], path: Path) -> tuple[str, ...]:
-    if twice := [name for name in names if list(names).count(name) > 1]:
-        raise DataError(
-            f"has several columns {twice[0]!r}",
-            file=path,
-            column=twice[0],
-            remedy="rename one of them",
-        )
-    return tuple(names)
-
-
 def _check_schema(part: ArrowFile, first: ArrowFile) -> None:
     """Check that a file has the first file's column names and types."""
-    if part.schema.names != first.schema.names:
-        raise DataError(
-            f"has the columns {', '.join(part.schema.names)}, where {first.path} has "
-            f"{', '.join(first.schema.names)}",
-            file=part.path,
-            remedy="only shard tables of one kind together, with the same columns",
-        )
-    for column, other in zip(part.schema, first.schema, strict=True):
-        if column.type != other.type:
-            raise DataError(
-                f"the column {column.name!r} holds {column.type}, where {first.path} has "
-                f"{other.type}",
-                file=part.path,
-                column=column.name,
-                remedy="convert the column to one type in all files",
-            )
+    check_same_columns((first.path, first.schema.names), (part.path, part.schema.names))
+    for name in unique_names(part.schema.names, part.path):
+        kind, expected = (file.schema.field(name).type for file in (part, first))
+        if kind != expected:
+            what = f"the column {name!r} holds {kind}, but {expected} in {first.path}"
+            remedy = "convert the column to one type in all files"
+            raise DataError(what, file=part.path, column=name, remedy=remedy)

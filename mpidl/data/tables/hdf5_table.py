@@ -16,12 +16,13 @@ from numpy.typing import NDArray
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
-from mpidl.data.tables.stored import Share, StoredTable
+from mpidl.data.tables.source import check_same_columns
+from mpidl.data.tables.stored import StoredTable
 from mpidl.errors import DataError, nearest
 from mpidl.files import reading
 
 DEEPEST = 4  # maximum group depth that is searched for tables
-MOST_OPEN = 8  # files at a time
+MOST_OPEN = 8  # maximum number of files that stay open
 _NAMES = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
 
 
@@ -46,40 +47,29 @@ class Hdf5Table(StoredTable):
 
     Args:
         wanted: HDF5 path of the table; None if each file has only one.
-        share: This rank and the number of ranks that split the rows.
 
     Raises:
         DataError: A file is unreadable, has several tables, or has different columns.
     """
 
-    def __init__(self, paths: Sequence[Path], wanted: str | None, share: Share = (0, 1)) -> None:
-        self.share = share
-        self._paths = paths
-        tables = [_choose(path, wanted) for path in paths]
-        self._columns = tables[0]
+    def __init__(self, paths: Sequence[Path], wanted: str | None) -> None:
+        self.paths = paths
+        self._columns = _choose(paths[0], wanted)
         self.names = tuple(self._columns)
-        for path, columns in zip(paths, tables, strict=True):
-            if set(columns) != set(self.names):
-                other = sorted(set(columns) ^ set(self.names))[0]
-                raise DataError(
-                    f"the column {other!r} is not in all files",
-                    file=path,
-                    column=other,
-                    remedy="give tables of the same columns",
-                )
+        for path in paths[1:]:
+            check_same_columns((paths[0], self.names), (path, [*_choose(path, wanted)]))
         self._open = lru_cache(MOST_OPEN)(open_file)
         lengths = [len(self._dataset(path, next(iter(self._columns.values())))) for path in paths]
         self._edges = [0, *accumulate(lengths)]
         self.total, self.lengths = self._edges[-1], lengths
-        first = self._batch(paths[0], self.names, 0, 0)
-        self.schema = first.schema
+        self.schema = self._batch(paths[0], self.names, 0, 0).schema
 
     def _dataset(self, path: Path, column: StoredColumn) -> Any:
         return trusted_dataset(self._open(path), column.dataset, path, records=bool(column.record))
 
-    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
+    def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
         spans = list(overlaps(self._edges, start, stop)) or [(0, 0, 0)]
-        return [self._batch(self._paths[file], names, low, high) for file, low, high in spans]
+        return [self._batch(self.paths[file], names, low, high) for file, low, high in spans]
 
     def _batch(self, path: Path, names: Sequence[str], start: int, stop: int) -> Any:
         cache: dict[str, NDArray[Any]] = {}  # columns of one block share a single read
@@ -92,16 +82,8 @@ class Hdf5Table(StoredTable):
                     dataset = self._dataset(path, column)
                     rows = dataset.fields(column.record) if column.record else dataset
                     cache[key] = np.asarray(rows[start:stop])
-                values = cache[key]
-                arrays.append(_to_arrow(values, column))
+                arrays.append(_to_arrow(cache[key], column))
         return arrow.RecordBatch.from_arrays(arrays, names=list(names))
-
-    def place(self, row: int) -> str:
-        row += self.own[0]
-        index = next(
-            i for i, edge in enumerate(self._edges[1:]) if row < edge or edge == self.total
-        )
-        return f"row {row - self._edges[index]} of {self._paths[index].name}"
 
 
 def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
@@ -140,7 +122,7 @@ def _records(dataset: Any, path: str) -> dict[str, StoredColumn]:
         name = kind.get_member_name(index).decode(errors="replace")
         member = kind.get_member_type(index)
         if member.get_class() != h5py.h5t.ARRAY:
-            if name != "index" or not name_blocks(dataset):  # skip pandas' row index
+            if name != "index" or "index_kind" not in dataset.attrs:  # skip pandas' row index
                 columns[name] = StoredColumn(path, name)
             continue
         names = _block_names(dataset, name)
@@ -167,11 +149,6 @@ def has_plain_records(kind: Any) -> bool:
     return True
 
 
-def name_blocks(dataset: Any) -> bool:
-    """Return whether pandas wrote the table, which groups columns into blocks by dtype."""
-    return "index_kind" in dataset.attrs
-
-
 def _block_names(dataset: Any, block: str) -> list[str]:
     """Return the column names of a pandas block from their pickled list, without unpickling it."""
     try:
@@ -194,14 +171,13 @@ def _frame(group: Any, prefix: str) -> dict[str, StoredColumn]:
         if items is None or values is None or len(values.shape or ()) != 2:
             continue  # string blocks are pickled
         is_date = str(read_attribute(values, "value_type") or "").startswith("datetime64")
-        for place, name in enumerate(items[:]):
-            word = name.decode(errors="replace") if isinstance(name, bytes) else str(name)
-            columns[word] = StoredColumn(f"{prefix}block{block}_values", "", place, is_date)
-    order = [
-        label.decode(errors="replace") if isinstance(label, bytes) else str(label)
-        for label in group["axis0"][:]
-    ]
-    return {name: columns[name] for name in order if name in columns}
+        for place, name in enumerate(map(_decode, items[:])):
+            columns[name] = StoredColumn(f"{prefix}block{block}_values", "", place, is_date)
+    return {name: columns[name] for name in map(_decode, group["axis0"][:]) if name in columns}
+
+
+def _decode(value: Any) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
 def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
@@ -228,10 +204,7 @@ def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:
         values = values[:, column.place]
     values = np.ascontiguousarray(values, values.dtype.newbyteorder("="))
     if values.dtype.kind in "SO":
-        strings = [
-            cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in values
-        ]
-        return arrow.array(strings, arrow.string())
+        return arrow.array([*map(_decode, values)], arrow.string())
     if column.is_date:
         return arrow.array(values.view("datetime64[ns]"))
     return arrow.array(values)

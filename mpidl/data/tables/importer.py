@@ -16,7 +16,7 @@ from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 
 MANY = 20  # a table with this many times `Roles.few` rows is subsampled
-LARGEST = 1 << 28  # size limit in bytes for heterogeneous files, which every rank reads whole
+LARGEST = 1 << 28  # maximum bytes of files with different formats, which every rank reads whole
 
 
 class TableImporter(Importer):
@@ -50,7 +50,7 @@ class TableImporter(Importer):
         try:
             return _read(cls.table(paths, roles, options, context), paths, roles, context)
         except DataError:
-            if len(paths) == 1 or _size(paths) > LARGEST:
+            if len(paths) == 1 or sum(path.stat().st_size for path in paths) > LARGEST:
                 raise
         return open_apart(importers, paths, roles, context)
 
@@ -66,16 +66,15 @@ def open_apart(
     Args:
         importers: The importer and its options for each file.
     """
-    from mpidl.data.tables.union import OwnTable, UnitedTable
+    from mpidl.data.tables.union import UnitedTable
 
     with together(context, "reading the files one by one"):
         parts = [
-            OwnTable(path, importer.table([path], roles, options, None))
+            (path, importer.table([path], roles, options, None))
             for path, (importer, options) in zip(paths, importers, strict=True)
         ]
-        share = (0, 1) if context is None else (context.rank, context.size)
         empty = roles.left_out()
-        file = UnitedTable(parts, roles, share, empty)
+        file = UnitedTable(parts, roles, empty)
         columns = dict(roles.plan.columns)
         for name in empty:  # read as all-missing columns
             columns[name] = structs.replace(columns[name], kind=None)
@@ -83,21 +82,14 @@ def open_apart(
     return _read(file, paths, roles, context)
 
 
-def _size(paths: Sequence[Path]) -> int:
-    return sum(path.stat().st_size for path in paths)
-
-
 def _read(file: TableFile, paths: Sequence[Path], roles: Roles, context: Context | None) -> Source:
     """Return the samples of a table, subsampling a large one if `roles.few` allows it."""
     from mpidl.data.tables.read import read_table
 
-    total = None
-    where = name_files(paths)
-    if roles.few and (file.total or 0) > MANY * roles.few:
-        file, total = file.sampled(roles.few), file.total
-    source = read_table(file, roles, where, context)
-    if total is None:
-        return source
+    total, where = file.total or 0, name_files(paths)
+    if not roles.few or total <= MANY * roles.few:
+        return read_table(file, roles, where, context)
+    source = read_table(file.sampled(roles.few), roles, where, context)
     note = (
         f"column types were determined from {source.samples:,} of {total:,} rows "
         "(--samples 0 looks at all)"

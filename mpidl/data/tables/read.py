@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -36,22 +36,22 @@ from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.summaries import SUBTOTAL, find_subtotal
 from mpidl.data.tables.scan import (
     WantedColumn,
-    encode_again,
-    encode_kept,
+    encode_columns,
     joined,
+    read_whole,
     scan_table,
     shifted,
 )
-from mpidl.data.tables.source import RenamedTable, TableFile
+from mpidl.data.tables.source import TableFile, cell_error
 from mpidl.data.tables.stored import (
-    PlainColumns,
-    RenamedColumns,
+    HeldTable,
     StoredTable,
     has_any_length,
     is_array,
     is_number_type,
     lists_to_array,
     lists_to_ragged,
+    unusable_type,
 )
 from mpidl.errors import DataError
 
@@ -71,18 +71,8 @@ class Table(NamedTuple):
     def encoder(self, name: str, layout: TableLayout) -> Encoder:
         """Return the encoder of a column."""
         plan = layout.columns[name]
-        return Encoder(plan, (*self.roles.plan.missing, *plan.missing), plan.role != "feature")
-
-    def refuse(self, name: str, row: int, text: str) -> DataError:
-        """Return the error for a cell that does not fit its column's plan."""
-        return DataError(
-            f"{self.file.place(row)} has {text[:40]!r} in column {name!r}, which is not a number "
-            "as the others are",
-            file=self.where,
-            column=name,
-            remedy="correct that cell, or specify the column's type, as in "
-            f"{write_option('--read', name, 'word')}",
-        )
+        gaps = (*self.roles.plan.missing, *plan.missing)
+        return Encoder(name, self.where, plan, gaps, plan.role != "feature")
 
 
 def read_table(file: TableFile, roles: Roles, where: str, context: Context | None = None) -> Source:
@@ -92,26 +82,25 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         DataError: A column does not fit its type or role. The message names the cell.
     """
     roles = replace(roles, plan=structs.replace(roles.plan, lines=file.lines or roles.plan.lines))
-    table = Table(file, roles, where, context)
-    stored = isinstance(file, StoredTable)
-    with together(table.context, "reading the table"):
-        if not file.named:
-            file = RenamedTable(file, rename_columns(file.names, roles, where))
-        elif roles.known or roles.plan.names:
-            file = _as_known(file, roles)
+    with together(context, "reading the table"):
+        file = file.renamed(_known_names(file, roles, where))
         try:
             choice = choose_columns(file.names, roles, where)
         except DataError as error:
             sheets = "".join(f"; {note}" for note in file.notes if "--sheet" in note)
             raise error.replace(remedy=error.remedy + sheets) from None
+        arrays, stored = [], isinstance(file, StoredTable)
         if isinstance(file, StoredTable):
             numbers = [name for name in file.names if choice.of(name).kind == "number"]
-            file = PlainColumns(file, {*numbers, *choice.labels, *choice.features})
-        table = table._replace(file=file)
-        arrays = _arrays(file, choice, where) if isinstance(file, StoredTable) else []
-        wanted = _wanted(file.names, choice, roles, arrays)
-    whole, marks, kept = scan_table(file, wanted, context, parsed=not stored)
-    with together(table.context, "planning the columns"):
+            share = (0, 1) if context is None else (context.rank, context.size)
+            file = file.plain({*numbers, *choice.labels, *choice.features}, share)
+            arrays = _arrays(file, choice, where)
+        table, wanted = (
+            Table(file, roles, where, context),
+            _wanted(file.names, choice, roles, arrays),
+        )
+    whole, marks, kept = scan_table(file, wanted, context, keep=not stored)
+    with together(context, "planning the columns"):
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
@@ -123,7 +112,8 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
     ragged = _ragged_columns(table, layout.fields.arrays)
     columns = _lazy_columns(table, layout, ragged) if stored else _load_columns(table, layout, kept)
     with together(context, "looking for subtotals"):
-        for name, profile in () if stored or roles.known else whole.profiles.items():
+        is_in_memory = not stored or isinstance(file, HeldTable)
+        for name, profile in whole.profiles.items() if is_in_memory and not roles.known else ():
             if "total" in profile.first and not choice.of(name).kind:
                 _reject_subtotals(table, layout, name, columns)
     sizes = {name: column.sizes for name, column in ragged.items()}
@@ -132,23 +122,24 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
 
 def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Columns) -> None:
     """Reject rows that have a label such as "Total" in column `name`, and the sums of others."""
-    cells = _read_whole(table, [name])[name]
+    cells = spell(read_whole(table.file, [name])[name])
     rows = np.flatnonzero(matches(cells, SUBTOTAL))[:SHOWN].tolist()
-    plans = {name: layout.columns[name] for name in layout.fields.names}
+    plans = {n: layout.columns[n] for n in layout.fields.names if n not in layout.arrays}
     numeric = [n for n, plan in plans.items() if plan.kind != "id" and not plan.words]
     numbers = columns(numeric, 0, len(cells) if len(rows) < SHOWN else rows[-1] + 1).values()
     labels = {row: cells[row].as_py() for row in rows}
     if numeric and (row := find_subtotal(labels, np.stack([*numbers], axis=1))) is not None:
-        skip = f", or skip them with --comment {shlex.quote(labels[row])}"
-        can_skip = name == table.file.names[0] and len(set(labels.values())) == 1
-        raise DataError(
-            f"{table.file.whole().place(row)} has {labels[row]!r} in column {name!r}, and the sums "
-            "or means of the rows next to it: such rows may be subtotals and not samples",
-            file=table.where,
-            column=name,
-            remedy=f"delete these rows{skip if can_skip else ''}; if they are samples, "
-            f"add {write_option('--read', name, layout.columns[name].kind or '')}",
-        )
+        place, remedy = table.file.whole().place(row), "delete these rows"
+        if (
+            place.startswith("line")
+            and name == table.file.names[0]
+            and len({*labels.values()}) == 1
+        ):
+            remedy += f", or skip them with --comment {shlex.quote(labels[row])}"
+        keep = write_option("--read", name, layout.columns[name].kind or "")
+        what = "and the sums or means of the rows next to it: such rows may be subtotals"
+        remedy += f"; if they are samples, add {keep}"
+        raise cell_error((place, labels[row]), name, table.where, what, remedy)
 
 
 def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
@@ -171,19 +162,13 @@ def _ragged_columns(table: Table, names: Sequence[str]) -> dict[str, Ragged]:
     return ragged
 
 
-def _as_known(file: TableFile, roles: Roles) -> TableFile:
-    """Rename the columns as the user specifies, or to match a trained model's names."""
-    plan = roles.plan
-    known = (
-        {name: column.unit or "" for name, column in plan.columns.items()} if roles.known else {}
-    )
-    renames = match_names(file.names, known, plan.names)
-    if not renames:
-        return file
-    names = [renames.get(name, name) for name in file.names]
-    return (
-        RenamedColumns(file, names) if isinstance(file, StoredTable) else RenamedTable(file, names)
-    )
+def _known_names(file: TableFile, roles: Roles, where: str) -> Sequence[str]:
+    """Return the column names after applying the user's renames and a trained model's names."""
+    if not file.named:
+        return rename_columns(file.names, roles, where)
+    columns = roles.plan.columns.items() if roles.known else ()
+    renames = match_names(file.names, {n: plan.unit or "" for n, plan in columns}, roles.plan.names)
+    return [renames.get(name, name) for name in file.names]
 
 
 def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableLayout:
@@ -198,30 +183,21 @@ def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableL
         is_doubtful = is_doubtful_date(plan, profile)
         if is_known or not (is_doubtful or "%y" in (plan.form or "")[1:]):
             continue
-        cells, (place, cell) = _read_whole(table, [name])[name], profile.first["date"]
+        cells, cell = read_whole(table.file, [name])[name], profile.first["date"]
         if not known.why and (other := prefer_year_first(cells, plan.form or "")):
             first, last = (write_option("--time-format", name, f or "") for f in (other, plan.form))
-            raise DataError(
-                f"{place} has {cell!r} in column {name!r}, and the year may come first or last",
-                file=table.where,
-                column=name,
-                remedy=f"add {first} or {last}",
-            )
+            what = "and the year may come first or last"
+            raise cell_error(cell, name, table.where, what, f"add {first} or {last}")
         if not is_doubtful:
             continue
         times = dates_to_seconds(cells)  # with the month first
         day, month = (write_option("--read", name, word) for word in ("day", "month"))
         if (is_day_first := prefer_swapped(times)) is None:
-            raise DataError(
-                f"{place} has {cell!r} in column {name!r}, and it is unclear "
-                "whether the day or the month comes first",
-                file=table.where,
-                column=name,
-                remedy=f"add {day} or {month}",
-            )
+            what = "and it is unclear whether the day or the month comes first"
+            raise cell_error(cell, name, table.where, what, f"add {day} or {month}")
         if is_day_first:
-            layout.columns[name] = structs.replace(plan, form=form_of(cell, day_first=True))
-            note = f"column {name!r}: the day comes first, as steps are even then (or {month})"
+            layout.columns[name] = structs.replace(plan, form=form_of(cell[1], day_first=True))
+            note = f"column {name!r}: the day comes first, as the steps are then even (or {month})"
             layout = layout._replace(notes=(*layout.notes, note))
         elif not prefer_swapped(swap(times)) and (times != swap(times)).any():  # either order fits
             layout.columns[name] = structs.replace(plan, form=None)
@@ -229,12 +205,12 @@ def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableL
 
 
 def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> Sequence[str]:
-    """Return the ids as typed, unless they are not needed or are plain integers. Collective."""
+    """Return the sample ids as written; () if they are unused or plain integers. Collective."""
     name, are_integers = layout.key, layout.fields.number is not None
     if name is None or not (table.roles.known or are_integers):
         return ()
     with together(table.context, "reading the names of samples"):
-        pieces = kept.get(name) or [batch[name] for _, batch in table.file.pieces([name], {})]
+        pieces = kept.get(name) or [batch[name] for _, batch in table.file.pieces([name])]
         are_plain = are_integers and all(
             not is_text(cells.type) or matches(cells.cast("string"), "^(0|-?[1-9][0-9]*)$").all()
             for cells in pieces
@@ -250,12 +226,7 @@ def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
     kinds = {name: file.schema.field(name).type for name in file.names if choice.needs(name)}
     for name, kind in kinds.items():
         if not any(is_one(kind) for is_one in _KNOWN):
-            raise DataError(
-                f"the column {name!r} holds {kind}, which is not a number",
-                file=where,
-                column=name,
-                remedy=f"ignore it with {write_option('--read', name, 'drop')}",
-            )
+            raise unusable_type(kind, name, where)
     return [name for name, kind in kinds.items() if is_array(kind)]
 
 
@@ -310,12 +281,6 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
     )
 
 
-def _read_whole(table: Table, names: Sequence[str]) -> dict[str, Any]:
-    """Return all cells of some columns, as typed. Not collective."""
-    batches = [batch for _, batch in table.file.whole().pieces(names, {})]
-    return {n: arrow.chunked_array([b[n] for b in batches]).combine_chunks() for n in names}
-
-
 def _exact_values(
     table: Table, layout: TableLayout, rows: int, columns: Columns
 ) -> Callable[[str], NDArray[Any]]:
@@ -323,7 +288,7 @@ def _exact_values(
     file, series = table.file, table.roles.plan.series or SeriesPlan()
     width = 1 if isinstance(file, StoredTable) else max(1, CELLS // rows)
     places = {name: place // width * width for place, name in enumerate(file.names)}
-    read = lru_cache(2)(lambda first: _read_whole(table, file.names[first : first + width]))
+    read = lru_cache(2)(lambda first: read_whole(file, file.names[first : first + width]))
 
     @lru_cache(8)
     def values(name: str) -> NDArray[Any]:
@@ -333,38 +298,28 @@ def _exact_values(
         if name in layout.arrays:
             raise KeyError(name)
         if name not in layout.dates:
-            cells, refuse = read(places[name])[name], partial(table.refuse, name)
-            return table.encoder(name, layout).exact(cells, refuse, is_key=name in series.by)
+            cells, encoder = read(places[name])[name], table.encoder(name, layout)
+            return encoder.exact(cells, file.whole().place, is_key=name in series.by)
         times = columns([name], 0, rows)[name]
         is_named = name in series.order or table.roles.plan.column(name).kind == "date"
         for row in np.flatnonzero(np.isnan(times) & is_named)[:1].tolist():
             text = spell(read(places[name])[name][row : row + 1])[0].as_py()
-            raise not_a_time(file.whole().place(row), text, name, table.where)
+            raise not_a_time((file.whole().place(row), text), name, table.where)
         return times
 
     return values
 
 
-# --- columns in memory ---
 def _load_columns(table: Table, layout: TableLayout, kept: dict[str, list[Any]]) -> Columns:
     """Encode this rank's rows and gather all rows in memory on every rank. Collective."""
-    encoded: dict[str, NDArray[Any]] = {}
-    names = (*layout.fields.names, *layout.dates)
-    with together(table.context, "reading columns once more"):
-        again = {name: table.encoder(name, layout) for name in names if name not in kept}
-        for name in kept.keys() - set(names):
-            del kept[name]
-        encoded |= encode_again(table.file, again, table.refuse)
-        for name in [column for column in names if column in kept]:
-            encoder = table.encoder(name, layout)
-            encoded[name] = encode_kept(kept.pop(name), encoder, partial(table.refuse, name))
+    encoders = {name: table.encoder(name, layout) for name in (*layout.fields.names, *layout.dates)}
+    with together(table.context, "encoding the columns"):
+        encoded = encode_columns(table.file, encoders, kept)
     if table.context is not None and table.context.size > 1:
-        encoded = {name: encoded[name] for name in names}  # in the same order on all ranks
         table.context.join_arrays(encoded)
     return lambda names, start, stop: {name: encoded[name][start:stop] for name in names}
 
 
-# --- columns in files ---
 def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged]) -> Columns:
     """Return a function that reads and encodes rows from the files on demand."""
     file = table.file
@@ -378,8 +333,7 @@ def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged
             return lists_to_ragged(cells, name, table.where, ragged[name].values.shape[1:])
         if name in arrays:
             return lists_to_array(cells, name, table.where)
-        refuse = shifted(partial(table.refuse, name), first - file.own[0])
-        return encoders[name].encode(cells, refuse)
+        return encoders[name].encode(cells, shifted(file.place, first - file.first_row))
 
     def columns(names: Sequence[str], start: int, stop: int) -> Mapping[str, NDArray[Any]]:
         chunks: dict[str, list[NDArray[Any]]] = {name: [] for name in names}
@@ -389,13 +343,9 @@ def _lazy_columns(table: Table, layout: TableLayout, ragged: Mapping[str, Ragged
             start += batch.num_rows
         for name in arrays:
             if name not in ragged and len({cells.shape[1:] for cells in chunks.get(name, ())}) > 1:
-                what = (
-                    f"the column {name!r} of lists changes their length between rows, but all "
-                    "lists must have the same length"
-                )
-                raise DataError(
-                    what, file=table.where, column=name, remedy="pad the lists to one length"
-                )
+                what = f"the lists in column {name!r} must have the same length in all rows"
+                remedy = "pad the lists to one length"
+                raise DataError(what, file=table.where, column=name, remedy=remedy)
         return {n: (join_samples if n in ragged else joined)(parts) for n, parts in chunks.items()}
 
     return columns

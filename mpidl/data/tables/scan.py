@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, reduce
 from typing import Any, NamedTuple
 
 import msgspec
@@ -16,7 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan
 from mpidl.data.sources.source import gather_ranks, together
-from mpidl.data.tables.arrays import matches, one
+from mpidl.data.tables.arrays import commas_to_points, matches, one
 from mpidl.data.tables.columns.dates import is_text
 from mpidl.data.tables.columns.encoding import Encoder
 from mpidl.data.tables.columns.kinds import DecimalMarks, find_marks, is_clock, is_id
@@ -24,12 +25,15 @@ from mpidl.data.tables.columns.profile import (
     COMMA,
     GROUPED,
     PLAIN,
+    POINT,
+    Place,
     Profile,
     describe_cells,
     is_gap,
     merge,
 )
 from mpidl.data.tables.source import TableFile
+from mpidl.data.tables.text.table import TextTable
 
 SAMPLE = 1000  # rows from which the parse type of each column is chosen
 CELLS = 100_000  # maximum number of cells in these rows
@@ -44,9 +48,9 @@ class WantedColumn(NamedTuple):
     """A table column that the scan has to read.
 
     Attributes:
-        name: Name in the file.
+        said: The column's plan from the user or a trained model.
         gaps: Additional cell values that count as missing.
-        names_series: Whether it identifies or orders time series, which float32 would round.
+        names_series: Whether it holds the keys or the times of series, which must not be rounded.
     """
 
     name: str
@@ -69,7 +73,7 @@ class Scan(msgspec.Struct):
 
 
 def scan_table(
-    file: TableFile, wanted: Sequence[WantedColumn], context: Context | None, *, parsed: bool
+    file: TableFile, wanted: Sequence[WantedColumn], context: Context | None, *, keep: bool = False
 ) -> tuple[Scan, DecimalMarks, dict[str, list[Any]]]:
     """Profile the columns over all rows of all ranks. Collective if `context` is given.
 
@@ -78,27 +82,28 @@ def scan_table(
     The result therefore does not depend on the sample, the blocks or the ranks.
 
     Args:
-        parsed: Whether the table is text, whose cells are kept in memory if they fit.
+        keep: Parse a text table as proposed, and keep its cells in memory if they fit.
 
     Returns:
         The scan, the table's decimal marks, and this rank's batches of the columns that were kept.
     """
     with together(context, "reading the table"):
-        types = _propose_types(file, wanted) if parsed else {}
+        types, form = _propose_types(file, wanted) if keep else ({}, POINT)
     whole, kept, pending = Scan(0, {}), dict[str, list[Any]](), wanted
     while True:
         with together(context, "reading the table"):
-            local, cells = scan_columns(file, pending, types, keep=parsed)
+            local, cells = _scan_columns(file, pending, types, form, keep=keep)
         scans = gather_ranks(context, local, Scan) if context and context.size > 1 else [local]
         whole.rows = sum(scan.rows for scan in scans)
-        whole.profiles |= {n: merge([scan.profiles[n] for scan in scans]) for n in local.profiles}
+        whole.profiles |= {n: reduce(merge, (s.profiles[n] for s in scans)) for n in local.profiles}
         kept |= cells
         marks = find_marks(((whole.profiles[c.name], c.said) for c in wanted), file.separator)
+        is_mixed = marks.comma if form == POINT else marks.point
         refuted = {
             name
             for name, kind in types.items()
             if kind != WORDS
-            and (whole.profiles[name].strings or (marks.comma and arrow.types.is_floating(kind)))
+            and (whole.profiles[name].strings or (is_mixed and arrow.types.is_floating(kind)))
         }
         if not refuted:
             return whole, marks, kept
@@ -107,22 +112,24 @@ def scan_table(
         kept = {name: batches for name, batches in kept.items() if name not in refuted}
 
 
-def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str, Any]:
-    """Return the fastest Arrow type to parse each text column as, judging by sampled rows."""
+def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> tuple[dict[str, Any], str]:
+    """Return the fastest Arrow type for each column, and the decimal mark, judging by a sample."""
     if not wanted or (len(wanted) <= NARROW and (file.total or 0) <= SAMPLE):
-        return {}
+        return {}, POINT
     sample = file.sampled(min(SAMPLE, CELLS // len(wanted) + 1))
-    batches = [piece.batch for piece in sample.pieces([column.name for column in wanted], {})]
-    columns = arrow.Table.from_batches(batches).columns
-    cells = arrow.concat_arrays([chunk for column in columns for chunk in column.chunks])
+    columns = list(read_whole(sample, [column.name for column in wanted]).values())
+    cells = arrow.concat_arrays(columns)
+    has_commas = matches(cells, r"^-?\d+,\d+$").sum() > matches(cells, r"^-?\d+\.\d+$").sum()
+    form = COMMA if has_commas and file.separator != "," else POINT
+    cells = commas_to_points(cells) if form == COMMA else cells
     masks: list[Any] = [is_gap(cells), *(matches(cells, pattern) for pattern in _PATTERNS)]
     gap, plain, grouped, point, integer, short = (mask.reshape(len(wanted), -1) for mask in masks)
     are_plain = (plain | gap).all(axis=1) & plain.any(axis=1)
     are_integers, are_short = (integer | gap).all(axis=1), (short | gap).all(axis=1)
-    # Floats count as proof of decimal points, so the sample must contain such a proof
+    # Parsed floats count as proof of their decimal mark, so the sample must contain such a proof
     are_floats = point.any(axis=1) & (point & ~grouped)[are_plain].any()
     types: dict[str, Any] = {}
-    for index, (name, said, is_label, _, names_series) in enumerate(wanted):
+    for index, (name, said, is_label, gaps, names_series) in enumerate(wanted):
         if is_id(name, said) or said.kind in ("id", "date", "text", "drop"):
             continue
         if not are_plain[index] or said.kind in ("word", "class"):
@@ -130,19 +137,27 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> dict[str,
                 types[name] = WORDS
         elif are_integers[index]:
             types[name] = arrow.int32() if are_short[index] else arrow.int64()
-        elif are_floats[index] and said.form != COMMA:
+        elif are_floats[index] and said.form in (None, form):
+            if form == COMMA and re.search(r"\d[.,]\d", " ".join(gaps)):
+                continue  # a missing value such as -99,9 is compared as a string
             is_exact = is_label or names_series or is_clock(name)
             types[name] = arrow.float64() if is_exact else arrow.float32()
-    return types
+    return types, form
 
 
-def scan_columns(
-    file: TableFile, wanted: Sequence[WantedColumn], types: Mapping[str, Any], *, keep: bool = False
+def _scan_columns(
+    file: TableFile,
+    wanted: Sequence[WantedColumn],
+    types: Mapping[str, Any],
+    form: str,
+    *,
+    keep: bool,
 ) -> tuple[Scan, dict[str, list[Any]]]:
     """Collect the column statistics of this rank's rows in one pass.
 
     Args:
-        types: Arrow type to parse each column as, see `TableFile.pieces`.
+        types: Arrow type to parse each column as, see `TextTable.pieces`.
+        form: The decimal mark of the columns that are parsed as floats.
         keep: Keep the cells in memory; plain strings only up to `TEXT_BYTES`.
 
     Returns:
@@ -151,8 +166,13 @@ def scan_columns(
     names = [column.name for column in wanted]
     scan = Scan(0, {item.name: item.profile() for item in wanted})
     kept: dict[str, list[Any]] = {name: [] for name in names}
-    strings = batches = 0
-    for start, batch in file.pieces(names, types):
+    strings, is_comma = 0, form == COMMA
+    pieces = (
+        file.pieces(names, types, comma=is_comma)
+        if isinstance(file, TextTable)
+        else file.pieces(names)
+    )
+    for batches, (start, batch) in enumerate(pieces, 1):
         scan.rows += batch.num_rows
         columns = [_spell_booleans(cells) for cells in batch.columns]
         profiles, place = list(scan.profiles.values()), cache(shifted(file.place, start))
@@ -162,7 +182,7 @@ def scan_columns(
             if is_text(cells.type):
                 profile.add_texts(cells, next(distinct), place, column.gaps)
             else:
-                profile.add_typed(cells, place, column.gaps)
+                profile.add_typed(cells, place, column.gaps, comma=is_comma)
             if not keep or column.name not in kept:
                 continue
             if is_text(cells.type) and not arrow.types.is_dictionary(cells.type):
@@ -171,7 +191,6 @@ def scan_columns(
             if strings > TEXT_BYTES and is_text(cells.type):
                 dropped = kept.pop(column.name)
                 strings -= sum(item.nbytes for item in dropped if item.type == cells.type)
-        batches += 1
         if batches % JOINED == 0:
             _join_last(kept.values())
     return scan, kept
@@ -190,41 +209,41 @@ def _join_last(columns: Iterable[list[Any]]) -> None:
             pieces[-JOINED:] = [arrow.concat_arrays(last)]
 
 
-def encode_kept(
-    pieces: list[Any], encoder: Encoder, refuse: Callable[[int, str], Exception]
-) -> NDArray[Any]:
-    """Encode the batches of a column that the scan kept in memory, freeing each after use."""
-    encoded, start = [], 0
-    while pieces:
-        cells = pieces.pop(0)
-        encoded.append(encoder.encode(cells, shifted(refuse, start)))
-        start += len(cells)
-        del cells
-    if start > SAMPLE:
-        arrow.default_memory_pool().release_unused()  # which would keep all columns twice
-    return joined(encoded)
-
-
-def encode_again(
-    file: TableFile, encoders: Mapping[str, Encoder], refuse: Callable[[str, int, str], Exception]
+def encode_columns(
+    file: TableFile, encoders: Mapping[str, Encoder], kept: dict[str, list[Any]]
 ) -> dict[str, NDArray[Any]]:
-    """Reread and encode the columns that the scan did not keep in memory."""
-    encoded: dict[str, list[NDArray[Any]]] = {name: [] for name in encoders}
-    for start, batch in file.pieces(list(encoders), {}) if encoders else ():
-        for name, encoder in encoders.items():
-            error = shifted(partial(refuse, name), start)
-            encoded[name].append(encoder.encode(batch.column(name), error))
-    return {name: joined(pieces) for name, pieces in encoded.items()}
+    """Encode this rank's rows. Free the batches that the scan has `kept`, and reread the others."""
+    for name in kept.keys() - encoders.keys():
+        del kept[name]
+    parts: dict[str, list[NDArray[Any]]] = {name: [] for name in encoders}
+    again, encoded = [name for name in encoders if name not in kept], {}
+    for start, batch in file.pieces(again) if again else ():
+        for name in again:
+            parts[name].append(encoders[name].encode(batch[name], shifted(file.place, start)))
+    for name, encoder in encoders.items():
+        start = 0
+        while kept.get(name):
+            parts[name].append(encoder.encode(kept[name].pop(0), shifted(file.place, start)))
+            start += len(parts[name][-1])
+        if start > SAMPLE:
+            arrow.default_memory_pool().release_unused()  # or Arrow retains the freed batches
+        encoded[name] = joined(parts.pop(name))
+    return encoded
 
 
-def shifted(call: Callable[..., Any], first: int) -> Callable[..., Any]:
-    """Wrap a function of a row number so that `first` is added to the row."""
-    return lambda row, *more: call(first + row, *more)
+def read_whole(file: TableFile, names: Sequence[str]) -> dict[str, Any]:
+    """Return the cells of all ranks in some columns, as written in the file. Not collective."""
+    batches = [batch.columns for _, batch in file.whole().pieces(names)]
+    return dict(zip(names, map(arrow.concat_arrays, zip(*batches, strict=True)), strict=True))
 
 
-def joined(pieces: Iterable[NDArray[Any]]) -> NDArray[Any]:
-    """Concatenate the pieces of a column."""
-    arrays = list(pieces)
+def shifted(place: Place, first: int) -> Place:
+    """Return a function that locates rows which are counted from the row `first`."""
+    return lambda row: place(first + row)
+
+
+def joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """Concatenate the encoded batches of a column."""
     if len(arrays) == 1:
         return arrays[0]
     return np.concatenate(arrays) if arrays else np.empty(0, np.float32)

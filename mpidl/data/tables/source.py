@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from copy import copy
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 from mpidl.data.schema.plan import LinePlan
+from mpidl.errors import DataError
+
+_Table = TypeVar("_Table", bound="TableFile")
 
 
 class Piece(NamedTuple):
@@ -36,29 +41,25 @@ class TableFile(ABC):
         lengths: Number of rows in each file; may be empty for a single file.
         separator: Column separator of a text file.
         lines: The user's choice of lines in a text file, which the reading plan stores.
+        origins: The name in the file of each renamed column.
     """
 
     names: tuple[str, ...]
     named: bool = True
     notes: tuple[str, ...] = ()
-    units: Mapping[str, str]
+    units: Mapping[str, str] = {}
     total: int | None = None
     lengths: Sequence[int] = ()
     separator: str = ","
     lines: LinePlan | None = None
+    origins: Mapping[str, str] = {}
 
     @abstractmethod
-    def pieces(
-        self, names: Sequence[str], types: Mapping[str, Any] | None = None
-    ) -> Iterator[Piece]:
-        """Yield this rank's rows of the columns `names` in order, reading them anew in batches.
+    def pieces(self, names: Sequence[str]) -> Iterator[Piece]:
+        """Read this rank's rows of the columns `names` from the file, and yield them in batches.
 
         Cells of text files are strings without quotes and surrounding spaces, and empty if missing.
         Cells of other files keep their types, and are null if missing.
-
-        Args:
-            types: For text files, the Arrow type to parse each column as, such as float64. Missing
-                numbers then become null. In a batch that fails to parse, the column stays strings.
 
         Raises:
             DataError: A row is malformed. The message names the file and line.
@@ -72,47 +73,35 @@ class TableFile(ABC):
     def whole(self) -> TableFile:
         """Return a view of the table in which this rank has all rows."""
 
-    @abstractmethod
     def sampled(self, rows: int) -> TableFile:
-        """Return about `rows` evenly spaced rows, the same on all ranks, with little reading."""
+        """Return about `rows` evenly spaced rows, or the whole table if it has random access."""
+        return self
+
+    def renamed(self: _Table, names: Sequence[str]) -> _Table:
+        """Return a view of the table with the new column `names`, given in column order."""
+        view = copy(self)
+        view.names = tuple(names)
+        view.origins = {new: old for new, old in zip(names, self.names, strict=True) if new != old}
+        pairs = zip(names, self.names, strict=True)
+        view.units = {new: self.units[old] for new, old in pairs if old in self.units}
+        changes = [f"{old!r} as {new!r}" for new, old in view.origins.items()][:20]
+        if changes and self.named:
+            view.notes += (f"columns are read under other names: {', '.join(changes)}",)
+        elif changes:
+            view.notes += (f"its columns are taken as {', '.join(names)}, as the model knows them",)
+        return view
 
 
-def note_names(origins: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a note on renamed columns; `origins` maps new names to names in the file."""
-    pairs = [f"{original!r} as {name!r}" for name, original in origins.items() if name != original]
-    return (f"columns are taken as others: {', '.join(pairs[:20])}",) if pairs else ()
+def check_same_columns(*files: tuple[Path, Sequence[str]]) -> None:
+    """Raise a `DataError` unless two files, each given with its column names, have the same."""
+    for (path, names), (other, others) in (files, files[::-1]):
+        for name in sorted(set(names) - set(others))[:1]:
+            remedy = "give files with the same columns together, or shard each file separately"
+            what = f"lacks the column {name!r}, which {path.name} has"
+            raise DataError(what, file=other, column=name, remedy=remedy)
 
 
-class RenamedTable(TableFile):
-    """A view of a table with the new column `names`, in column order."""
-
-    def __init__(self, file: TableFile, names: Sequence[str]) -> None:
-        self._file = file
-        self._origins = dict(zip(names, file.names, strict=True))
-        self.names = tuple(names)
-        self.notes = file.notes
-        self.units = {
-            name: file.units[old] for name, old in self._origins.items() if old in file.units
-        }
-        self.total, self.lengths = file.total, file.lengths
-        self.separator = file.separator
-        if file.named:
-            self.notes += note_names(self._origins)
-        elif self.names != file.names:
-            self.notes += (f"its columns are taken as {', '.join(names)}, as the model knows them",)
-
-    def pieces(
-        self, names: Sequence[str], types: Mapping[str, Any] | None = None
-    ) -> Iterator[Piece]:
-        old_types = {self._origins[name]: kind for name, kind in (types or {}).items()}
-        for start, batch in self._file.pieces([self._origins[name] for name in names], old_types):
-            yield Piece(start, batch.rename_columns(list(names)))
-
-    def place(self, row: int) -> str:
-        return self._file.place(row)
-
-    def whole(self) -> TableFile:
-        return RenamedTable(self._file.whole(), self.names)
-
-    def sampled(self, rows: int) -> TableFile:
-        return RenamedTable(self._file.sampled(rows), self.names)
+def cell_error(cell: tuple[str, str], name: str, where: str, what: str, remedy: str) -> DataError:
+    """Return the error for a `cell` (its location and its text) in column `name`."""
+    what = f"{cell[0]} has {cell[1][:40]!r} in column {name!r}, {what}"
+    return DataError(what, file=where, column=name, remedy=remedy)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import copy
+from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,15 +18,15 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
-from mpidl.data.tables.source import Piece, TableFile, note_names
+from mpidl.data.tables.source import Piece, TableFile
 from mpidl.errors import DataError
 
-ROWS = 1 << 16  # in memory at a time
+ROWS = 1 << 16  # rows that are read at a time
 # The frequency of pandas periods -> the NumPy unit in which they count from 1970
 _PERIODS = {"Y": "Y", "Q": "3M", "M": "M", "W": "W", "D": "D", "h": "h", "min": "m", "s": "s"}
-Share = tuple[int, int]  # rank and number of ranks
 
 
 class StoredTable(TableFile):
@@ -31,109 +34,100 @@ class StoredTable(TableFile):
 
     Attributes:
         total: Number of rows.
+        paths: The files, whose numbers of rows are `lengths`.
         share: This rank and the number of ranks that split the rows.
     """
 
     schema: Any
     total: int
-    share: Share = (0, 1)
-    units: Mapping[str, str] = {}
+    paths: Sequence[Path] = ()
+    share: tuple[int, int] = (0, 1)
+    _converted: Mapping[str, Any] = {}  # the Arrow fields that `_to_plain` converts
 
     @abstractmethod
+    def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
+        """Return rows as `read` does, but with the column names and types of the file."""
+
     def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
         """Return the rows [start, stop) of the whole table as one or more record batches."""
+        batches = self._read([self.origins.get(name, name) for name in names], start, stop)
+        for place, name in enumerate(names):
+            if field := self._converted.get(name):
+                batches = [b.set_column(place, name, _to_plain(b[place], field)) for b in batches]
+        return [batch.rename_columns(list(names)) for batch in batches] if self.origins else batches
 
     @property
-    def own(self) -> tuple[int, int]:
-        """Return the (start, stop) range of this rank's rows."""
-        rank, ranks = self.share
-        return self.total * rank // ranks, self.total * (rank + 1) // ranks
+    def first_row(self) -> int:
+        """Return the index in the whole table of this rank's first row."""
+        return self.total * self.share[0] // self.share[1]
 
-    def pieces(
-        self, names: Sequence[str], types: Mapping[str, Any] | None = None
-    ) -> Iterator[Piece]:
-        first, last = self.own
+    def pieces(self, names: Sequence[str]) -> Iterator[Piece]:
+        first, last = self.first_row, self.total * (self.share[0] + 1) // self.share[1]
         for low in range(first, last, ROWS):
             for batch in self.read(names, low, min(low + ROWS, last)):
                 yield Piece(low - first, batch)
                 low += batch.num_rows
+
+    def place(self, row: int) -> str:
+        file, row = self.locate(row)
+        return f"row {row}" + (f" of {self.paths[file].name}" if len(self.paths) > 1 else "")
+
+    def locate(self, row: int) -> tuple[int, int]:
+        """Return the index of the file that has this rank's row `row`, and the row in that file."""
+        row += self.first_row
+        return next(overlaps([0, *accumulate(self.lengths)], row, row + 1), (0, row))[:2]
 
     def whole(self) -> TableFile:
         view = copy(self)
         view.share = (0, 1)
         return view
 
-    def sampled(self, rows: int) -> TableFile:
-        """Return the table itself: with random access, the caller can sample any rows."""
-        return self
+    def plain(self, numbers: Collection[str], share: tuple[int, int]) -> StoredTable:
+        """Return a rank's view without the types of pandas. Durations in `numbers` are seconds."""
+        view = copy(self)
+        fields = {n: field.with_name(n) for n, field in zip(self.names, self.schema, strict=True)}
+        view._converted = {
+            name: field
+            for name, field in fields.items()
+            if _pandas_type(field)
+            or (arrow.types.is_dictionary(field.type) and not is_text(field.type))
+            or (arrow.types.is_duration(field.type) and name in numbers)
+        }
+        for name, field in view._converted.items():
+            fields[name] = arrow.field(name, _to_plain(arrow.nulls(0, field.type), field).type)
+        view.schema, view.share = arrow.schema(fields.values()), share
+        return view
 
 
 class HeldTable(StoredTable):
     """A `StoredTable` whose rows are all in memory."""
 
-    _table: Any  # of Arrow
+    _table: Any  # a `pyarrow.Table`
 
-    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
+    def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
         rows = self._table.select(list(names)).slice(start, stop - start).combine_chunks()
         if not rows.num_rows:
             return [arrow.record_batch([column.combine_chunks() for column in rows], list(names))]
-        batches: Sequence[Any] = rows.to_batches()
-        return batches
+        return list(rows.to_batches())
 
 
-class RenamedColumns(StoredTable):
-    """A view of a `StoredTable` with the new column `names`, in column order."""
-
-    def __init__(self, file: StoredTable, names: Sequence[str]) -> None:
-        self._file, self.names = file, tuple(names)
-        self._origins = dict(zip(names, file.names, strict=True))
-        self.schema = arrow.schema(
-            [file.schema.field(old).with_name(name) for name, old in self._origins.items()]
-        )
-        self.units = {n: file.units[old] for n, old in self._origins.items() if old in file.units}
-        self.notes = (*file.notes, *note_names(self._origins))
-        self.total, self.share, self.lengths = file.total, file.share, file.lengths
-
-    def place(self, row: int) -> str:
-        return self._file.place(row)
-
-    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        batches = self._file.read([self._origins[name] for name in names], start, stop)
-        return [batch.rename_columns(list(names)) for batch in batches]
-
-    def whole(self) -> TableFile:
-        view, whole = copy(self), self._file.whole()
-        assert isinstance(whole, StoredTable)
-        view._file, view.share = whole, whole.share
-        return view
+def unique_names(names: Sequence[str], where: Path | str) -> tuple[str, ...]:
+    """Return the column names; raise a `DataError` if two of them are equal."""
+    for name in [name for name, count in Counter(names).items() if count > 1][:1]:
+        what = f"has several columns {name!r}"
+        raise DataError(what, file=where, column=name, remedy="give each column its own name")
+    return tuple(names)
 
 
-class PlainColumns(RenamedColumns):
-    """A view of a `StoredTable` without the types of pandas. Durations in `numbers` are seconds."""
-
-    def __init__(self, file: StoredTable, numbers: Collection[str]) -> None:
-        super().__init__(file, file.names)
-        self._fields = {
-            field.name: field
-            for field in file.schema
-            if _pandas_type(field)
-            or (arrow.types.is_dictionary(field.type) and not is_text(field.type))
-            or (arrow.types.is_duration(field.type) and field.name in numbers)
-        }
-        for name, field in self._fields.items():
-            plain = arrow.field(name, _to_plain(arrow.nulls(0, field.type), field).type)
-            self.schema = self.schema.set(self.names.index(name), plain)
-
-    def read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
-        batches = self._file.read(names, start, stop)
-        for place, name in enumerate(names):
-            if field := self._fields.get(name):
-                batches = [b.set_column(place, name, _to_plain(b[name], field)) for b in batches]
-        return batches
+def unusable_type(kind: Any, name: str, where: str) -> DataError:
+    """Return the error for a column whose Arrow type `kind` cannot be converted to numbers."""
+    what = f"the column {name!r} holds {kind}, which is not a number or a list of numbers"
+    remedy = f"ignore it with {write_option('--read', name, 'drop')}"
+    return DataError(what, file=where, column=name, remedy=remedy)
 
 
 def _pandas_type(field: Any) -> str:
-    """Return the JSON parameters of a pandas period or interval, also without pandas, or ""."""
+    """Return the JSON parameters of a field of pandas periods or intervals; else return ""."""
     metadata = field.metadata or {}
     if getattr(field.type, "extension_name", "").startswith("pandas."):
         return str(field.type.__arrow_ext_serialize__())
@@ -190,10 +184,7 @@ def lists_to_array(column: Any, name: str, where: str) -> NDArray[Any]:
         column = column.flatten()
     kind = column.type
     if not is_number_type(kind):
-        raise error(
-            f"the column {name!r} holds {kind}, which is not a number",
-            f"ignore it with {write_option('--read', name, 'drop')}",
-        )
+        raise unusable_type(kind, name, where)
     if column.null_count:
         raise error(f"a list in column {name!r} has a null", "replace the nulls with NaN")
     if arrow.types.is_decimal(kind):
@@ -239,12 +230,7 @@ def _length(column: Any, name: str, where: str) -> int:
     if arrow.types.is_fixed_size_list(kind):
         return int(kind.list_size)
     if not has_any_length(kind):
-        raise DataError(
-            f"the column {name!r} holds {kind}, but a list type is expected",
-            file=where,
-            column=name,
-            remedy=f"ignore it with {write_option('--read', name, 'drop')}",
-        )
+        raise unusable_type(kind, name, where)
     lengths = np.unique(to_numpy(column.value_lengths()))
     if len(lengths) > 1:
         raise DataError(
@@ -267,26 +253,16 @@ class FrameTable(HeldTable):
     """
 
     def __init__(self, frame: Any) -> None:
-        self.names = tuple(str(name) for name in frame.columns)
-        if twice := [name for name in self.names if self.names.count(name) > 1]:
-            raise DataError(
-                f"has two columns {twice[0]!r}",
-                where="x",
-                column=twice[0],
-                remedy="give each column its own name",
-            )
+        self.names = unique_names([str(name) for name in frame.columns], "x")
         columns = [_to_arrow(frame[name]) for name in frame.columns]
         self._table = arrow.table(columns, list(self.names))
         self.schema = self._table.schema
         self.total = len(frame)
 
-    def place(self, row: int) -> str:
-        return f"row {row}"
-
 
 def _to_arrow(column: Any) -> Any:
     """Convert a column to Arrow, falling back to strings for mixed object types."""
-    if hasattr(column, "to_arrow"):  # of polars
+    if hasattr(column, "to_arrow"):  # a polars Series
         return column.to_arrow()
     try:
         return arrow.array(column, from_pandas=True)

@@ -55,10 +55,6 @@ class RequestTable(HeldTable):
         self._table = arrow.Table.from_arrays(list(columns.values()), list(columns))
         self.schema = self._table.schema
 
-    def place(self, row: int) -> str:
-        """Describe a row for error messages, such as "row 0"."""
-        return f"row {row}"
-
 
 def _to_column(name: str, values: NDArray[Any]) -> Any:
     """Convert a tensor (rows,) to an Arrow array in which NaN is null."""

@@ -13,15 +13,22 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.plan import ColumnPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.tables.arrays import one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
-from mpidl.data.tables.columns.profile import is_gap, is_missing_number, plain_texts, to_numbers
+from mpidl.data.tables.columns.profile import (
+    Place,
+    is_gap,
+    is_missing_number,
+    plain_texts,
+    to_numbers,
+)
+from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
 GAP, UNKNOWN = -1, -2  # category codes of a missing and of an unknown value
 _EXACT = 2.0**53  # up to here float64 represents every integer
-Refuse = Callable[[int, str], Exception]
 
 
 class Encoder(NamedTuple):
@@ -32,37 +39,39 @@ class Encoder(NamedTuple):
         is_label: Whether the column is a label or a time, which is not rounded to float32.
     """
 
+    name: str
+    where: str
     plan: ColumnPlan
     gaps: Sequence[str] = ()
     is_label: bool = False
 
-    def encode(self, column: Any, refuse: Refuse) -> NDArray[Any]:
+    def encode(self, column: Any, place: Place) -> NDArray[Any]:
         """Encode an Arrow array as floats (NaN if missing), category codes, or seconds since 1970.
 
         Args:
-            refuse: Returns the error for the (row, text) of a cell that violates the plan.
+            place: Returns the location of a row, for the error about a cell that does not fit.
         """
         if self.plan.kind in ("word", "class") and self.plan.words:
             return _places(column, self.plan.words, self.gaps)
         if self.plan.kind == "date":
             return dates_to_seconds(column, self.plan.form)
         if self.plan.kind in ("class", "id"):
-            return self._whole(column, refuse)
-        numbers = self._real(column, refuse)
-        with np.errstate(over="ignore"):  # infinite ones are refused where the rest is checked
+            return self._whole(column, place)
+        numbers = self._real(column, place)
+        with np.errstate(over="ignore"):  # the writer rejects infinities
             return numbers if self.is_label else numbers.astype(np.float32, copy=False)
 
-    def exact(self, column: Any, refuse: Refuse, *, is_key: bool) -> NDArray[Any]:
+    def exact(self, column: Any, place: Place, *, is_key: bool) -> NDArray[Any]:
         """Encode a whole column as int64 or float64, such that different keys stay different.
 
         Args:
             is_key: Whether to compare the cells as typed, so that 007 differs from 7.
         """
         if self.plan.kind == "date":
-            return self.encode(column, refuse)
+            return self.encode(column, place)
         if self.plan.kind == "number" and not (is_key or self.plan.words):
             with suppress(DataError, arrow.ArrowException):
-                return _widest(column, self._real(column, refuse))
+                return _widest(column, self._real(column, place))
         coded = spell(column).dictionary_encode()
         codes = to_numpy(coded.indices).astype(np.int64)
         if self.plan.words:  # numbered in alphabetical order, as the categories are
@@ -72,9 +81,9 @@ class Encoder(NamedTuple):
             return numbers[codes] if len(np.unique(numbers)) == len(numbers) else codes
         return codes
 
-    def _real(self, column: Any, refuse: Refuse) -> NDArray[Any]:
+    def _real(self, column: Any, place: Place) -> NDArray[Any]:
         """Return the cells as floats, with NaN for missing values."""
-        if self.plan.words:  # of booleans
+        if self.plan.words:  # True and False
             places = _places(column, self.plan.words, self.gaps)
             return np.where(places < 0, np.nan, places)
         if is_text(column.type):
@@ -84,8 +93,7 @@ class Encoder(NamedTuple):
             column = to_numbers(filled, self.plan.form, self.plan.unit)
             bad = to_numpy(column.is_null()) & ~missing
             if bad.any():
-                row = int(bad.argmax())
-                raise refuse(row, strings[row].as_py())
+                raise self._refuse(strings, bad, place)
         elif not arrow.types.is_floating(column.type) or arrow.types.is_float16(column.type):
             column = column.cast(arrow.float64(), safe=False)
         numbers = to_numpy(column)
@@ -93,21 +101,23 @@ class Encoder(NamedTuple):
             numbers = np.where(missing, np.nan, numbers)
         return numbers
 
-    def _whole(self, column: Any, refuse: Refuse) -> NDArray[np.int64]:
+    def _whole(self, column: Any, place: Place) -> NDArray[np.int64]:
         """Return the cells as int64, rejecting missing and fractional values."""
-        numbers = self._real(column, refuse)
+        numbers = self._real(column, place)
         bad = ~np.isfinite(numbers) | (numbers != np.rint(numbers))
         if bad.any():
-            row = int(bad.argmax())
-            raise refuse(row, str(column[row].as_py() or ""))
-        large = np.abs(numbers) >= _EXACT
-        if large.any():
-            try:
-                return to_numpy(column.cast(arrow.int64()))
-            except arrow.ArrowInvalid as error:
-                row = int(large.argmax())
-                raise refuse(row, str(column[row].as_py())) from error
-        return numbers.astype(np.int64)
+            raise self._refuse(column, bad, place)
+        try:
+            return _widest(column, numbers).astype(np.int64)
+        except arrow.ArrowInvalid as error:
+            raise self._refuse(column, np.abs(numbers) >= _EXACT, place) from error
+
+    def _refuse(self, column: Any, bad: NDArray[np.bool_], place: Place) -> DataError:
+        """Return the error for the first of the `bad` cells."""
+        row, option = int(bad.argmax()), write_option("--read", self.name, "word")
+        cell, what = (place(row), str(column[row].as_py() or "")), "which is not a valid number"
+        remedy = f"correct that cell, or specify the column's type, as in {option}"
+        return cell_error(cell, self.name, self.where, what, remedy)
 
 
 def _widest(column: Any, numbers: NDArray[Any]) -> NDArray[Any]:
@@ -120,18 +130,18 @@ def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[A
     """Return each cell's index in `words`, or `GAP` or `UNKNOWN`."""
     coded = column if arrow.types.is_dictionary(column.type) else column.dictionary_encode()
     known = {word: place for place, word in enumerate(words)}
-    booleans = words == ("False", "True")  # matched case-insensitively
-    strings = spell(coded.dictionary)
-    missing = is_gap(strings, gaps)
-    places = [
-        known.get(text.capitalize() if booleans else text, GAP if lacks else UNKNOWN)
-        for text, lacks in zip(strings.to_pylist(), missing.tolist(), strict=True)
-    ]
-    kind = np.int8 if len(words) < 128 else np.int32
-    table = np.array([*places, GAP], kind)
-    return np.asarray(
-        table[np.where(to_numpy(coded.indices.is_null()), len(places), to_numpy(coded.indices))]
-    )
+    cells = coded.dictionary.to_pylist()
+    if not all(cell in known for cell in cells):
+        strings = spell(coded.dictionary)
+        cells = strings.to_pylist()
+        if words == ("False", "True"):  # matched case-insensitively
+            cells = [cell.capitalize() for cell in cells]
+        known = dict.fromkeys(np.array(cells, object)[is_gap(strings, gaps)], GAP) | known
+    codes = [*(known.get(cell, UNKNOWN) for cell in cells), GAP]
+    indices = to_numpy(coded.indices)
+    if coded.null_count:
+        indices = np.where(to_numpy(coded.indices.is_null()), len(cells), indices)
+    return np.asarray(np.array(codes, np.int8 if len(words) < 128 else np.int32)[indices])
 
 
 def spell(column: Any) -> Any:
@@ -149,7 +159,7 @@ def spell(column: Any) -> Any:
     return to_texts([str(cell) for cell in cells])
 
 
-BLOCK = 1 << 12  # rows whose features stay in the cache of a core
+BLOCK = 1 << 17  # features that are assembled at a time, so that they stay in the CPU cache
 # (names, start, stop) -> the cells of these rows
 Columns = Callable[[Sequence[str], int, int], Mapping[str, NDArray[Any]]]
 
@@ -223,29 +233,31 @@ class Fields(NamedTuple):
             arrays["id"] = columns[self.number]
         return arrays
 
-    @np.errstate(over="ignore")  # infinities, which the writer refuses
+    @np.errstate(over="ignore")  # the writer rejects infinities
     def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:
         """Return the feature matrix (n, features), with NaN for missing values."""
         rows = len(columns[self.slots[0].name])
-        last = self.slots[-1]
-        vectors = np.empty((rows, last.start + len(last.names)), np.float32)
-        for low in range(0, rows, BLOCK):
-            block = vectors[low : low + BLOCK]
-            for name, words, start in self.slots:
-                cells = columns[name][low : low + BLOCK]
-                if not words:
-                    block[:, start] = cells
-                    continue
-                ones = block[:, start : start + len(words)]
-                np.equal(cells[:, None], np.arange(len(words), dtype=cells.dtype), out=ones)
-                ones[cells == GAP] = np.nan
+        names, words, _ = zip(*self.slots, strict=True)
+        counts = np.array([*map(len, words)])
+        sources = np.repeat(np.arange(len(names)), np.maximum(counts, 1))  # column of each feature
+        is_one_hot = counts[sources] > 0
+        codes = (np.arange(len(sources)) - np.searchsorted(sources, sources))[is_one_hot, None]
+        vectors = np.empty((rows, len(sources)), np.float32)
+        step = max(64, BLOCK // len(sources))
+        for low in range(0, rows, step):
+            block = np.array([columns[name][low : low + step] for name in names], np.float32)
+            if len(codes):
+                block = block[sources]
+                cells = block[is_one_hot]
+                block[is_one_hot] = np.where(cells == GAP, np.float32("nan"), cells == codes)
+            vectors[low : low + step] = block.T
         return vectors
 
     def _label(self, encoded: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
         """Return the labels: (n,) for one column, (n, columns) for several."""
         columns = [encoded[name] for name in self.labels]
         labels = columns[0] if len(columns) == 1 else np.stack(columns, axis=1)
-        real: Any = np.int64 if labels.dtype.kind in "biu" else np.float32  # of lists
+        real: Any = np.int64 if labels.dtype.kind in "biu" else np.float32  # for columns of lists
         with np.errstate(over="ignore"):
             return labels.astype(self.real or real, copy=False)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan, Kind
@@ -12,6 +12,7 @@ from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import STAMPS, fits, form_of
 from mpidl.data.tables.columns.profile import COMMA, POINT, TIMES, Profile, describe_numbers
+from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
@@ -42,7 +43,7 @@ _WORD_OR_GAP = {"None", "none", "NONE", "Na", "-"}
 
 
 class DecimalMarks(NamedTuple):
-    """Which decimal marks the columns of a table prove, and the table's column separator."""
+    """Whether any cell of a table must have a decimal point or comma, and the column separator."""
 
     point: bool = False
     comma: bool = False
@@ -58,7 +59,7 @@ def find_marks(columns: Iterable[tuple[Profile, ColumnPlan]], separator: str) ->
 
 
 def _proven(profile: Profile) -> set[str]:
-    """Return the decimal marks without which some cell of a numeric column is not a number."""
+    """Return the decimal marks that a numeric column proves: 1,5 proves one, but 1,234 does not."""
     point, comma = profile.pointed or "point" in profile.points, "comma" in profile.points
     return set() if profile.words else {form for form, n in ((POINT, point), (COMMA, comma)) if n}
 
@@ -84,17 +85,18 @@ class Column(NamedTuple):
     def error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
 
+    def cell_error(self, kind: str, what: str, remedy: str) -> DataError:
+        """Return the error for the first cell of a `kind` in `Profile.first`."""
+        return cell_error(self.profile.first[kind], self.name, self.where, what, remedy)
+
     def say(self, word: str, option: str = "--read") -> str:
         """Return the command-line argument that applies the keyword `word` to this column."""
         return write_option(option, self.name, word)
 
-    def plan(self, kind: Kind, why: str, **more: object) -> ColumnPlan:
+    def plan(self, kind: Kind, why: str, unit: str | None = None, **more: Any) -> ColumnPlan:
         """Return a plan for this column, with the user's unit and missing values."""
-        base = ColumnPlan(kind, why=why, **more)  # type: ignore[arg-type]
-        missing = (*self.said.missing, *(base.missing or ()))
-        return ColumnPlan(
-            base.kind, None, self.said.unit or base.unit, base.form, missing, base.words, why
-        )
+        unit, missing = self.said.unit or unit, self.said.missing
+        return ColumnPlan(kind, unit=unit, missing=missing, why=why, **more)
 
 
 def decide(column: Column) -> ColumnPlan:
@@ -112,8 +114,10 @@ def decide(column: Column) -> ColumnPlan:
         return column.plan("drop", "it has no values")
     if column.is_label:
         return _label(column)
-    if said is None and not column.named and (kind := _by_name(column.name)):
-        return column.plan(kind, "by its name it tells rows apart")
+    if said is None and not column.named and _NUMBERED.fullmatch(column.name):
+        return column.plan("drop", "it is a row index")
+    if said is None and not column.named and _ID.fullmatch(column.name):
+        return column.plan("id", "its name denotes an id")
     if said in ("word", "class"):
         return _words(column)
     if profile.plain + profile.written == profile.cells and not _are_signs(profile):
@@ -132,13 +136,6 @@ def decide(column: Column) -> ColumnPlan:
 def is_id(name: str, said: ColumnPlan) -> bool:
     """Return whether a column identifies samples, by its plan or its name."""
     return said.kind == "id" or (said.kind is None and _ID.fullmatch(name) is not None)
-
-
-def _by_name(name: str) -> Kind | None:
-    """Return the kind of an index or id column by its name, otherwise None."""
-    if _NUMBERED.fullmatch(name):
-        return "drop"
-    return "id" if _ID.fullmatch(name) else None
 
 
 def gaps_of(profile: Profile, plan: ColumnPlan) -> int:
@@ -207,17 +204,19 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
         are_phrases = len(units) > FEW or any(len(unit) > 7 or " " in unit for unit in units)
         if (are_codes or are_phrases) and not (column.said.kind == "number" or column.named):
             return None
-        place, text = profile.first["written"]
-        raise column.error(
-            f"{place} has {text!r} in column {column.name!r}, which has numbers in {units[0]!r} "
-            f"and in {units[1]!r}",
+        raise column.cell_error(
+            "written",
+            f"which has numbers in {units[0]!r} and in {units[1]!r}",
             f"write them in one unit; if they are categories, train with {column.say('word')}",
         )
     form = form_of_numbers(column)
     why = "all cells are numbers"
     if form:
-        text = (profile.first.get("written") or profile.first["grouped"])[1]
-        why += f", written as {text!r}" + (", with decimal commas" if form == COMMA else "")
+        why += (
+            ", with decimal commas"
+            if form == COMMA
+            else f", written as {profile.first['written'][1]!r}"
+        )
     return column.plan("number", why, form=form, unit=units[0] if units else None)
 
 
@@ -260,18 +259,17 @@ def _units(column: Column) -> list[str]:
     written = sorted(unit for unit in profile.units if unit)
     units = sorted({unit.removeprefix(TIMES) for unit in written})
     has_letters = any(unit.startswith(TIMES) for unit in written)
-    # A stored plan (it has a reason) of formatted numbers has multipliers unless they are its unit
+    # In a trained model's plan (`why` is set), the letters are multipliers unless they are the unit
     if has_letters and (said.unit == SCALED or (said.why and said.form and said.unit not in units)):
-        return sorted({unit[2:] if unit[0] == TIMES else unit for unit in written} - {""}) or [
-            SCALED
-        ]
+        bare = {unit[2:] if unit[0] == TIMES else unit for unit in written}
+        return sorted(bare - {""}) or [SCALED]
     may_scale = has_letters and all(len(unit) == 2 and unit[0] == TIMES for unit in written)
     is_partial = "" in profile.units or (profile.plain and profile.extent != (0, 0))
     is_partial = (
         is_partial and len(units) == 1 and (units == ["%"] or not _MONEY.fullmatch(units[0]))
     )
-    place, text = profile.first.get("written", ("", ""))
-    what = "only some have a unit" if is_partial else ""
+    text = profile.first.get("written", ("", ""))[1]
+    what = "only some numbers have a unit" if is_partial else ""
     if len(units) == 1 and re.fullmatch(r"\d+[A-Za-c]", text) and not profile.points:
         what = "the letter may be a unit or part of a code"
     if len(units) == 1 and units[0].lstrip("°º ") in ("S", "W") and profile.bounds[1] <= 180:
@@ -282,9 +280,9 @@ def _units(column: Column) -> list[str]:
         cells += [profile.first["plain"][1]] if profile.plain else []
         choices = [f"{column.say('scaled')} if 5K is 5000"] * may_scale
         choices += [f"{column.say('number')} to drop the unit {units[0]}"] * (len(units) == 1)
-        raise column.error(
-            f"{place} has {text!r} in column {column.name!r}; among its numbers, such as "
-            f"{', '.join(map(repr, dict.fromkeys(cells)))}, {what}",
+        raise column.cell_error(
+            "written",
+            f"and in cells such as {', '.join(map(repr, dict.fromkeys(cells)))} {what}",
             f"add {', '.join(choices)}, or {column.say('word')} if they are categories",
         )
     return units
@@ -299,10 +297,9 @@ def form_of_numbers(column: Column) -> str | None:
     profile = column.profile
     forms = _possible_forms(column) if profile.written or profile.grouped else {POINT}
     if len(forms) > 1:
-        place, text = profile.first["written" if profile.written else "grouped"]
-        raise column.error(
-            f"{place} has {text!r} in column {column.name!r}, and it is unclear whether the column "
-            "has decimal commas or decimal points",
+        raise column.cell_error(
+            "written" if profile.written else "grouped",
+            "and it is unclear whether the column has decimal commas or decimal points",
             f"add {column.say('comma')} if 1.234,5 is a number, or {column.say('point')} if "
             "1,234.5 is one",
         )
@@ -347,8 +344,8 @@ def _refuse_marks(column: Column) -> None:
 def no_number(column: Column) -> DataError:
     """Return the error for the first non-numeric cell of a numeric column."""
     profile = column.profile
-    kinds = [kind for kind in ("word", "date") if kind in profile.first]
-    place, text = profile.first[kinds[0]] if kinds else ("", "")
+    kind = next(kind for kind in ("word", "date", "gap") if kind in profile.first)
+    text = profile.first[kind][1]
     numbers = profile.plain + profile.written
     remedy = (
         f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; or "
@@ -356,13 +353,8 @@ def no_number(column: Column) -> DataError:
         f"{column.say('word')} if these are categories; {_NO_DATA}"
     )
     if not numbers:
-        remedy = (
-            "write numbers there, or true and false; the column cannot be read as others are, "
-            "because none of its values is a number"
-        )
-    return column.error(
-        f"{place} has {text[:40]!r} in column {column.name!r}, which is not a number", remedy
-    )
+        remedy = "the column must hold numbers, or true and false, but none of its cells does"
+    return column.cell_error(kind, "which is not a number", remedy)
 
 
 # --- words ---
@@ -376,7 +368,7 @@ def _words(column: Column) -> ColumnPlan:
         words = tuple(sorted({*words, *filter(None, profile.gaps)}))
     wanted = said.kind is not None or column.named
     if said.words:
-        return column.plan("word", "its words are known", words=said.words)
+        return column.plan("word", "its categories are known", words=said.words)
     if wanted and len(words) <= MOST:
         _refuse_word_or_gap(column)
         return column.plan("word", "as requested", words=words)
@@ -387,7 +379,7 @@ def _words(column: Column) -> ColumnPlan:
             f"ignore it with {column.say('drop')}, or merge rare categories",
         )
     if profile.unique and profile.cells >= 5:
-        return column.plan("id", "each row has a word of its own")
+        return column.plan("id", "each row has a different string")
     if len(words) > MOST:
         long = profile.length > 40 * profile.words
         return column.plan("text" if long else "drop", f"it has more than {MOST} different words")
@@ -401,9 +393,9 @@ def _refuse_word_or_gap(column: Column) -> None:
     """Reject cells such as "None" among categories, which may be a category or missing."""
     spelled = sorted(_WORD_OR_GAP.intersection(column.profile.gaps))
     if spelled and column.said.kind != "class" and not _are_signs(column.profile):
-        place, text = column.profile.first[f"gap {spelled[0]}"]
-        raise column.error(
-            f"{place} has {text!r} in column {column.name!r}, which may be a category or missing",
+        raise column.cell_error(
+            f"gap {spelled[0]}",
+            "which may be a category or missing",
             f"add {column.say('class')} if it is a category, or "
             f"{column.say(spelled[0], '--missing-value')} and --missing mean if it is missing",
         )
@@ -417,11 +409,8 @@ def _label(column: Column) -> ColumnPlan:
     if said == "word" or not numbers or (said == "class" and numbers < profile.cells):
         return _classes(column)
     if "infinite" in profile.first:
-        place, text = profile.first["infinite"]
-        raise column.error(
-            f"{place} has the label {text[:40]!r} in column {column.name!r}, which is not finite",
-            "correct that label, or remove that line",
-        )
+        remedy = "correct that label, or remove that line"
+        raise column.cell_error("infinite", "which is a label that is not finite", remedy)
     if numbers < profile.cells:
         (number, example) = profile.first.get("plain") or profile.first["written"]
         (word, other) = profile.first.get("word") or profile.first["date"]
@@ -432,9 +421,8 @@ def _label(column: Column) -> ColumnPlan:
             f"{column.say(other, '--missing-value')} if it means a missing value; {_NO_DATA}",
         )
     units = [unit for unit in profile.units if not unit.startswith(TIMES)]
-    if said is None and any(not _MONEY.fullmatch(unit) for unit in units) and _is_few(profile):
-        return _classes(column)
-    if said == "class" and profile.written:
+    are_codes = not all(map(_MONEY.fullmatch, units)) and len(profile.strings) <= FEW
+    if (said is None and are_codes) or (said == "class" and profile.written):
         return _classes(column)
     if said == "class":
         return _numbered_classes(column)
@@ -452,11 +440,7 @@ def _label(column: Column) -> ColumnPlan:
         return column.plan("number", why)
     if low < 0:  # -1 and 1
         return _numbered_classes(column)
-    return column.plan("class", "whole numbers that come again and again")
-
-
-def _is_few(profile: Profile) -> bool:
-    return len(profile.strings) <= FEW
+    return column.plan("class", "it has few different integers")
 
 
 def _classes(column: Column) -> ColumnPlan:
@@ -474,7 +458,7 @@ def _classes(column: Column) -> ColumnPlan:
 def _numbered_classes(column: Column) -> ColumnPlan:
     """Return the plan of an integer label: class indices if they are 0..n-1, else class names."""
     values, said = column.profile.values, column.said
-    # A stored plan (it has a reason) fixes the numbering, whichever classes this file contains.
+    # A trained model's plan (`why` is set) fixes the numbering, whichever classes this file has.
     are_indices = not said.words if said.why else values == list(range(len(values)))
     if are_indices:
         return column.plan("class", "as requested")

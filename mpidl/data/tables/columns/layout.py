@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -25,12 +25,14 @@ from mpidl.data.tables.columns.kinds import (
     may_be_days,
 )
 from mpidl.data.tables.columns.profile import COMMA, Profile
+from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
 _CLASSES = re.compile(r"(?i)class|label|categor|cluster|code|species|(type|[ _-]id|^id)$")
 _TARGET = re.compile(r"(?i)y|targets?|column\d+")  # names that fit classes and measurements
+_IMPUTE = MessageText(Phrase("shard", "shard"), " with ", Option("--missing", "mean"))
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
@@ -91,12 +93,8 @@ class Planner(NamedTuple):
         except DataError:
             if not self.choice.optional:
                 raise
-            labels = {}  # a trained model needs none
-        plans = {**labels}
-        for name in self.names:
-            if name not in plans:
-                plans[name] = self._decide(name, arrays)
-        plans = {name: plans[name] for name in self.names}
+            labels = {}  # prediction needs no labels
+        plans = {name: labels.get(name) or self._decide(name, arrays) for name in self.names}
         features = self._features(plans, labels)
         scalars = [name for name in features if name not in arrays]
         for name in scalars:
@@ -105,8 +103,8 @@ class Planner(NamedTuple):
             taken = (name == "features" and scalars) or (name == "label" and labels)
             if name in arrays and taken:
                 raise DataError(
-                    f"the column {name!r} of lists has the name of the field of other columns: "
-                    "this name is reserved for the field that combines them",
+                    f"a column of lists cannot be called {name!r}: the name is reserved for the "
+                    "field that combines the scalar columns",
                     file=self.where,
                     column=name,
                     remedy="rename it",
@@ -136,8 +134,8 @@ class Planner(NamedTuple):
             if not is_unused or is_label or name in self.choice.series:
                 raise
             plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
-        if is_time and plan.kind != "date" and profile.words:  # text does not sort as time does
-            raise not_a_time(*profile.first["word"], name, self.where)
+        if is_time and plan.kind != "date" and profile.words:  # strings do not sort by time
+            raise not_a_time(profile.first["word"], name, self.where)
         count, is_guess = len(profile.values), is_label and not (said.kind or plan.words)
         is_many = count > FEW if series else count > MOST and not _TARGET.fullmatch(name)
         if is_guess and plan.kind == "class" and is_many and not _CLASSES.search(name):
@@ -158,7 +156,7 @@ class Planner(NamedTuple):
             and plan.kind in FEATURES
             and self.choice.of(name).role not in ("other", "label")
         )
-        if not features and not (labels and self.roles.plan.series):  # whose past is the feature
+        if not features and not (labels and self.roles.plan.series):  # past labels are features
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
                 file=self.where,
@@ -177,31 +175,19 @@ class Planner(NamedTuple):
                 remedy="drop it, or specify its type, as in "
                 f"{write_option('--read', name, 'word')}",
             )
-        profile = self.profiles[name]
-        if gaps_of(profile, plan) and not self.roles.missing:
-            place, text = profile.first["gap"]
-            shown = f" ({text!r})" if text else ""
-            remedy = MessageText(
-                Phrase("shard", "shard"),
-                " with ",
-                Option("--missing", "mean"),
-                ", fill the gap, or remove that row or column",
-            )
+        if gaps_of(self.profiles[name], plan) and not self.roles.missing:
+            text = self.profiles[name].first["gap"][1]
+            remedy = _IMPUTE + ", fill the gap, or remove that row or column"
             if text and plan.kind == "word" and name not in self.choice.learned:
-                known = write_option("--read", name, "class")
-                remedy += f"; if {text!r} is a category, add {known}"
-            raise DataError(
-                f"{place} has no value{shown} in column {name!r}",
-                file=self.where,
-                column=name,
-                remedy=remedy,
-            )
+                remedy += (
+                    f"; if {text!r} is a category, add {write_option('--read', name, 'class')}"
+                )
+            raise self._gap_error(name, "value", remedy)
 
     def _check_label(self, name: str, plan: ColumnPlan) -> None:
         """Reject missing labels, unless the label is continuous and missing values are allowed."""
         profile = self.profiles[name]
         continuous = plan.kind == "number"
-        gaps = gaps_of(profile, plan)
         if plan.kind not in FEATURES:
             raise DataError(
                 f"the label column {name!r} cannot be a label: {plan.why}",
@@ -210,24 +196,23 @@ class Planner(NamedTuple):
                 option="--label",
                 remedy=MessageText("name another column with ", Option("--label")),
             )
-        if not gaps or (continuous and self.roles.missing):
+        if not gaps_of(profile, plan) or (continuous and self.roles.missing):
             return
-        place, text = profile.first["gap"]
-        shown = f" ({text!r})" if text else ""
         remedy = "fill the gap, or remove that line"
         if continuous:
-            remedy = MessageText(
-                Phrase("shard", "shard"), " with ", Option("--missing", "mean"), f", {remedy}"
-            )
+            remedy = _IMPUTE + f", {remedy}"
         elif not plan.words:
             number = write_option("--read", name, "number")
-            remedy += (
-                f"; if the integers are measurements, not classes, add {number} or --real-labels"
-            )
-        if place.startswith("line"):
+            remedy += f"; if the integers are measurements, add {number} or --real-labels"
+        if profile.first["gap"][0].startswith("line"):
             remedy += "; skip lines that hold no data with --header-row, --skip-rows, --skip-footer"
-        what = f"{place} has no label{shown} in column {name!r}"
-        raise DataError(what, file=self.where, column=name, remedy=remedy)
+        raise self._gap_error(name, "label", remedy)
+
+    def _gap_error(self, name: str, what: str, remedy: str) -> DataError:
+        """Return the error for the first missing cell of a column."""
+        place, text = self.profiles[name].first["gap"]
+        what = f"{place} has no {what}{f' ({text!r})' if text else ''} in column {name!r}"
+        return DataError(what, file=self.where, column=name, remedy=remedy)
 
     def _layout(
         self,
@@ -241,14 +226,11 @@ class Planner(NamedTuple):
             name for name, plan in columns.items() if plan.kind == "id" and name in self.profiles
         ]
         number = next((name for name in ids[:1] if _has_integer_ids(self.profiles[name])), None)
-        fields = Fields(
-            slots,
-            tuple(name for name in features if name in arrays),
-            labels,
-            self._real(columns, [name for name in labels if name not in arrays]),
-            number,
-        )
-        used: dict[str, Role] = {**dict.fromkeys(features, "feature")}
+        real = [name for name in labels if name not in arrays and columns[name].kind == "number"]
+        dtype = np.float64 if all(self.profiles[name].whole for name in real) else np.float32
+        lists = tuple(name for name in features if name in arrays)
+        fields = Fields(slots, lists, labels, np.dtype(dtype) if real else None, number)
+        used: dict[str, Role] = dict.fromkeys(features, "feature")
         used |= dict.fromkeys(labels, "label")
         planned = {
             name: structs.replace(plan, role=used.get(name, "other"))
@@ -258,14 +240,6 @@ class Planner(NamedTuple):
         dates = [] if self.roles.plan.series is None else dates
         key, notes = next(iter(ids), None), tuple(self._notes(planned))
         return TableLayout(planned, fields, key, tuple(dates), arrays, notes)
-
-    def _real(self, columns: Mapping[str, ColumnPlan], labels: Sequence[str]) -> Any:
-        """Return the dtype of continuous labels, or None for class labels."""
-        amounts = [name for name in labels if columns[name].kind == "number"]
-        if not amounts:
-            return None
-        whole = all(self.profiles[name].whole for name in amounts)
-        return np.dtype(np.float64 if whole else np.float32)
 
     def _notes(self, columns: Mapping[str, ColumnPlan]) -> list[str]:
         """Return the notes on all columns, combining columns that have the same note."""
@@ -307,15 +281,11 @@ class Planner(NamedTuple):
         return _numbers_note(name, plan, profile, told=known.kind is not None)
 
 
-def not_a_time(place: str, text: str, name: str, where: str) -> DataError:
+def not_a_time(cell: tuple[str, str], name: str, where: str) -> DataError:
     """Return the error for a cell of a time column that cannot be parsed."""
     example = write_option("--time-format", name, "%d.%m.%Y %H:%M")
-    return DataError(
-        f"{place} has {text[:40]!r} in column {name!r}, which is not a valid date or time",
-        file=where,
-        column=name,
-        remedy=f"correct that cell, or specify the column's format, as in {example}",
-    )
+    remedy = f"correct that cell, or specify the column's format, as in {example}"
+    return cell_error(cell, name, where, "which is not a valid date or time", remedy)
 
 
 def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cache, partial, reduce
+from functools import cache, partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
@@ -18,7 +19,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.missing import are_marks, find_mark, may_be_mark
 from mpidl.data.sources.source import MISSING
-from mpidl.data.tables.arrays import matches, one, places_in, to_arrow, to_numpy, to_texts
+from mpidl.data.tables.arrays import commas_to_points, matches, one, to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import STAMPS, find_dates
 from mpidl.data.tables.columns.summaries import SUBTOTAL
 
@@ -36,7 +37,7 @@ _NUMBER = (
     rf"(?P<after>[-−])?(?P<times>[kKMB]\b)?[{SPACE}]?"
     r"(?P<unit>[^\d\s.,:;/()+-][^\d,:;()]*)?\)?$"
 )
-TIMES = "*"  # marks the unit of 5K, whose letter may be a multiplier; in $5K it must be one
+TIMES = "*"  # prefix of a unit whose first letter may be a multiplier, as in 5K but not in $5K
 _TIMES = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9}
 _VALID = {
     POINT: (rf"^(?:[1-9]\d{{0,2}}(?:[,'’{SPACE}]\d{{2,3}})*[,'’{SPACE}]\d{{3}}|\d*)(?:\.\d*)?$"),
@@ -80,10 +81,7 @@ def to_numbers(cells: Any, form: str | None = None, unit: str | None = None) -> 
         unit: The column's unit. If it is K, then 77K is 77 instead of 77,000.
     """
     with suppress(arrow.ArrowInvalid):
-        if form != COMMA:
-            return cells.cast(arrow.float64())
-        no_points = compute.replace_substring(cells, ".", "?")
-        return compute.replace_substring(no_points, ",", ".").cast(arrow.float64())
+        return (commas_to_points(cells) if form == COMMA else cells).cast(arrow.float64())
     form = form or POINT
     parts = compute.extract_regex(cells, _NUMBER)
     digits = compute.struct_field(parts, "digits")
@@ -93,8 +91,8 @@ def to_numbers(cells: Any, form: str | None = None, unit: str | None = None) -> 
     plain = compute.replace_substring(plain, ",", ".")
     text = compute.binary_join_element_wise(plain, exponent, one(""))
     numbers = compute.if_else(valid, text, one(None)).cast(arrow.float64())
-    times = np.array([*(1.0 if letter == unit else n for letter, n in _TIMES.items()), 1.0])
-    place = places_in(compute.struct_field(parts, "times"), list(_TIMES))
+    times = np.array([1.0 if letter == unit else n for letter, n in _TIMES.items()])
+    place = to_numpy(compute.index_in(compute.struct_field(parts, "times"), to_texts([*_TIMES])))
     signs = [compute.struct_field(parts, name) for name in ("open", "minus", "inner", "after")]
     below = np.logical_or.reduce([matches(sign, r"^[-−–(]$") for sign in signs])
     return compute.multiply(numbers, to_arrow(np.where(below, -1.0, 1.0) * times[place]))
@@ -191,12 +189,12 @@ class Profile(msgspec.Struct):
         whole: Whether all plain numbers are integers.
         stamps: Whether all plain numbers are dates like 20240131.
         grouped: Number of strings like 411.000, whose point may separate thousands.
-        pointed: Number of numeric strings whose point must be a decimal point, and of floats.
-        marks: Count of each common sentinel value, if one is at an end of the range.
+        pointed: Number of cells that prove a decimal point: floats, and strings such as 1.5.
+        marks: Count of each common sentinel value, such as -999, if the minimum or maximum is one.
         bounds: Minimum and maximum of the formatted numbers, without `marks`.
         values: The distinct numbers, if `counted`.
-        strings: Count of each string. Holds at most the `limit` + 1 that sort last, so that
-            neither strings nor counts depend on how the rows were partitioned.
+        strings: Count of each string. Only the `limit` + 1 strings that sort last are kept, so
+            that the result does not depend on how the rows are split among batches and ranks.
         written: Number of cells with formatted numbers, such as $1,200.
         points: The decimal marks of formatted numbers, see `MARKS`.
         units: The units of formatted numbers.
@@ -260,49 +258,56 @@ class Profile(msgspec.Struct):
         return max(self.strings.values(), default=0) == 1
 
     def has_words(self, strings: Any) -> bool:
-        """Return whether the column has only words so far, which include all of `strings`."""
+        """Return whether all of `strings` were seen before, in a column of nothing but words."""
         is_complete = self.words == self.cells > 0 and len(strings) <= len(self.strings)
         return is_complete and all(text in self.strings for text in strings.to_pylist())
 
-    def add_typed(self, column: Any, place: Place, gaps: Sequence[str] = ()) -> None:
+    def add_typed(self, column: Any, place: Place, gaps: Sequence[str], *, comma: bool) -> None:
         """Count the cells of an Arrow array of numbers or dates.
 
         Args:
             place: Returns the location of a row, for messages.
             gaps: Additional cell values that count as missing.
+            comma: Whether floats were parsed from text with decimal commas.
         """
-        kind = column.type
-        if column.null_count:
-            self._miss("", column.null_count)
-            missing = to_numpy(column.is_null())
+        kind, is_float = column.type, arrow.types.is_floating(column.type)
+        if not (arrow.types.is_temporal(kind) or arrow.types.is_null(kind)):
+            is_native = is_float and not arrow.types.is_float16(kind)
+            numbers = to_numpy(column if is_native else column.cast(arrow.float64(), safe=False))
+            missing = is_missing_number(numbers, gaps)
+        else:
+            numbers, missing = None, to_numpy(column.is_null())
+        if count := int(np.count_nonzero(missing)):
+            self._miss("", count)
             self._see("gap", missing, column, place)
-            place = partial(_at, place, np.flatnonzero(~missing))
-            column = column.drop_null()
-        if arrow.types.is_temporal(kind):
-            self.dates += len(column)
-            if len(column) and "date" not in self.first:
-                self.first["date"] = place(0), str(column[0])
-        elif len(column):
-            self.first.setdefault("plain", (place(0), str(column[0])))
-            self.whole = self.whole and not arrow.types.is_decimal(kind)  # amounts, as of money
-            self.pointed += len(column) * arrow.types.is_floating(kind)
-            if not arrow.types.is_floating(kind) or arrow.types.is_float16(kind):
-                column = column.cast(arrow.float64(), safe=False)
-            numbers = to_numpy(column)
-            self._see("infinite", np.isinf(numbers), column, place)
-            if (missing := is_missing_number(numbers, gaps)).any():
-                self._see("gap", missing, column, place)
-                self._miss("", int(missing.sum()))
-                numbers = numbers[~missing]
+        if count == len(column):
+            return
+        what = "date" if numbers is None else "written" if comma and is_float else "plain"
+        self._see(what, ~missing, column, place)
+        if numbers is None:
+            self.dates += len(column) - count
+            return
+        self._see("infinite", np.isinf(numbers) & ~missing, column, place)
+        numbers = numbers[~missing] if count else numbers
+        if what == "written":
+            self.written += len(numbers)
+            self._add_written(numbers, {"comma"}, {""})
+        else:
+            self.whole = self.whole and not arrow.types.is_decimal(kind)  # such as prices
             self.plain += len(numbers)
+            self.pointed += len(numbers) * is_float
             self._add_numbers(numbers)
+
+    def _add_written(self, numbers: NDArray[Any], points: set[str], units: set[str]) -> None:
+        """Record the range, the decimal marks and the units of formatted numbers."""
+        low, high = self._count_marks(numbers, float(numbers.min()), float(numbers.max()))
+        self.bounds = min(self.bounds[0], low), max(self.bounds[1], high)
+        self.points, self.units = self.points | points, self.units | units
 
     def _miss(self, text: str, cells: int) -> None:
         self.gaps[text] = self.gaps.get(text, 0) + cells
 
     def _add_numbers(self, numbers: NDArray[np.floating[Any]]) -> None:
-        if not len(numbers):
-            return
         if self.counted and len(self.values) <= self.limit:
             distinct = np.union1d(self.values, np.unique(numbers))
             self.values = distinct[: self.limit + 1].tolist()
@@ -351,11 +356,8 @@ class Profile(msgspec.Struct):
                 self.day_first += dates.day_first
                 self.month_first += dates.month_first
             elif kind == _WRITTEN:
-                numbers = cells.numbers[mask]
-                low, high = self._count_marks(numbers, numbers.min(), numbers.max())
-                self.bounds = min(self.bounds[0], low), max(self.bounds[1], high)
-                self.points |= {MARKS[m] for m in set(cells.marks[mask].tolist()) if m >= 0}
-                self.units |= set(cells.units[mask].tolist())
+                points = {MARKS[mark] for mark in set(cells.marks[mask].tolist()) if mark >= 0}
+                self._add_written(cells.numbers[mask], points, set(cells.units[mask].tolist()))
             else:
                 self.length += int(cells.lengths[mask] @ counts[mask])
                 if cells.totals.any():
@@ -390,12 +392,7 @@ class Profile(msgspec.Struct):
         """Record the first of the cells selected by `which`."""
         if what not in self.first and which.any():
             row = int(which.argmax())
-            text = column[row].as_py()
-            self.first[what] = place(row), "" if text is None else str(text)
-
-
-def _at(place: Place, rows: NDArray[np.int64], row: int) -> str:
-    return place(int(rows[row]))
+            self.first[what] = place(row), str(column[row]) if column[row].is_valid else ""
 
 
 def _keep_last(counts: dict[str, int], limit: int) -> dict[str, int]:
@@ -403,37 +400,26 @@ def _keep_last(counts: dict[str, int], limit: int) -> dict[str, int]:
     return counts if len(counts) <= limit else dict(sorted(counts.items())[-limit:])
 
 
-def merge(profiles: Sequence[Profile]) -> Profile:
-    """Merge the statistics (profiles) of one or more consecutive row ranges of a column."""
-    return reduce(_merge, profiles)
-
-
-def _merge(earlier: Profile, other: Profile) -> Profile:
-    sums = ("plain", "written", "dates", "day_first", "month_first", "words", "length")
-    merged = {
-        name: getattr(earlier, name) + getattr(other, name)
-        for name in (*sums, "grouped", "pointed")
+def merge(earlier: Profile, later: Profile) -> Profile:
+    """Return the statistics of two consecutive row ranges of a column together."""
+    rules: dict[Any, Callable[[Any, Any], Any]] = {  # by attribute, or else by type
+        "limit": min,
+        "low": min,
+        "high": max,
+        "bounds": lambda a, b: (min(a[0], b[0]), max(a[1], b[1])),
+        "values": lambda a, b: sorted({*a, *b})[: earlier.limit + 1],
+        "first": lambda a, b: b | a,
+        bool: operator.and_,
+        int: operator.add,
+        set: operator.or_,
+        dict: lambda a, b: dict(Counter(a) + Counter(b)),
     }
-    counts = ("gaps", "marks", "strings")
-    merged |= {
-        name: dict(Counter(getattr(earlier, name)) + Counter(getattr(other, name)))
-        for name in counts
+    pairs = {
+        name: (getattr(earlier, name), getattr(later, name)) for name in Profile.__struct_fields__
     }
-    merged["strings"] = _keep_last(merged["strings"], earlier.limit + 1)
-    return Profile(
-        limit=earlier.limit,
-        counted=earlier.counted,
-        low=min(earlier.low, other.low),
-        high=max(earlier.high, other.high),
-        bounds=(min(earlier.bounds[0], other.bounds[0]), max(earlier.bounds[1], other.bounds[1])),
-        whole=earlier.whole and other.whole,
-        stamps=earlier.stamps and other.stamps,
-        values=sorted({*earlier.values, *other.values})[: earlier.limit + 1],
-        points=earlier.points | other.points,
-        units=earlier.units | other.units,
-        first={**other.first, **earlier.first},
-        **merged,
-    )
+    merged = Profile(*((rules.get(n) or rules[type(a)])(a, b) for n, (a, b) in pairs.items()))
+    merged.strings = _keep_last(merged.strings, earlier.limit + 1)
+    return merged
 
 
 def are_stamps(numbers: NDArray[Any], low: float, high: float) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
@@ -19,10 +19,12 @@ from mpidl.data.tables.text.dialect import LONGEST, SEPARATORS, Dialect, QuoteEr
 from mpidl.data.tables.text.header import TableHeader
 from mpidl.data.tables.text.rows import WIDE, Types, count_plain, cut_rows, from_cells, parse_rows
 
-BLOCK = 4 << 20  # bytes of rows in memory at a time, or one row
+BLOCK = 4 << 20  # bytes that are parsed at a time, unless a single row is longer
 _QUOTES = 'correct that line or add --separator; text that holds the separator needs "quotes"'
 _NO_ROW = "; skip lines that hold no data with --skip-rows N, --skip-footer N or --comment PREFIX"
 _CUT_OFF = "unexpected end of data"  # the csv module's message for an unterminated quote
+# A block's byte offset, a line within the block, a message with the placeholder "{line}", a remedy
+Problem = tuple[int, int, str, str]
 
 
 class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -35,7 +37,7 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True, order=True):
         rows: Number of data rows, without the skipped ones.
         usual: Whether pyarrow can parse the block.
         dropped: Indices of the skipped rows.
-        filled: The unnamed columns that have values.
+        filled: Indices of the columns that have no name, but have values in this block.
         comments: Number of comment lines.
     """
 
@@ -63,16 +65,7 @@ class WholeRows(NamedTuple):
 
 
 class MalformedRow(Exception):
-    """A row with the wrong number of cells or an unmatched quote.
-
-    Args:
-        what: The message, with "{line}" as a placeholder for the line number.
-        start: Byte offset from which `line` is counted.
-    """
-
-    def __init__(self, what: str, start: int, line: int, remedy: str) -> None:
-        super().__init__(what)
-        self.what, self.start, self.line, self.remedy = what, start, line, remedy
+    """A row with the wrong number of cells or an unmatched quote. Its `args` are a `Problem`."""
 
 
 @dataclass(frozen=True)
@@ -119,37 +112,22 @@ class TextRows:
                 if size:
                     yield WholeRows(start, data[:size], usual)
                 elif final or len(data) > LONGEST:
-                    raise _quote_error(start, 1, "unexpected end of data")
+                    raise _quote_error(start, 1, _CUT_OFF)
                 start, left = start + size, data[size:]
 
-    def partition(self, rank: int, ranks: int) -> tuple[int, int]:
-        """Return a rank's byte range [start, stop) of an uncompressed file, in units of `BLOCK`."""
-        blocks = -(-(self.stop - self.start) // BLOCK)
-        low, high = (self.start + blocks * part // ranks * BLOCK for part in (rank, rank + 1))
-        return low, min(high, self.stop)
+    def range_start(self, rank: int, ranks: int) -> int:
+        """Return the offset of a rank's first block in an uncompressed file, or -1 if unknown.
 
-    def block_start(self, offset: int, *, inside: bool) -> int | None:
-        """Return the end of the last row before `offset`, where `read` starts a block.
-
-        Args:
-            offset: The start of a range from `partition`.
-            inside: Whether the number of quotes before `offset` is odd.
-
-        Returns:
-            None if no row ends within `BLOCK` bytes before `offset`.
+        The result is wrong if the line before it ends within quotes. The scan of the previous
+        rank then ends with an unmatched quote.
         """
-        if offset == self.start:
-            return offset
-        with self.text.open(offset - BLOCK) as file:
-            data = read_up_to(file, BLOCK)
-        quoted = inside
-        end = len(data)
-        while (newline := data.rfind(b"\n", 0, end)) >= 0:
-            quoted ^= data.count(b'"', newline, end) % 2 == 1
-            if not quoted:
-                return offset - BLOCK + newline + 1
-            end = newline
-        return None
+        blocks = -(-(self.stop - self.start) // BLOCK) * rank // ranks
+        if not blocks:
+            return self.start
+        offset = self.start + (blocks - 1) * BLOCK
+        with self.text.open(offset) as file:
+            size = read_up_to(file, BLOCK).rfind(b"\n") + 1
+        return offset + size if size else -1
 
     def _cut(self, data: bytes, start: int, *, final: bool) -> tuple[int, bool]:
         """Return the size of the whole rows in `data`, and whether pyarrow can parse them."""
@@ -179,11 +157,11 @@ class TextRows:
     def decode(self, data: bytes) -> str:
         return data.decode(self.encoding, "replace")
 
-    def parse(self, data: bytes, types: Types) -> Any:
-        """Parse rows with pyarrow, even those skipped later; return None if any is irregular."""
+    def parse(self, data: bytes, types: Types, comma: bool = False) -> Any:
+        """Parse rows with pyarrow, including rows to skip; return None if any is irregular."""
         if self.encoding != "utf-8":
             data = self.decode(data).encode()
-        return parse_rows(data, self.dialect, types)
+        return parse_rows(data, self.dialect, types, comma)
 
     def careful(self, data: bytes, start: int) -> Iterator[Row]:
         """Parse rows one by one in Python, skipping comments, empty rows and repeated headers.
@@ -193,21 +171,21 @@ class TextRows:
         """
         dialect, width = self.dialect, self.dialect.width
         for line, cells in self._rows(data, start):
-            cells = [cell.strip() for cell in cells]
+            cells = list(map(str.strip, cells))
             if not any(cells) or tuple(cells) in self.header.above:
                 continue
             if len(cells) > width and not any(cells[width:]):
                 cells = cells[:width]
             if len(cells) != width:
-                what = f"has {len(cells)} column(s), most lines have {width}; the separator found "
+                what = f"has {len(cells)} column(s), but most lines have {width}; the separator "
                 what += f"is the {SEPARATORS.get(dialect.separator, 'one given')}"
                 what = f"is not aligned with the {width} columns" if dialect.spans else what
                 what = f"line {{line}} ({' '.join(cells)[:40]!r}) {what}"
-                raise MalformedRow(what, start, line, _QUOTES + _NO_ROW)
+                raise MalformedRow(start, line, what, _QUOTES + _NO_ROW)
             if dialect.is_doubtful(cells):
                 what = f"line {{line}} starts with {cells[0][:40]!r}: it may be data or a comment"
                 remedy = f"add --comment '{dialect.comment}' to skip such lines, or --comment none"
-                raise MalformedRow(what, start, line, remedy)
+                raise MalformedRow(start, line, what, remedy)
             yield line, cells
 
     def _rows(self, data: bytes, start: int) -> Iterator[Row]:
@@ -216,16 +194,16 @@ class TextRows:
         except QuoteError as error:
             raise _quote_error(start, error.line, error) from error
 
-    def columns(self, block: RowBlock, data: bytes, types: Types) -> Any:
+    def columns(self, block: RowBlock, data: bytes, types: Types, comma: bool = False) -> Any:
         """Parse the data rows of a block from `examine` into an Arrow table."""
         # pyarrow reserves the size of the whole block for each column of strings
         is_wide = list(types.values()).count(arrow.string()) > WIDE
-        table = self.parse(data, types) if block.usual and not is_wide else None
+        table = self.parse(data, types, comma) if block.usual and not is_wide else None
         if table is None:
             rows = islice(self.careful(data, block.start), block.rows)
-            table = from_cells([cells for _, cells in rows], types)
+            table = from_cells([cells for _, cells in rows], types, comma)
         elif block.dropped:
-            table = table.filter(_mask_without(table.num_rows, block.dropped))
+            table = table.take(to_arrow(np.delete(np.arange(table.num_rows), block.dropped)))
         return table.slice(0, block.rows)
 
     @cached_property
@@ -286,15 +264,9 @@ class TextRows:
         )
 
 
-def _mask_without(rows: int, dropped: Sequence[int]) -> Any:
-    mask = np.ones(rows, bool)
-    mask[list(dropped)] = False
-    return to_arrow(mask)
-
-
 def _quote_error(start: int, line: int, error: object) -> MalformedRow:
     what = "cannot be read as a table: the row from line {line} on has an unmatched quote"
-    return MalformedRow(f"{what}, or a huge cell ({error})", start, line, _QUOTES)
+    return MalformedRow(start, line, f"{what}, or a huge cell ({error})", _QUOTES)
 
 
 def count_lines(data: bytes) -> int:

@@ -8,11 +8,13 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import pairwise, zip_longest
 
 from mpidl.data.sources.source import is_missing
 
 SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "|", " ": "space"}
+DELIMITER = re.compile(r"[\t !#-/:-@\[-`{-~]")  # a character that may separate cells
 COMMENTS = ("#", "%", "//")
 SAMPLE = 1000  # lines that are examined to detect the separator and the header
 LONGEST = 64 << 20  # bytes of a row
@@ -24,7 +26,7 @@ _NUMBER = re.compile(
     r"|\d{1,3}([.,'\s]\d{3})+([.,]\d+)?)"
 )
 _TWO_NUMBERS = re.compile(r" *-?[\d.]+ +-?(?!\d{3}\b(?!\.))[\d.]+ *")  # but not "1 234"
-Row = tuple[int, list[str]]  # the number of the line where it ends, its cells
+Row = tuple[int, list[str]]  # the number of a row's last line, and the row's cells
 csv.field_size_limit(max(csv.field_size_limit(), LONGEST))
 
 
@@ -62,7 +64,9 @@ class Dialect:
     titles: frozenset[str] = frozenset()
     strict: bool = False
 
-    def is_number(self, cell: str) -> bool:
+    @staticmethod
+    @lru_cache(1 << 12)
+    def is_number(cell: str) -> bool:
         """Return whether a cell holds a number without a unit, in any usual notation."""
         return _NUMBER.fullmatch(cell.strip()) is not None
 
@@ -123,7 +127,9 @@ class Dialect:
             return [line]
         line, cuts = line.rstrip().expandtabs(), [0]
         for (_, stop), (start, _) in pairwise(self.spans):
-            is_wider = " " not in line[start - 1 : start + 1].ljust(2)  # than in the sample
+            is_wider = " " not in line[start - 1 : start + 1].ljust(
+                2
+            )  # a cell is wider than in the sample
             cuts.append(line.rfind(" ", 0, start) + 1 if is_wider else start)
             if cuts[-1] <= stop:
                 return [line]
@@ -137,7 +143,7 @@ class _Lines:
     def __init__(self, lines: Iterable[str], dialect: Dialect) -> None:
         self._lines, self._dialect = iter(lines), dialect
         self.begins, self.number = True, 0
-        self.first = 0  # line of the row
+        self.first = 0  # number of the current row's first line
 
     def __iter__(self) -> Iterator[str]:
         return self

@@ -15,7 +15,7 @@ from mpidl.data.tables.columns.kinds import NO_CODE
 from mpidl.data.tables.columns.names import unit_in
 from mpidl.data.tables.text.dialect import Dialect, Row
 
-_RULE = re.compile(r"[:+|]?[-=]{2}[-=:+|]*")  # between names and rows, as of psql
+_RULE = re.compile(r"[:+|]?[-=]{2}[-=:+|]*")  # a line below the names, as psql prints it
 _BRACKETS = re.compile(r"[\[(].*[\])]")
 _SHORT = re.compile(r"[^\d\s]\S{0,19}(\s\S{1,6}){0,2}|\d+[sdnSDN]|1/\S+|[\[(].*[\])]")
 # A cell that contains one of these is a unit, and not a remark such as "error"
@@ -238,7 +238,8 @@ def _units(
         return 1, {}
     upper = list(takewhile(lambda row: not any(map(dialect.is_number, row)), table))
     data = [map(str.strip, row) for _, row in rows[len(upper) :] if len(row) == dialect.width]
-    columns = list(zip(*data, strict=True)) if upper and len(data) > 1 else []
+    may_be_units = upper and any(_UNIT.search(cell) or cell == "-" for cell in set(upper[0]))
+    columns = list(zip(*data, strict=True)) if may_be_units and len(data) > 1 else []
     numeric = {
         column
         for column, cells in enumerate(columns)

@@ -14,21 +14,21 @@ from msgspec import structs
 from mpidl.data.schema.plan import LinePlan
 from mpidl.data.tables.text.blocks import TextRows
 from mpidl.data.tables.text.content import HEAD, TextBytes, open_bytes, read_up_to
-from mpidl.data.tables.text.dialect import LONGEST, SAMPLE, Dialect, find_dialect
+from mpidl.data.tables.text.dialect import DELIMITER, LONGEST, SAMPLE, Dialect, find_dialect
 from mpidl.data.tables.text.footer import count_remarks, count_summaries, read_tail
 from mpidl.data.tables.text.header import TableHeader, find_header, note_skipped
 from mpidl.errors import DataError
 
-_MARK = r"[\t !#-/:-@\[-`{-~]"  # what may separate cells
-_TOLD = re.compile(rf'"?sep=({_MARK})"?\s*', re.IGNORECASE)  # as Excel writes it
-_LETTER = re.compile(b"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}")  # of UTF-8
+_TOLD = re.compile(rf'"?sep=({DELIMITER.pattern})"?\s*', re.IGNORECASE)  # as Excel writes it
+# A non-ASCII character in UTF-8
+_LETTER = re.compile(b"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|\xf0[\x80-\xbf]{3}")
 # The Windows-1252 characters that Western European text commonly uses
 _WINDOWS = re.compile(
     b"[\x00-\x7f\x80\x85\x8a\x8c\x8e\x91-\x97\x99\x9a\x9c\x9e-\xa3\xa5\xa7\xa9-\xac\xae-\xfe]*"
 )
 _OTHER = re.compile(b"[\xc0-\xfe]{4}")  # a run of accented letters suggests another alphabet
 WINDOWS = "cp1252"
-_FEW = 20  # lines that are enough to see how rows are written
+_FEW = 20  # minimum number of rows that are examined at each end of the file
 
 
 class TextHints(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class TextHints(msgspec.Struct, frozen=True):
         separator: Cell separator; "" to detect it.
         expected: Column names that the table should have.
         lines: The user's choice of the sheet and the lines that hold the table.
-        inherited: The attributes of `lines` that were given for the training data instead.
+        inherited: The attributes of `lines` that come from a trained model, not from the user.
     """
 
     header: bool | None = None
@@ -91,7 +91,7 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
     footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     header = _find_header(sample(footer), dialect, said, path)
     lines = above + header.lines - bool(named)
-    if said.encoding is None and is_windows(b"".join(raw[:lines]), strict=True):
+    if said.encoding is None and is_windows(b"".join(raw[:lines])):
         return note_windows(open_rows(path, structs.replace(said, encoding=WINDOWS)))
     rows = TextRows(text, dialect, header, encoding, offsets[lines], lines, end, size)
     if plan.skip_footer is None:
@@ -144,20 +144,10 @@ def _check_inherited(rows: TextRows, said: TextHints, key: str, skipped: Sequenc
             )
 
 
-def is_windows(data: bytes, *, strict: bool = False) -> bool:
-    """Return whether non-UTF-8 bytes are plausible Windows-1252, as Excel writes it.
-
-    Args:
-        strict: First check that the bytes are not valid UTF-8.
-    """
-    if strict:
-        try:
-            data.decode()
-            return False
-        except UnicodeDecodeError:
-            pass
+def is_windows(data: bytes) -> bool:
+    """Return whether bytes are not ASCII or UTF-8, but plausible Windows-1252, as Excel writes."""
     usual = _WINDOWS.fullmatch(data) is not None and not _OTHER.search(data)
-    return usual and not _LETTER.search(data)
+    return usual and not data.isascii() and not _LETTER.search(data)
 
 
 def note_windows(rows: TextRows) -> TextRows:
@@ -184,7 +174,7 @@ def is_table(path: Path) -> bool:
 
 
 def _head(text: TextBytes, count: int) -> list[bytes]:
-    """Return the first `count` lines; of the last `SAMPLE` lines, fewer if they are very long."""
+    """Return the first `count` lines. If they are long, up to `SAMPLE - _FEW` may be omitted."""
     size = HEAD
     while True:
         with text.open() as file:

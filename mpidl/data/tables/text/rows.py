@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 from pyarrow import compute, csv
 
 from mpidl.data.sources.source import MISSING
-from mpidl.data.tables.arrays import matches, one, to_texts
+from mpidl.data.tables.arrays import commas_to_points, matches, one, to_texts
 from mpidl.data.tables.text.dialect import Dialect
 
 # All spellings of a missing number
@@ -23,7 +24,7 @@ _HEX = re.compile(rb"0[xX][0-9a-fA-F]")
 WIDE = 1000  # with more columns, pyarrow's setup for each of them takes most of the time
 _TAIL = 1 << 16  # bytes at the end of a block that are searched first for a row end
 _QUOTE, _NEWLINE, _RETURN = 34, 10, 13
-Types = Mapping[int, Any]  # column -> type of Arrow
+Types = Mapping[int, Any]  # the Arrow type of each column, by index
 
 
 def cut_rows(data: bytes, separator: str) -> tuple[int, bool]:
@@ -49,7 +50,7 @@ def count_plain(data: bytes, letters: Collection[str]) -> int | None:
 
     Args:
         data: Whole rows with regular quoting.
-        letters: Prefixes of lines that may not be data rows, besides spaces and quotes.
+        letters: Prefixes that make a line doubtful. Whitespace and doubled quotes always do.
     """
     text = np.frombuffer(data, np.uint8)
     returns = np.flatnonzero(text == _RETURN) if b"\r" in data else np.empty(0, np.int64)
@@ -82,12 +83,13 @@ def _are_usual(letters: NDArray[np.uint8], quotes: NDArray[np.int64], separator:
     return bool(border[before].all() and border[after].all())
 
 
-def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
+def parse_rows(data: bytes, dialect: Dialect, types: Types, comma: bool) -> Any:
     """Parse whole rows into a `pyarrow.Table`; return None if some rows are irregular.
 
     Args:
         data: UTF-8 text with regular quoting.
         types: Arrow type of each wanted column. A column that fails to parse becomes strings.
+        comma: Whether floats have decimal commas.
     """
     if dialect.separator == " ":
         data = single_spaces(data)
@@ -122,6 +124,7 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types) -> Any:
                     column_types={str(column): kind for column, kind in types.items()},
                     include_columns=[str(column) for column in types],
                     null_values=gaps,
+                    decimal_point="," if comma else ".",
                 ),
             )
             break
@@ -159,21 +162,20 @@ def stripped(table: Any, data: bytes) -> Any:
     return arrow.Table.from_arrays(columns, schema=table.schema)
 
 
-def from_cells(rows: Sequence[Sequence[str]], types: Types) -> Any:
+def from_cells(rows: Sequence[Sequence[str]], types: Types, comma: bool) -> Any:
     """Build a `pyarrow.Table` like `parse_rows`, from rows that were parsed in Python."""
-    cells, count = to_texts([row[column] for column in types for row in rows]), len(rows)
-    columns = [converted(cells.slice(n * count, count), t) for n, t in enumerate(types.values())]
+    by_column = list(zip(*rows, strict=True)) or [()] * (max(types, default=0) + 1)
+    cells, count = to_texts([cell for column in types for cell in by_column[column]]), len(rows)
+    columns = [_cast(cells.slice(n * count, count), t, comma) for n, t in enumerate(types.values())]
     return arrow.Table.from_arrays(columns, [str(column) for column in types])
 
 
-def converted(cells: Any, kind: Any) -> Any:
+def _cast(cells: Any, kind: Any, comma: bool) -> Any:
     """Cast strings to `kind` with nulls for missing values; return them unchanged on failure."""
     if arrow.types.is_dictionary(kind):
         return cells.dictionary_encode().cast(kind)
-    if kind != arrow.string() and not matches(cells, _HEX.pattern.decode()).any():
-        gaps = compute.is_in(cells, value_set=to_texts(GAPS))
-        try:
-            return compute.if_else(gaps, one(None), cells).cast(kind)
-        except arrow.ArrowInvalid:
-            return cells
+    if kind != cells.type and not matches(cells, _HEX.pattern.decode()).any():
+        numbers = compute.if_else(compute.is_in(cells, to_texts(GAPS)), one(None), cells)
+        with suppress(arrow.ArrowInvalid):
+            return (commas_to_points(numbers) if comma else numbers).cast(kind)
     return cells

@@ -18,12 +18,20 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pyarrow as arrow
+from msgspec import structs
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.plan import LinePlan
 from mpidl.data.sources.source import together
-from mpidl.data.tables.source import Piece, TableFile
-from mpidl.data.tables.text.blocks import BLOCK, MalformedRow, RowBlock, TextRows, WholeRows
+from mpidl.data.tables.source import Piece, TableFile, check_same_columns
+from mpidl.data.tables.text.blocks import (
+    BLOCK,
+    MalformedRow,
+    Problem,
+    RowBlock,
+    TextRows,
+    WholeRows,
+)
 from mpidl.data.tables.text.content import read_up_to, skip
 from mpidl.data.tables.text.opening import (
     OPEN,
@@ -43,15 +51,6 @@ _TEXT = (
 )
 
 
-class RowProblem(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A `MalformedRow` in a form that ranks can exchange and sort."""
-
-    start: int
-    line: int
-    what: str
-    remedy: str
-
-
 class ScannedRows(msgspec.Struct):
     """The result of one rank's scan of its rows of a text file.
 
@@ -61,16 +60,14 @@ class ScannedRows(msgspec.Struct):
         letters: Whether valid non-ASCII characters were seen.
         windows: Whether all invalid UTF-8 is plausible Windows-1252.
         usual: Whether the quoting is regular enough for pyarrow.
-        quotes: Number of quotes up to the first problem.
     """
 
     blocks: list[RowBlock] = []
-    problem: RowProblem | None = None
+    problem: Problem | None = None
     wrong: tuple[int, str] | None = None
     letters: bool = False
     windows: bool = True
     usual: bool = True
-    quotes: int = 0
 
 
 def scan_text(
@@ -84,8 +81,9 @@ def scan_text(
     with together(context, "opening a table"):
         rows = open_rows(path, said)
     scans = _scan(rows, context)
-    if _is_windows(scans, said):
-        rows, blocks = scan_text(path, msgspec.structs.replace(said, encoding=WINDOWS), context)
+    may_be_windows = all(scan.windows and not scan.letters for scan in scans)
+    if said.encoding is None and may_be_windows and any(scan.wrong for scan in scans):
+        rows, blocks = scan_text(path, structs.replace(said, encoding=WINDOWS), context)
         return note_windows(rows), blocks
     if rows.dialect.aligned and any(scan.problem for scan in scans):  # perhaps an empty cell
         rows = replace(rows, dialect=replace(rows.dialect, spans=rows.dialect.aligned))
@@ -95,59 +93,23 @@ def scan_text(
 
 
 def _scan(rows: TextRows, context: Context | None) -> list[ScannedRows]:
-    """Scan all rows, in parallel if the file is large. Collective if `context` is given."""
+    """Scan all rows, in parallel if the file is large. Collective if `context` is given.
+
+    Each rank scans its own byte range. If the file is compressed, or if a range may start within
+    quotes, every rank reads the whole file instead, and the ranks scan the blocks round-robin.
+    """
     if context is None or context.size == 1 or rows.stop < _SMALL:
         with together(context, "reading a table"):
             return [examine(rows, rows.start, rows.stop)]
-    scans = _in_parts(rows, context) if rows.size is not None else None
-    if scans is None or not all(scan.usual for scan in scans):
-        scans = _in_turns(rows, context)
-    return scans
-
-
-def _in_parts(rows: TextRows, context: Context) -> list[ScannedRows] | None:
-    """Scan one byte range per rank; return None if row starts cannot be found. Collective.
-
-    A newline ends a row only after an even number of quotes. The first attempt assumes that each
-    range starts outside quotes. If its result contradicts that, the quotes are counted first.
-    """
-    scans = _from_places(rows, context, inside=False)
-    if scans is None or any(scan.quotes % 2 or scan.problem for scan in scans):
-        low, high = rows.partition(context.rank, context.size)
-        with context.fail_together("counting quotes"):
-            quotes = _count_quotes(rows, low, high)
-        before = sum(context.allgather_object(quotes, int)[: context.rank])
-        scans = _from_places(rows, context, inside=before % 2 == 1)
-    return scans
-
-
-def _from_places(rows: TextRows, context: Context, *, inside: bool) -> list[ScannedRows] | None:
-    """Scan each rank's blocks. Return None if a rank cannot find its first row. Collective.
-
-    Args:
-        inside: Whether an odd number of quotes precedes this rank's byte range.
-    """
     with context.fail_together("finding rows"):
-        start = rows.block_start(rows.partition(context.rank, context.size)[0], inside=inside)
-    starts = [*context.allgather_object(-1 if start is None else start, int), rows.stop]
-    if starts != sorted(starts):
-        return None
-    with context.fail_together("reading rows"):
-        scan = examine(rows, starts[context.rank], starts[context.rank + 1])
-    return context.allgather_object(scan, ScannedRows)
-
-
-def _count_quotes(rows: TextRows, low: int, high: int) -> int:
-    quotes = 0
-    with rows.text.open(low) as file:
-        while low < high and (piece := read_up_to(file, min(BLOCK, high - low))):
-            quotes += piece.count(b'"')
-            low += len(piece)
-    return quotes
-
-
-def _in_turns(rows: TextRows, context: Context) -> list[ScannedRows]:
-    """Read the whole stream on every rank, and scan the blocks round-robin. Collective."""
+        start = -1 if rows.size is None else rows.range_start(context.rank, context.size)
+    starts = [*context.allgather_object(start, int), rows.stop]
+    if min(starts) >= 0:
+        with context.fail_together("reading rows"):
+            scan = examine(rows, start, starts[context.rank + 1])
+        scans = context.allgather_object(scan, ScannedRows)
+        if all(scan.usual and not scan.problem for scan in scans):
+            return scans
     with context.fail_together("reading rows"):
         scan = examine(rows, rows.start, rows.stop, (context.rank, context.size))
     return context.allgather_object(scan, ScannedRows)
@@ -165,13 +127,12 @@ def examine(rows: TextRows, start: int, stop: int, turns: tuple[int, int] = (0, 
         for number, piece in enumerate(rows.read(start, stop)):
             place = piece.start
             scan.usual &= piece.usual
-            scan.quotes += piece.data.count(b'"')
             if number % turns[1] == turns[0]:
                 _check_text(rows, piece, scan)
                 if not scan.wrong:
                     scan.blocks.append(rows.examine(piece))
     except MalformedRow as error:
-        scan.problem = RowProblem(error.start, error.line, error.what, error.remedy)
+        scan.problem = error.args
         for piece in _pieces(rows, place, stop):
             _check_text(rows, piece, scan)
     return scan
@@ -211,15 +172,6 @@ def _check_text(rows: TextRows, piece: WholeRows, scan: ScannedRows) -> None:
         scan.windows &= is_windows(data)
 
 
-def _is_windows(scans: Sequence[ScannedRows], said: TextHints) -> bool:
-    """Return whether the scans show that a non-UTF-8 file is Windows-1252."""
-    return (
-        said.encoding is None
-        and any(scan.wrong for scan in scans)
-        and all(scan.windows and not scan.letters for scan in scans)
-    )
-
-
 def _checked(rows: TextRows, scans: Sequence[ScannedRows]) -> tuple[TextRows, list[RowBlock]]:
     """Merge the ranks' scans into sorted blocks, or raise the file's first error."""
     path = rows.text.path
@@ -227,15 +179,15 @@ def _checked(rows: TextRows, scans: Sequence[ScannedRows]) -> tuple[TextRows, li
     if wrong := min((scan.wrong for scan in scans if scan.wrong), default=None):
         raise DataError(f"cannot be read as a table: {wrong[1]}", file=path, remedy=_TEXT)
     if problem := min((scan.problem for scan in scans if scan.problem), default=None):
-        lines = rows.lines + sum(block.lines for block in blocks if block.start < problem.start)
+        lines = rows.lines + sum(block.lines for block in blocks if block.start < problem[0])
         raise malformed(rows, problem, lines)
     return rows, blocks
 
 
-def malformed(rows: TextRows, error: MalformedRow | RowProblem, lines: int) -> DataError:
-    """Convert a `MalformedRow` to a `DataError`, given the number of `lines` before its start."""
-    what = error.what.replace("{line}", str(lines + error.line))
-    return DataError(what, file=rows.text.path, remedy=error.remedy)
+def malformed(rows: TextRows, problem: Problem, lines: int) -> DataError:
+    """Return the error for a malformed row, given the number of `lines` before its block."""
+    _, line, what, remedy = problem
+    return DataError(what.replace("{line}", str(lines + line)), file=rows.text.path, remedy=remedy)
 
 
 PLACES = 64  # maximum number of blocks that `sampled` draws from
@@ -264,14 +216,8 @@ class PlacedBlock(NamedTuple):
     block: RowBlock
     lines: int
 
-    def shortened(self, size: int) -> PlacedBlock:
-        """Truncate the rows to `size` bytes, unless they are shorter or irregularly quoted."""
-        if self.block.size <= size or not self.block.usual:
-            return self
-        return self._replace(block=msgspec.structs.replace(self.block, size=size))
 
-
-@dataclass(frozen=True)
+@dataclass
 class TextTable(TableFile):
     """A `TableFile` over text files.
 
@@ -288,6 +234,7 @@ class TextTable(TableFile):
     units: Mapping[str, str] = field(default_factory=dict)
     separator: str = ","
     lines: LinePlan | None = None
+    origins: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
     def total(self) -> int:  # type: ignore[override]
@@ -299,17 +246,22 @@ class TextTable(TableFile):
         return [sum(slot.block.rows for slot in slots) for _, slots in files]
 
     def pieces(
-        self, names: Sequence[str], types: Mapping[str, Any] | None = None
+        self, names: Sequence[str], types: Mapping[str, Any] = {}, *, comma: bool = False
     ) -> Iterator[Piece]:
-        start = 0
+        """Yield this rank's rows, as strings unless `types` has another Arrow type for a column.
+
+        Missing numbers become null. In a batch that fails to parse, the column stays strings.
+        If `comma` is true, floats have decimal commas.
+        """
+        start, string = 0, arrow.string()
         for (part, block, lines), data in self._data():
-            wanted = {part.columns[name]: (types or {}).get(name, arrow.string()) for name in names}
+            wanted = {part.columns[self.origins.get(n, n)]: types.get(n, string) for n in names}
             if len(data) < block.size or part.rows.text.size != part.rows.size:
                 raise _changed(part.rows)
             try:
-                table = part.rows.columns(block, data, wanted)
+                table = part.rows.columns(block, data, wanted, comma)
             except MalformedRow as error:
-                raise malformed(part.rows, error, lines) from error
+                raise malformed(part.rows, error.args, lines) from error
             if table.num_rows != block.rows:
                 raise _changed(part.rows)
             for batch in table.rename_columns(list(names)).combine_chunks().to_batches():
@@ -355,17 +307,20 @@ class TextTable(TableFile):
         count = min(PLACES, max(1, rows // _EACH), len(self.every))
         chosen = [self.every[number * len(self.every) // count] for number in range(count)]
         each = max(1, rows // count)
-        begins = [
-            slot.shortened(min(_SAMPLE, _ROOM * each * slot.block.size // max(1, slot.block.rows)))
-            for slot in chosen
-        ]
+        begins = []
+        for slot in chosen:  # read only the beginning of a block, if it can be cut at any line end
+            size = min(_SAMPLE, _ROOM * each * slot.block.size // max(1, slot.block.rows))
+            is_cut = size < slot.block.size and slot.block.usual
+            begins.append(
+                slot._replace(block=structs.replace(slot.block, size=size)) if is_cut else slot
+            )
         slots = []
         for whole, (slot, data) in zip(chosen, replace(self, own=begins)._data(), strict=True):
             if slot is not whole and (size := cut_rows(data, self.separator)[0]):
                 piece = WholeRows(slot.block.start, data[:size], usual=True)
                 whole = slot._replace(block=slot.part.rows.examine(piece))
             most = min(whole.block.rows, each)
-            slots.append(whole._replace(block=msgspec.structs.replace(whole.block, rows=most)))
+            slots.append(whole._replace(block=structs.replace(whole.block, rows=most)))
         return replace(self, own=slots, every=slots)
 
 
@@ -389,7 +344,7 @@ def open_text(
             lines += block.lines
         if not sum(block.rows for block in blocks):
             raise _empty(rows)
-        said = msgspec.structs.replace(said, expected=tuple(parts[0].columns))
+        said = structs.replace(said, expected=tuple(parts[0].columns))
     first = parts[0].rows
     units = {name: unit for name, unit in first.header.units.items() if name in parts[0].columns}
     notes = dict.fromkeys(note for part in parts for note in part.rows.header.notes)
@@ -406,11 +361,8 @@ def open_text(
 
 
 def _changed(rows: TextRows) -> DataError:
-    return DataError(
-        "has changed while it was read",
-        file=rows.text.path,
-        remedy="shard it when it is complete",
-    )
+    remedy = "wait until the file is completely written"
+    return DataError("has changed while it was read", file=rows.text.path, remedy=remedy)
 
 
 def _empty(rows: TextRows) -> DataError:
@@ -454,19 +406,12 @@ def _columns(rows: TextRows, blocks: Sequence[RowBlock], first: TextFile | None)
         f"{name} (column {column + 1})" if name in several else name: column
         for column, name in names.items()
     }
-    if first is None or columns.keys() == first.columns.keys():
+    if first is None:
         return columns
     if not rows.header.named and rows.dialect.width == first.rows.dialect.width:
         return dict(first.columns)
-    every = (*first.columns, *columns)
-    other = next(name for name in every if name not in columns or name not in first.columns)
-    has, lacks = (rows, first.rows) if other in columns else (first.rows, rows)
-    raise DataError(
-        f"lacks the column {other!r}, which {has.text.path.name} has",
-        file=lacks.text.path,
-        column=other,
-        remedy="give files of the same columns together, or shard each on its own",
-    )
+    check_same_columns((first.rows.text.path, [*first.columns]), (rows.text.path, [*columns]))
+    return columns
 
 
 def _notes(slots: Sequence[PlacedBlock]) -> Iterator[str]:

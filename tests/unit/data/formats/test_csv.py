@@ -116,7 +116,7 @@ def test_marks_and_empty_lines(table: Any, text: str | bytes) -> None:
 def test_gzip(table: Any, tmp_path: Path) -> None:
     assert table(gzip.compress(b"a;y\n1;0\n"), "a.csv.gz").columns == ("a",)
     assert table(gzip.compress(b"a;y\n1;0\n"), "A.CSV.GZ").columns == ("a",)
-    with raises(DataError, match="archive", file=tmp_path / "a.csv.gz"):
+    with raises(DataError, match="damaged", file=tmp_path / "a.csv.gz"):
         table(gzip.compress(b"a;y\n1;0\n" * 100)[:-12], "a.csv.gz")
 
 

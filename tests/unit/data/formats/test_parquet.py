@@ -189,7 +189,7 @@ def test_files_that_differ(tmp_path: Path) -> None:
     other = write(tmp_path / "2.parquet", arrow.table({"x": [1], "y": [1]}))
     third = write(tmp_path / "3.parquet", arrow.table({"z": [1.0], "y": [1]}))
     assert open_source([first, other]).samples == 2
-    with raises(DataError, match=r"3\.parquet", file=first, column="z"):
+    with raises(DataError, match=r"1\.parquet", file=third, column="x"):
         open_source([first, third])
     ragged = write(tmp_path / "4.parquet", arrow.table({"x": [[[1, 2]], [[1, 2, 3]]]}), 1)
     with raises(DataError, match="length", file=ragged, column="x"):

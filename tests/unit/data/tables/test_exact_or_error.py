@@ -371,6 +371,36 @@ def test_rows_after_the_sample_count(tmp_path, monkeypatch, name, ranks):
     assert on_ranks(ranks, values) == [[sign * n for n in range(ROWS)]] * ranks
 
 
+@pytest.mark.parametrize(
+    ("cell", "flags", "value"),
+    [
+        ("1.234,5", "", 1234.5),
+        ("1.234", "", 1234),
+        ("1,234", "", 1.234),
+        ("NA", "", NAN),
+        ("-99,9", "--missing-value x=-99,9", NAN),
+        ("-999,0", "--missing-value x=-999", NAN),
+        ("# remark\n2,5", "", 2.5),
+    ],
+)
+def test_late_cells_among_decimal_commas(read, cell, flags, value):
+    source = read(column(["0,5"] * ROWS + [cell], ";"), flags)
+    np.testing.assert_array_equal(first_feature(source), np.float32([0.5] * ROWS + [value]))
+    assert source.plan.columns["x"].form == "1.234,5"
+
+
+def test_a_late_decimal_point_among_decimal_commas_is_rejected(read):
+    with raises(DataError, column="x"):
+        read(column(["0,5"] * ROWS + ["2.5"], ";"))
+
+
+def test_subtotals_in_one_of_several_files_are_rejected(tmp_path):
+    (tmp_path / "a.csv").write_text(SITES)
+    (tmp_path / "b.csv").write_text("site;x;y\nTotal;6;4,5\nD;4;1\n")
+    with raises(DataError, match="line 2 of b.csv", column="site"):
+        open_source([tmp_path / "a.csv", tmp_path / "b.csv"], "y")
+
+
 def test_numbers_before_the_first_words_are_categories_too(read, monkeypatch):
     monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 1024)
     monkeypatch.setattr("mpidl.data.tables.scan.SAMPLE", 10)
