@@ -24,8 +24,7 @@ from mpidl.data.tables.folders import (
 )
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
-from mpidl.data.tables.text.content import SUFFIXES as WORKBOOKS
-from mpidl.data.tables.text.content import is_workbook
+from mpidl.data.tables.text.content import WORKBOOKS, is_workbook
 from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
@@ -154,9 +153,8 @@ def _has_columns(path: Path, hints: TextHints, roles: Roles, context: Context | 
 
 def _separator(value: str) -> str:
     """Return the character for a --separator value."""
-    return {name: character for character, name in SEPARATORS.items()}.get(
-        value, value.replace("\\t", "\t")
-    )
+    characters = {name: character for character, name in SEPARATORS.items()}
+    return characters.get(value, value.replace("\\t", "\t"))
 
 
 class ParquetImporter(TableImporter):

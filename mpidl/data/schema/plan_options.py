@@ -109,13 +109,8 @@ def _describe_array(array: ArrayPlan) -> tuple[str, str]:
 
 
 def _describe_series(plan: ReadingPlan) -> list[str]:
-    series = plan.series
-    if series is None:
-        return []
-    parts = {
-        "in the order of": ", ".join(series.order),
-        "a series for each": ", ".join(series.by),
-    }
+    series = plan.series or SeriesPlan()
+    parts = {"in the order of": ", ".join(series.order), "a series for each": ", ".join(series.by)}
     text = "; ".join(f"{key} {value}" for key, value in parts.items() if value)
     return [f"series: {text}{f' ({series.why})' if series.why else ''}"] if text else []
 
@@ -170,9 +165,8 @@ def read_words(
         if value is None and word.endswith(".toml"):
             plan = plan.with_words(load_plan(Path(word)))
         elif value is None:
-            raise _option_error(
-                "--read", word, "write NAME=WORD, as in price=number, or a file plan.toml"
-            )
+            remedy = "write NAME=TYPE, as in price=number, or name a file such as plan.toml"
+            raise _option_error("--read", word, remedy)
         else:
             plan = plan.with_words(_parse_keywords(name, value, series_names))
     if any(series_names.values()):
@@ -180,11 +174,10 @@ def read_words(
         plan = plan.with_words(ReadingPlan(series=series))
     for text in axes:
         name, value = _split_assignment(text)
-        parsed = _parse_axes(value if value is not None else name)
-        override = ReadingPlan(axes=parsed)
-        if value is not None:
-            override = ReadingPlan(arrays={name: ArrayPlan(axes=parsed)})
-        plan = plan.with_words(override)
+        if value is None:
+            plan = plan.with_words(ReadingPlan(axes=_parse_axes(name)))
+        else:
+            plan = plan.with_words(ReadingPlan(arrays={name: ArrayPlan(_parse_axes(value))}))
     for text in missing:
         name, value = _split_assignment(text)
         if value is None:

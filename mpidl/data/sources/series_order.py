@@ -1,7 +1,7 @@
 """Sorts the steps of time series, separates the series and finds gaps in them.
 
-The time columns and series identifiers come from `ReadingPlan.series` or are inferred. An inferred
-identifier is the file, or one or two columns, within which each time occurs once.
+The time columns and series identifiers come from `ReadingPlan.series` or are inferred. The file, or
+one or two columns, are inferred as the identifier if each time then occurs once per series.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _RANGES = {
     "second": (0, 60),
 }
 _WITHIN_DAY = ("hour", "minute", "second")
-_EXACT = {"MM": "month", "mm": "minute", "hh": "hour", "ss": "second"}  # as buoys write them
+_EXACT = {"MM": "month", "mm": "minute", "hh": "hour", "ss": "second"}  # as in NOAA's buoy files
 _SHORT = {"yy": "year", "yyyy": "year", "yr": "year", "mo": "month", "mnth": "month", "dd": "day"}
 _SHORT |= {"doy": "day", "hr": "hour"}
 
@@ -50,14 +50,16 @@ _SHORT |= {"doy": "day", "hr": "hour"}
 def find_clock(source: Source, marks: Indices | None = None) -> tuple[str, ...]:
     """Return the time columns, most significant first, or () if there are none.
 
-    They are a date column (plus time-of-day columns if it has no time), date parts that include
-    a year or a day, or a numeric column with the name of a time. `marks` has each row's series.
+    The first choice is a date column, plus time-of-day columns if it has no time. Next are columns
+    with date parts such as year and month, and then a numeric column with a name such as "time".
+    `marks` holds the series index of each row, if it is known.
     """
     columns = (source.plan or OPEN).columns
-    date_columns = {
-        name: read_column(source, name) for name, column in columns.items() if column.kind == "date"
+    dates = {
+        name: values
+        for name, column in columns.items()
+        if column.kind == "date" and (values := read_column(source, name)) is not None
     }
-    dates = {name: values for name, values in date_columns.items() if values is not None}
     for name, values in dates.items():
         if (len(dates) == 1 and _is_unique(values)) or is_steady(values):
             return (name,)
@@ -84,9 +86,8 @@ def find_clock(source: Source, marks: Indices | None = None) -> tuple[str, ...]:
     return tuple(n for n, t in timed.items() if t is not None and is_steady(t[rows], inside))[:1]
 
 
-def is_dated(source: Source, clock: Sequence[str]) -> bool:
-    """Return whether the times are absolute dates, comparable between series."""
-    return len(clock) > 1 or (source.plan or OPEN).column(clock[0]).kind == "date"
+def _kind(source: Source, name: str) -> str | None:
+    return (source.plan or OPEN).column(name).kind
 
 
 def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[Any]:
@@ -98,7 +99,7 @@ def read_times(source: Source, clock: Sequence[str], where: str) -> NDArray[Any]
     columns = {name: _read_checked(source, name, where) for name in clock}
     if len(columns) == 1:
         return columns[clock[0]]
-    kinds = {name: (source.plan or OPEN).column(name).kind for name in clock}
+    kinds = {name: _kind(source, name) for name in clock}
     parts = {_part_of(name): values for name, values in columns.items() if kinds[name] != "date"}
     if None in parts:  # unknown date parts: rank the rows lexicographically
         order = np.unique(np.stack([*columns.values()], axis=1), axis=0, return_inverse=True)[1]
@@ -134,17 +135,15 @@ def is_steady(values: NDArray[Any], inside: Any = slice(None)) -> bool:
     return bool((steps > 0).all() or (steps < 0).all())
 
 
-def missing_column(source: Source, name: str, where: str) -> DataError:
-    """Return the error for a missing time or series column."""
-    hint = nearest(name, [*(source.plan or OPEN).columns])
-    return DataError(
-        f"has no column {name!r}, by which its series are read (ordered or grouped)",
-        file=where,
-        column=name,
-        remedy=hint
-        if hint.startswith("did you mean")
-        else "add the column, or choose another one, as in --read OTHER=time",
-    )
+def _require(source: Source, name: str, where: str) -> NDArray[Any]:
+    """Return the values of a time or series column; raise a `DataError` if it does not exist."""
+    if (values := read_column(source, name)) is not None:
+        return values
+    remedy = nearest(name, [*(source.plan or OPEN).columns])
+    if not remedy.startswith("did you mean"):
+        remedy = "add the column, or choose another one, as in --read OTHER=time"
+    what = f"has no column {name!r}, which orders or identifies the time series"
+    raise DataError(what, file=where, column=name, remedy=remedy)
 
 
 def _find_parts(source: Source, names: Iterable[str], wanted: Sequence[str]) -> tuple[str, ...]:
@@ -184,9 +183,7 @@ def _is_within_day(values: NDArray[Any]) -> bool:
 
 def _read_checked(source: Source, name: str, where: str) -> NDArray[Any]:
     """Return a column as int64 or float64, after checking that no value is missing."""
-    values = read_column(source, name)
-    if values is None:
-        raise missing_column(source, name, where)
+    values = _require(source, name, where)
     times = values.astype(np.int64 if values.dtype.kind in "iu" else np.float64)
     if not np.isfinite(times).all():
         row = int(np.argmin(np.isfinite(times)))
@@ -265,22 +262,20 @@ def order_steps(source: Source, where: str) -> Steps:
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
     plan = SeriesPlan(by, clock, step, said.why or f"{named} orders the steps")
-    dated = times.astype(np.float64) if is_dated(source, clock) else None
+    is_dated = len(clock) > 1 or _kind(source, clock[0]) == "date"  # comparable between series
+    dated = times.astype(np.float64) if is_dated else None
     return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes))
 
 
 def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
     """Return the steps of series without a time column, in file order."""
-    total = np.array([source.samples])
     note = (
         "no time column was recognized: rows are taken as evenly spaced steps, oldest first "
         "(--read NAME=time selects one, and --time-format NAME=FORMAT specifies its format)"
     )
     notes = (note,) if (source.plan or OPEN).columns else ()
-    if marks is None:
-        return Steps(None, total, None, said, notes)
-    rows = np.argsort(marks, kind="stable")
-    stops = np.concatenate([np.flatnonzero(np.diff(marks[rows])) + 1, total])
+    marks = np.zeros(source.samples, np.int64) if marks is None else marks
+    rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))
     return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said, notes)
 
 
@@ -288,17 +283,10 @@ def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
     """Return each row's series index, with series numbered by first appearance."""
     codes = np.zeros(source.samples, np.int64)
     for name in by:
-        values = read_column(source, name)
-        if values is None:
-            raise missing_column(source, name, where)
-        value_ids = np.unique(values, return_inverse=True)[1]
-        codes = np.unique(codes * (value_ids.max(initial=0) + 1) + value_ids, return_inverse=True)[
-            1
-        ]
-    _, first, numbers = np.unique(codes, return_index=True, return_inverse=True)
-    place = np.empty(len(first), np.int64)
-    place[np.argsort(first, kind="stable")] = np.arange(len(first))
-    return place[numbers]
+        values = np.unique(_require(source, name, where), return_inverse=True)[1]
+        codes = np.unique(codes * source.samples + values, return_inverse=True)[1]
+    first = np.unique(codes, return_index=True)[1]
+    return np.asarray(np.argsort(np.argsort(first))[codes])
 
 
 def _infer_series(
@@ -314,16 +302,16 @@ def _infer_series(
     few: dict[str, Indices] = {}
     for name in _candidate_columns(source, clock):
         codes = _series_ids(source, (name,), where)
-        if _separates(codes, instants, sure=name == FILE or not _is_number(source, name)):
+        if _separates(codes, instants, sure=name == FILE or _kind(source, name) != "number"):
             options.append((0 if name == FILE else int(codes.max()), (name,), codes))
         elif 0 < codes.max() < 4 * len(times) / len(distinct) and len(few) < MOST_PAIRED:
-            few[name] = codes  # with more values, half of the series cannot cover half of the times
+            few[name] = codes  # a pair with more series than this would fail `_separates`
     for first, second in () if options else combinations(few, 2):
         codes = np.unique(few[first] * len(times) + few[second], return_inverse=True)[1]
         if _separates(codes, instants, sure=False):
             options.append((int(codes.max()), (first, second), codes))
     names = min(options, key=lambda option: option[0])[1] if options else ()
-    return names, _series_ids(source, names, where) if names else None  # else times are rejected
+    return names, _series_ids(source, names, where) if names else None  # else an error follows
 
 
 def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:
@@ -366,10 +354,6 @@ def _candidate_columns(source: Source, clock: Sequence[str]) -> Iterator[str]:
             yield name
 
 
-def _is_number(source: Source, name: str) -> bool:
-    return (source.plan or OPEN).column(name).kind == "number"
-
-
 def _check_unique_times(
     clock: Sequence[str],
     times: NDArray[np.float64],
@@ -385,8 +369,7 @@ def _check_unique_times(
         within = f" of one {_quote_names(by)}" if by else ""
         raise DataError(
             f"samples {first:,} and {other:,}{within} have the same {_quote_names(clock)} "
-            f"({same.sum():,} "
-            "such pairs): these may be several series",
+            f"({same.sum():,} such pairs): these may be several series",
             file=where,
             column=clock[0],
             remedy="name the column that identifies a series, as in --read station=series; or take "
@@ -402,7 +385,7 @@ def _check_cycle(
     Args:
         moves: Difference between the rows of each two consecutive steps of a series.
     """
-    is_date = (source.plan or OPEN).column(clock[0]).kind == "date"
+    is_date = _kind(source, clock[0]) == "date"
     is_cyclic = _is_within_day(times) if is_date else _part_of(clock[0]) == "month"
     if is_cyclic and (moves < 0).any() and (moves > 0).any():
         raise DataError(

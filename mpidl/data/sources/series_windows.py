@@ -131,27 +131,18 @@ class Windows(NamedTuple):
     stride: int = 0
 
     def check(self) -> None:
-        for name, number, least in (
-            ("frames", self.frames, 1),
-            ("ahead", self.ahead, 0),
-            ("stride", self.stride, 0),
-        ):
+        for name, number, least in zip(self._fields, self, (1, 0, 0), strict=True):
             if number < least:
-                raise ConfigError(
-                    f"must be at least {least}, but is {number}",
-                    option=f"--{name}",
-                    remedy=f"give at least {least}",
-                )
+                what = f"must be at least {least}, but is {number}"
+                raise ConfigError(what, option=f"--{name}", remedy=f"give at least {least}")
 
     @staticmethod
     def known(references: Iterable[Reference]) -> Windows | None:
         """Return the settings recorded in a trained model's field references, or None."""
         settings = next((reference for reference in references if "frames" in reference), None)
-        return (
-            None
-            if settings is None
-            else Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
-        )
+        if settings is None:
+            return None
+        return Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
 
 
 def cut_series(
@@ -237,12 +228,8 @@ def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
             option="--frames",
             remedy="choose smaller --frames or --ahead, or give a longer series",
         )
-    return np.concatenate(
-        [
-            np.arange(start, stop - span + 1, stride)
-            for start, stop in zip(starts, stops, strict=True)
-        ]
-    )
+    runs = zip(starts, stops, strict=True)
+    return np.concatenate([np.arange(start, stop - span + 1, stride) for start, stop in runs])
 
 
 def _with_past(source: Source, labels: Sequence[str]) -> Source:
@@ -258,7 +245,7 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
     )
     if not named or sum(math.prod(field.shape) for field in label_fields) != len(labels):
         note = MessageText(
-            "the past of the label is no feature: past values are only added for ",
+            "past values of the label are not used as features: they are only added for ",
             Option("--label"),
             " in tables with a header; if the forecast needs them, add a copy of the label",
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, reduce
 from typing import Any, NamedTuple
 
@@ -34,6 +35,7 @@ from mpidl.data.tables.columns.profile import (
 )
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.table import TextTable
+from mpidl.errors import DataError
 
 SAMPLE = 1000  # rows from which the parse type of each column is chosen
 CELLS = 100_000  # maximum number of cells in these rows
@@ -215,8 +217,9 @@ def encode_columns(
     """Encode this rank's rows. Free the batches that the scan has `kept`, and reread the others."""
     for name in kept.keys() - encoders.keys():
         del kept[name]
-    parts: dict[str, list[NDArray[Any]]] = {name: [] for name in encoders}
-    again, encoded = [name for name in encoders if name not in kept], {}
+    again = [name for name in encoders if name not in kept]
+    parts = {name: list[NDArray[Any]]() for name in encoders} | _encode_short(encoders, kept)
+    encoded = {}
     for start, batch in file.pieces(again) if again else ():
         for name in again:
             parts[name].append(encoders[name].encode(batch[name], shifted(file.place, start)))
@@ -229,6 +232,26 @@ def encode_columns(
             arrow.default_memory_pool().release_unused()  # or Arrow retains the freed batches
         encoded[name] = joined(parts.pop(name))
     return encoded
+
+
+def _encode_short(
+    encoders: Mapping[str, Encoder], kept: dict[str, list[Any]]
+) -> dict[str, list[NDArray[Any]]]:
+    """Remove short columns from `kept`, and encode those with equal plans in a single call."""
+    groups: dict[Any, list[str]] = {}
+    for name, batches in kept.items():
+        if len(batches) == 1 and len(batches[0]) <= SAMPLE:
+            _, _, plan, gaps, is_label = encoders[name]
+            key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_label, batches[0].type.id
+            groups.setdefault(key, []).append(name)
+    parts = {}
+    for names in groups.values():
+        with suppress(DataError):  # encoding the columns separately then names the cell
+            cells = arrow.concat_arrays([kept[name][0] for name in names])
+            values = encoders[names[0]].encode(cells, str).reshape(len(names), -1)
+            for name, column in zip(names, values, strict=True):
+                parts[name], kept[name] = [column], []
+    return parts
 
 
 def read_whole(file: TableFile, names: Sequence[str]) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from mpidl.data.tables.columns.profile import describe_numbers
 from mpidl.errors import DataError, nearest
 from mpidl.messages import MessageText, Option, Phrase
 
+_UNKNOWN = ColumnPlan()
 _OTHER_LINE = MessageText(
     ", or add ",
     Phrase("header_row", "--header-row N or --skip-rows N"),
@@ -44,20 +45,14 @@ class ColumnRoles(NamedTuple):
 
     def of(self, name: str) -> ColumnPlan:
         """Return the known plan of a column."""
-        said = self.said.get(name) or OPEN.column(name)
-        if words := self.learned.get(name):
-            return structs.replace(said, kind="word", words=words)
-        return said
+        return self.said.get(name, _UNKNOWN)
 
     def needs(self, name: str) -> bool:
         """Return whether a column must be read."""
         if not self.learned:
             return self.of(name).kind != "drop"
-        return (
-            name in (*self.labels, *self.series)
-            or name in self.features
-            or is_id(name, self.of(name))
-        )
+        is_used = name in self.features or name in (*self.labels, *self.series)
+        return is_used or is_id(name, self.of(name))
 
 
 def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRoles:
@@ -70,18 +65,14 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     learned = _learned(names, roles, where)
     if not learned:
         _check_names(names, roles, where)
-    by_role = {role: _of_role(names, plan.columns, role) for role in ("label", "feature")}
     labels = tuple(_find(names, name, "--label", where) for name in roles.labels)
     features = tuple(_find(names, name, "--feature", where) for name in roles.features)
-    labels = labels or by_role["label"]
+    labels = labels or _of_role(names, plan.columns, "label")
+    features = features or tuple(learned) or _of_role(names, plan.columns, "feature")
     said = dict(plan.columns)
     for name in labels if plan.labels else ():
         known = said.get(name, ColumnPlan())
         said[name] = structs.replace(known, kind=known.kind or plan.labels)
-    if learned and not features:
-        features = tuple(learned)
-    elif not learned:
-        features = features or by_role["feature"]
     others = {name for name, said in plan.columns.items() if said.role == "other"}
     if roles.apart:
         labels = ()
@@ -97,6 +88,8 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
             )
     features = features or _unnamed_features(names, labels, roles)
     said |= _trained_kinds(said, labels, features, roles)
+    for name in filter(learned.get, learned):
+        said[name] = structs.replace(said.get(name, _UNKNOWN), kind="word", words=learned[name])
     optional = bool(roles.known) and not roles.labels
     series = () if plan.series is None else (*plan.series.by, *plan.series.order)
     return ColumnRoles(labels, dict.fromkeys(features).keys(), learned, said, optional, series)
@@ -162,14 +155,17 @@ def _check_names(names: Sequence[str], roles: Roles, where: str) -> None:
     present = set(names)
     for name in roles.plan.columns:
         if name not in present:
-            known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
             raise DataError(
                 f"has no column {name!r}, which --read or --missing-value refers to; its columns "
-                f"are {known}",
+                f"are {_list(names)}",
                 file=where,
                 column=name,
                 remedy=nearest(name, names) or "name one of these" + _OTHER_LINE,
             )
+
+
+def _list(names: Sequence[str]) -> str:
+    return ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
 
 
 def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
@@ -179,9 +175,8 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
     matching = matching or list(match_names(names, {wanted: ""}, {}))
     if len(matching) == 1:
         return matching[0]
-    known = ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")
     raise DataError(
-        f"has no column {wanted!r}; its columns are {known}",
+        f"has no column {wanted!r}; its columns are {_list(names)}",
         file=where,
         column=wanted,
         option=option,

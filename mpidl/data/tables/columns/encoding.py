@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -131,12 +132,12 @@ def _places(column: Any, words: Sequence[str], gaps: Sequence[str]) -> NDArray[A
     coded = column if arrow.types.is_dictionary(column.type) else column.dictionary_encode()
     known = {word: place for place, word in enumerate(words)}
     cells = coded.dictionary.to_pylist()
-    if not all(cell in known for cell in cells):
+    if not all(cell in known for cell in cells):  # else the slower normalization changes nothing
         strings = spell(coded.dictionary)
         cells = strings.to_pylist()
         if words == ("False", "True"):  # matched case-insensitively
             cells = [cell.capitalize() for cell in cells]
-        known = dict.fromkeys(np.array(cells, object)[is_gap(strings, gaps)], GAP) | known
+        known = dict.fromkeys(compress(cells, is_gap(strings, gaps)), GAP) | known
     codes = [*(known.get(cell, UNKNOWN) for cell in cells), GAP]
     indices = to_numpy(coded.indices)
     if coded.null_count:

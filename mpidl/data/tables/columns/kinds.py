@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
+from itertools import compress
 from typing import Any, NamedTuple
 
 from mpidl.data.schema.field import MAX_CLASSES
@@ -151,15 +153,23 @@ def _are_signs(profile: Profile) -> bool:
 
 def _are_codes(profile: Profile) -> bool:
     """Return whether a mix of numbers and strings is categorical, not measurements with remarks."""
-    strings = list(profile.strings)
-    is_number = describe_numbers(to_texts(strings)).is_number
-    words = [text for text, number in zip(strings, is_number, strict=True) if not number]
+    words = _non_numbers(frozenset(profile.strings))
     if len(words) < 2 or 10 * (profile.words + profile.dates) < profile.cells:
         return False
     if (any if len(words) <= FEW else all)(map(NO_CODE.fullmatch, words)):
         return False
-    are_measured = not profile.whole or profile.points or is_number.sum() > FEW + 2 * len(words)
+    are_measured = (
+        not profile.whole
+        or profile.points
+        or len(profile.strings) - len(words) > FEW + 2 * len(words)
+    )
     return not are_measured or len(words) > FEW or all(map(_CODE.match, words))
+
+
+@lru_cache(256)
+def _non_numbers(strings: frozenset[str]) -> list[str]:
+    """Return the strings that are not numbers. The columns of a wide table often have the same."""
+    return list(compress(strings, ~describe_numbers(to_texts([*strings])).is_number))
 
 
 def _date_form(column: Column) -> str | None:

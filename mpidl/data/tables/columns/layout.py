@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -33,6 +34,7 @@ FEATURES = ("number", "word", "class")  # kinds that features can have
 _CLASSES = re.compile(r"(?i)class|label|categor|cluster|code|species|(type|[ _-]id|^id)$")
 _TARGET = re.compile(r"(?i)y|targets?|column\d+")  # names that fit classes and measurements
 _IMPUTE = MessageText(Phrase("shard", "shard"), " with ", Option("--missing", "mean"))
+_doubtful_words = lru_cache(256)(doubtful_words)  # columns often have the same categories
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
 
@@ -141,7 +143,7 @@ class Planner(NamedTuple):
         if is_guess and plan.kind == "class" and is_many and not _CLASSES.search(name):
             plan = structs.replace(plan, kind="number", why=f"it has {count:,} different integers")
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
-        return structs.replace(plan, unit=unit)
+        return structs.replace(plan, unit=unit) if unit else plan
 
     def _features(
         self, columns: Mapping[str, ColumnPlan], labels: Mapping[str, ColumnPlan]
@@ -265,7 +267,7 @@ class Planner(NamedTuple):
             more = f"; to train on it, add --read NAME={word}" if word else ""
             return f"ignored, as {plan.why}{more}"
         if plan.kind == "word" and plan.role == "feature":
-            doubts = doubtful_words(plan.words, "categories")
+            doubts = _doubtful_words(plan.words, "categories")
             more = f"; {doubts[0]}" if doubts else ""
             if gaps := sorted(text for text in profile.gaps if text and text not in plan.words):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"

@@ -30,8 +30,8 @@ def match_names(
     """
     present = set(names)
     renames = {name: said[name] for name in names if name in said and said[name] not in present}
-    free = _by_plain(name for name in names if name not in known and name not in renames)
     wanted = _by_plain(n for n in known if n not in present and n not in renames.values())
+    free = _by_plain(n for n in names if n not in known and n not in renames) if wanted else {}
     for plain, targets in wanted.items():
         if len(targets) == len(free.get(plain, ())) == 1:
             name, target = free[plain][0], targets[0]
@@ -42,11 +42,8 @@ def match_names(
 
 def is_same_unit(unit: str, other: str) -> bool:
     """Return whether two units are spelled the same, or either is unknown."""
-    if (
-        not unit or other in ("", SCALED) or "\ufffd" in unit + other
-    ):  # mpidl 0.2 garbled Windows-1252 units
-        return True
-    return _plain(unit) == _plain(other)
+    is_garbled = "\ufffd" in unit + other  # mpidl 0.2 stored Windows-1252 units like this
+    return not unit or other in ("", SCALED) or is_garbled or _plain(unit) == _plain(other)
 
 
 def _by_plain(names: Iterable[str]) -> dict[str, list[str]]:

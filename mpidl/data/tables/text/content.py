@@ -26,8 +26,8 @@ from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 
-SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-_PARTS = {"[Content_Types].xml", "content.xml"}  # of Excel, of LibreOffice
+WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+_PARTS = {"[Content_Types].xml", "content.xml"}  # files in Excel and LibreOffice workbooks
 _COMMA = re.compile(r"\D*[\d. ]+,\d+\D*")  # text that may be a number with a decimal comma
 
 

@@ -108,8 +108,8 @@ def _first(rows: Sequence[Row], dialect: Dialect, expected: Collection[str]) -> 
     have empty cells where the header has none.
     """
     full = (n for n, (_, cells) in enumerate(rows) if len(cells) == dialect.width and any(cells))
-    table = {n: [cell.strip() for cell in rows[n][1]] for n in islice(full, _TOP)}
-    names = [n for n, cells in table.items() if not any(map(dialect.is_number, cells))]
+    table = {n: list(map(str.strip, rows[n][1])) for n in islice(full, _TOP)}
+    names = [n for n, cells in table.items() if not any(map(dialect.is_number, set(cells)))]
     expected = set(expected)
     for place, cells in table.items():
         if expected.intersection(cells):
