@@ -165,7 +165,7 @@ def read_words(
         if value is None and word.endswith(".toml"):
             plan = plan.with_words(load_plan(Path(word)))
         elif value is None:
-            remedy = "write NAME=TYPE, as in price=number, or name a file such as plan.toml"
+            remedy = "write NAME=WORD, as in price=number, or name a file such as plan.toml"
             raise _option_error("--read", word, remedy)
         else:
             plan = plan.with_words(_parse_keywords(name, value, series_names))

@@ -205,7 +205,7 @@ class Planner(NamedTuple):
             remedy = _IMPUTE + f", {remedy}"
         elif not plan.words:
             number = write_option("--read", name, "number")
-            remedy += f"; if the integers are measurements, add {number} or --real-labels"
+            remedy += f"; if these are measurements and not classes, add {number} or --real-labels"
         if profile.first["gap"][0].startswith("line"):
             remedy += "; skip lines that hold no data with --header-row, --skip-rows, --skip-footer"
         raise self._gap_error(name, "label", remedy)
