@@ -18,7 +18,7 @@ Role = Literal["feature", "label", "other"]
 # id: sample identifier; text: free text; drop: ignored
 Kind = Literal["number", "class", "word", "date", "id", "text", "drop"]
 # sample: unordered samples; time: ordered steps; channel: levels, bands, colors;
-# y and x: a map or an image; other: anything else, which stays where it is
+# y and x: a map or an image; other: any other axis, which keeps its position
 Axis = Literal["sample", "time", "channel", "y", "x", "other"]
 Text = Annotated[str, Meta(max_length=1000)]
 Cells = Annotated[tuple[Text, ...], Meta(max_length=1000)]

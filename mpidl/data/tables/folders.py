@@ -50,7 +50,8 @@ def partition_columns(
 ) -> dict[str, list[str | None]]:
     """Return the value in each file of the Hive partition columns: folders named KEY=VALUE.
 
-    A key counts if it is below a folder in `paths`, differs between the files, or is `named`.
+    A key becomes a column if its folder is inside one of `paths`, if its value differs between the
+    files, or if it is in `named`.
     """
     rows, inside = [], set(named)
     for path in paths:

@@ -57,7 +57,7 @@ from mpidl.errors import DataError
 
 _KNOWN = (is_array, is_number_type, is_text, arrow.types.is_temporal, arrow.types.is_null)
 CELLS = 1 << 20  # cells of a text table that are reread at a time to compare keys exactly
-SHOWN = 10_000  # rows that are examined to suggest a label column
+SHOWN = 10_000  # rows that are examined to suggest a label column, or to find subtotals
 
 
 class Table(NamedTuple):
@@ -95,11 +95,9 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
             share = (0, 1) if context is None else (context.rank, context.size)
             file = file.plain({*numbers, *choice.labels, *choice.features}, share)
             arrays = _arrays(file, choice, where)
-        table, wanted = (
-            Table(file, roles, where, context),
-            _wanted(file.names, choice, roles, arrays),
-        )
-    whole, marks, kept = scan_table(file, wanted, context, keep=not stored)
+        wanted = _wanted(file.names, choice, roles, arrays)
+    table = Table(file, roles, where, context)
+    whole, marks, kept = scan_table(file, wanted, context)
     with together(context, "planning the columns"):
         if not whole.rows:
             raise DataError("has no rows", file=where, remedy="check the file")
@@ -121,7 +119,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
 
 
 def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Columns) -> None:
-    """Reject rows that have a label such as "Total" in column `name`, and the sums of others."""
+    """Reject rows that have a label such as "Total" in column `name`, and summarize others."""
     cells = spell(read_whole(table.file, [name])[name])
     rows = np.flatnonzero(matches(cells, SUBTOTAL))[:SHOWN].tolist()
     plans = {n: layout.columns[n] for n in layout.fields.names if n not in layout.arrays}
@@ -130,11 +128,8 @@ def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Col
     labels = {row: cells[row].as_py() for row in rows}
     if numeric and (row := find_subtotal(labels, np.stack([*numbers], axis=1))) is not None:
         place, remedy = table.file.whole().place(row), "delete these rows"
-        if (
-            place.startswith("line")
-            and name == table.file.names[0]
-            and len({*labels.values()}) == 1
-        ):
+        is_prefix = name == table.file.names[0] and len({*labels.values()}) == 1
+        if is_prefix and place.startswith("line"):
             remedy += f", or skip them with --comment {shlex.quote(labels[row])}"
         keep = write_option("--read", name, layout.columns[name].kind or "")
         what = "and the sums or means of the rows next to it: such rows may be subtotals"
@@ -284,7 +279,7 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
 def _exact_values(
     table: Table, layout: TableLayout, rows: int, columns: Columns
 ) -> Callable[[str], NDArray[Any]]:
-    """Return `Source.values`, which rereads the cells because features are rounded to float32."""
+    """Return the function `Source.values`. It rereads the cells, since features are float32."""
     file, series = table.file, table.roles.plan.series or SeriesPlan()
     width = 1 if isinstance(file, StoredTable) else max(1, CELLS // rows)
     places = {name: place // width * width for place, name in enumerate(file.names)}

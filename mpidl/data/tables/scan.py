@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, reduce
 from typing import Any, NamedTuple
 
@@ -75,7 +76,7 @@ class Scan(msgspec.Struct):
 
 
 def scan_table(
-    file: TableFile, wanted: Sequence[WantedColumn], context: Context | None, *, keep: bool = False
+    file: TableFile, wanted: Sequence[WantedColumn], context: Context | None
 ) -> tuple[Scan, DecimalMarks, dict[str, list[Any]]]:
     """Profile the columns over all rows of all ranks. Collective if `context` is given.
 
@@ -83,18 +84,17 @@ def scan_table(
     their spelling. If any row contradicts the proposal, these columns are scanned again as strings.
     The result therefore does not depend on the sample, the blocks or the ranks.
 
-    Args:
-        keep: Parse a text table as proposed, and keep its cells in memory if they fit.
-
     Returns:
         The scan, the table's decimal marks, and this rank's batches of the columns that were kept.
     """
     with together(context, "reading the table"):
-        types, form = _propose_types(file, wanted) if keep else ({}, POINT)
+        types, form = _propose_types(file, wanted) if isinstance(file, TextTable) else ({}, POINT)
     whole, kept, pending = Scan(0, {}), dict[str, list[Any]](), wanted
     while True:
         with together(context, "reading the table"):
-            local, cells = _scan_columns(file, pending, types, form, keep=keep)
+            if isinstance(file, TextTable):
+                file = replace(file, types=types, comma=form == COMMA)
+            local, cells = scan_columns(file, pending, keep=isinstance(file, TextTable))
         scans = gather_ranks(context, local, Scan) if context and context.size > 1 else [local]
         whole.rows = sum(scan.rows for scan in scans)
         whole.profiles |= {n: reduce(merge, (s.profiles[n] for s in scans)) for n in local.profiles}
@@ -147,19 +147,12 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> tuple[dic
     return types, form
 
 
-def _scan_columns(
-    file: TableFile,
-    wanted: Sequence[WantedColumn],
-    types: Mapping[str, Any],
-    form: str,
-    *,
-    keep: bool,
+def scan_columns(
+    file: TableFile, wanted: Sequence[WantedColumn], *, keep: bool = False
 ) -> tuple[Scan, dict[str, list[Any]]]:
     """Collect the column statistics of this rank's rows in one pass.
 
     Args:
-        types: Arrow type to parse each column as, see `TextTable.pieces`.
-        form: The decimal mark of the columns that are parsed as floats.
         keep: Keep the cells in memory; plain strings only up to `TEXT_BYTES`.
 
     Returns:
@@ -168,13 +161,8 @@ def _scan_columns(
     names = [column.name for column in wanted]
     scan = Scan(0, {item.name: item.profile() for item in wanted})
     kept: dict[str, list[Any]] = {name: [] for name in names}
-    strings, is_comma = 0, form == COMMA
-    pieces = (
-        file.pieces(names, types, comma=is_comma)
-        if isinstance(file, TextTable)
-        else file.pieces(names)
-    )
-    for batches, (start, batch) in enumerate(pieces, 1):
+    strings = 0
+    for batches, (start, batch) in enumerate(file.pieces(names), 1):
         scan.rows += batch.num_rows
         columns = [_spell_booleans(cells) for cells in batch.columns]
         profiles, place = list(scan.profiles.values()), cache(shifted(file.place, start))
@@ -184,7 +172,7 @@ def _scan_columns(
             if is_text(cells.type):
                 profile.add_texts(cells, next(distinct), place, column.gaps)
             else:
-                profile.add_typed(cells, place, column.gaps, comma=is_comma)
+                profile.add_typed(cells, place, column.gaps, comma=file.comma)
             if not keep or column.name not in kept:
                 continue
             if is_text(cells.type) and not arrow.types.is_dictionary(cells.type):

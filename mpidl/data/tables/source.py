@@ -42,6 +42,7 @@ class TableFile(ABC):
         separator: Column separator of a text file.
         lines: The user's choice of lines in a text file, which the reading plan stores.
         origins: The name in the file of each renamed column.
+        comma: Whether floats are parsed from text with decimal commas.
     """
 
     names: tuple[str, ...]
@@ -53,6 +54,7 @@ class TableFile(ABC):
     separator: str = ","
     lines: LinePlan | None = None
     origins: Mapping[str, str] = {}
+    comma: bool = False
 
     @abstractmethod
     def pieces(self, names: Sequence[str]) -> Iterator[Piece]:
@@ -88,12 +90,12 @@ class TableFile(ABC):
         if changes and self.named:
             view.notes += (f"columns are read under other names: {', '.join(changes)}",)
         elif changes:
-            view.notes += (f"its columns are taken as {', '.join(names)}, as the model knows them",)
+            view.notes += (f"the columns get the names that the model knows: {', '.join(names)}",)
         return view
 
 
 def check_same_columns(*files: tuple[Path, Sequence[str]]) -> None:
-    """Raise a `DataError` unless two files, each given with its column names, have the same."""
+    """Raise a `DataError` if two files, given as (path, column names), have different columns."""
     for (path, names), (other, others) in (files, files[::-1]):
         for name in sorted(set(names) - set(others))[:1]:
             remedy = "give files with the same columns together, or shard each file separately"

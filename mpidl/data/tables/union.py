@@ -18,9 +18,9 @@ from mpidl.data.sources.source import Roles
 from mpidl.data.tables.arrays import to_arrow
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.data.tables.columns.encoding import Encoder, spell
-from mpidl.data.tables.columns.kinds import Column, decide, is_id, plan_numbers
+from mpidl.data.tables.columns.kinds import Column, decide, find_marks, is_id, plan_numbers
 from mpidl.data.tables.columns.names import is_same_unit, match_names
-from mpidl.data.tables.scan import WantedColumn, read_whole, scan_table
+from mpidl.data.tables.scan import WantedColumn, read_whole, scan_columns
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.stored import HeldTable, is_array
 from mpidl.errors import DataError
@@ -106,7 +106,8 @@ def _read_columns(file: TableFile, roles: Roles, where: str) -> dict[str, Any]:
         for name, said in plans.items()
         if said.kind != "drop"
     ]
-    scan, marks, _ = scan_table(file, wanted, None)
+    scan = scan_columns(file, wanted)[0]
+    marks = find_marks(((scan.profiles[c.name], c.said) for c in wanted), file.separator)
     columns = dict.fromkeys(file.names, arrow.nulls(scan.rows))
     cells = read_whole(file, [column.name for column in wanted])
     for name, said, _, gaps, _ in wanted:

@@ -31,7 +31,7 @@ class ColumnRoles(NamedTuple):
     Attributes:
         features: Columns named by the user or used by a trained model; empty for all suitable ones.
         learned: The categories of each input column of a trained model; empty for a numeric column.
-        said: The known plan of each column.
+        said: The plan of each column, as far as the user or a trained model specifies it.
         optional: Whether unusable labels may be dropped, as for prediction.
         series: Columns that identify and order time series.
     """
@@ -185,7 +185,7 @@ def _find(names: Sequence[str], wanted: str, option: str, where: str) -> str:
 
 
 def is_row(names: Sequence[str], roles: Roles) -> bool:
-    """Return whether a presumed header is a data row, given a trained model's column types."""
+    """Return whether a detected header is data: it has numbers where a model needs them."""
     columns = roles.plan.columns
     if not roles.known or set(names) & set(columns):
         return False
@@ -216,5 +216,5 @@ def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str,
     raise DataError(
         f"has {len(names)} columns without names, where the training data had {', '.join(columns)}",
         file=where,
-        remedy="write their names into the first line",
+        remedy="write the column names into the first line",
     )

@@ -15,7 +15,7 @@ from mpidl.data.schema.plan_options import SERIAL
 from mpidl.data.tables.arrays import matches, one, to_arrow, to_numpy, to_texts
 
 DAY = 86400.0
-CLEAR = 3.0  # ratio of unevenness that is evidence of a wrong day/month order
+CLEAR = 3.0  # a day/month order is wrong if it makes the intervals this many times more uneven
 
 
 def swap(times: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -51,7 +51,7 @@ def prefer_swapped(times: NDArray[np.float64]) -> bool | None:
 
 
 def prefer_year_first(cells: Any, form: str) -> str | None:
-    """Return the year-first format of dates like 24-01-31 if it sorts them far better."""
+    """Return the year-first format for dates like 24-01-31 if far fewer are then out of order."""
     if not (match := re.match(r"%[dm]([-/.])%[dm]\1%y", form)):
         return None
     forms = [match[1].join(f"%{code}" for code in codes) for codes in ("ymd", "dmy", "mdy")]
@@ -122,7 +122,7 @@ _DAYS = {
     "digits": r"(?P<y>\d{4})(?P<m>\d{2})(?P<d>\d{2})",
 }
 _PATTERNS = {
-    "whole hour": r"^(?P<H>\d{1,2})\.(?P<M>00)\.(?P<S>00)$",  # 18.00.00 is no day of a month
+    "whole hour": r"^(?P<H>\d{1,2})\.(?P<M>00)\.(?P<S>00)$",  # 18.00.00 cannot be a date
     **{name: rf"^{day}(?:(?:T|:|,? +){_CLOCK}{_ZONE})?$" for name, day in _DAYS.items()},
     "digits": rf"^{_DAYS['digits']}(?:[T :](?P<H>\d\d):?(?P<M>\d\d):?(?P<S>\d\d)?{_ZONE})?$",
     "interval": rf"^{_DAYS['year first']}(?:T{_CLOCK}{_ZONE})?(?P<end>/(?:\d{{4}}-|P)\S+)$",
@@ -236,7 +236,7 @@ def dates_to_seconds(cells: Any, form: str | None = None) -> NDArray[np.float64]
             cells = compute.if_else(is_number, cells, one(None))
         numbers = to_numpy(cells.cast(arrow.float64(), safe=False))
         return np.asarray((numbers - first) * seconds)
-    if not is_text(cells.type):  # days as 20240131
+    if not is_text(cells.type):  # integers such as 20240131
         cells = cells.cast(arrow.int64(), safe=False)
     cells = compute.utf8_trim_whitespace(compute.fill_null(cells.cast(arrow.string()), one("")))
     form = form or ""
@@ -305,7 +305,7 @@ def _seconds(parts: Any, *, day_first: bool) -> NDArray[np.float64]:
     )
     stamps = start + days - 1
     bad = (months < 1) | (months > 12) | (days < 1) | (stamps >= stop)
-    if "w" in names:  # the first week has the fourth of January
+    if "w" in names:  # ISO week 1 contains January 4
         fourth = (years - 1970).astype("datetime64[Y]").astype("datetime64[D]").astype(np.int64) + 3
         stamps = fourth - (fourth + 3) % 7 + 7 * (_number(parts, "w", 1) - 1) + days - 1
     hours = _number(parts, "H", 0)

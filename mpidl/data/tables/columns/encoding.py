@@ -213,7 +213,7 @@ class Fields(NamedTuple):
         return tuple(name for slot in self.slots for name in slot.names)
 
     def only(self, name: str) -> Fields:
-        """Return the description of only the field `name`."""
+        """Return a copy that assembles only the field `name`."""
         return Fields(
             self.slots if name == "features" else (),
             tuple(column for column in self.arrays if column == name),

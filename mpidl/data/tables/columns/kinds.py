@@ -20,7 +20,7 @@ from mpidl.messages import MessageText, Option
 
 MOST = 100  # maximum number of categories for one-hot encoding
 FEW = 20  # this many distinct integers may be classes regardless of the number of rows
-SPARSE = 1000  # with more classes than this, a tenth of them must occur
+SPARSE = 1000  # integer labels above this are classes only if a tenth of the integers occur
 _NUMBERED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")  # index columns of pandas
 # Names of id columns: id, sample_id, PassengerId
 _ID = re.compile(r"(?i:id|sampleid|key|uu?id|.*[ _-]id)|.*[a-z]I[dD]")
@@ -260,7 +260,7 @@ def is_clock(name: str) -> bool:
 
 
 def _units(column: Column) -> list[str]:
-    """Return the distinct units of a numeric column. Multipliers, as in 5K, have the unit `SCALED`.
+    """Return the distinct units of a numeric column. With multipliers (5K) it is `SCALED`.
 
     Raises:
         DataError: A letter may be something other than a unit, or only some numbers have the unit.
@@ -332,13 +332,13 @@ def _possible_forms(column: Column) -> set[str]:
         return {POINT, COMMA} if point else {COMMA}
     if separator == "," or (point and separator != ";"):
         return {POINT}
-    is_uniform = profile.grouped in (0, profile.cells)  # unlike 1.234 beside 345
+    is_uniform = profile.grouped in (0, profile.cells)  # false for 1.234 beside 345
     are_decimals = separator == " " or (separator != ";" and is_uniform)
     return {POINT} if not has_commas and (point or said.why or are_decimals) else {POINT, COMMA}
 
 
 def _refuse_marks(column: Column) -> None:
-    """Reject a column with an obvious sentinel such as -999, unless the user has defined it."""
+    """Reject an obvious sentinel value such as -999, unless the user specifies what it means."""
     profile = column.profile
     mark, sure = profile.sentinel or (0.0, False)
     if sure and column.said.kind != "number" and not column.said.missing:

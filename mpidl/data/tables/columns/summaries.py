@@ -18,8 +18,10 @@ SUMMARY = re.compile(
 SUBTOTAL = rf"(?i)^(?:{_SUM}|{_MEAN})(?:\W|$)|\s(?:{_SUM}|{_MEAN})$"  # "Total 2020", "East Total"
 
 
-def is_summary(label: str, numbers: NDArray[Any], sums: NDArray[Any], counts: NDArray[Any]) -> bool:
-    """Return whether a row holds the sums or the means that its label announces.
+def summarized(
+    label: str, numbers: NDArray[Any], sums: NDArray[Any], counts: NDArray[Any]
+) -> NDArray[np.bool_]:
+    """Return a mask of the columns in which a row holds the sum or mean that its label announces.
 
     Args:
         numbers: The row's value in each column; NaN if it has none.
@@ -28,28 +30,31 @@ def is_summary(label: str, numbers: NDArray[Any], sums: NDArray[Any], counts: ND
     """
     filled = ~np.isnan(numbers) & (counts > 0) & ((numbers != 0) | (sums != 0))  # 0 proves nothing
     if re.search(rf"(?i)\b{_MEAN}", label):  # most columns must fit: a year is near the mean year
-        return bool(2 * np.isclose(numbers * counts, sums, 2e-2, 0)[filled].sum() > filled.sum())
-    is_sum = np.isclose(numbers, sums, 1e-3, 0)[filled]
+        fits = filled & np.isclose(numbers * counts, sums, 2e-2, 0)
+        return np.asarray(fits & (2 * fits.sum() > filled.sum()))
+    fits = filled & np.isclose(numbers, sums, 1e-3, 0)
     if SUMMARY.fullmatch(label):
-        return bool(is_sum.any() and re.match(f"(?i){_SUM}", label))
-    return bool(is_sum.any() and is_sum.all())  # "Total phosphorus" needs stronger evidence
+        return np.asarray(fits & bool(re.match(f"(?i){_SUM}", label)))
+    return np.asarray(fits & (fits == filled).all())  # "Total phosphorus" needs stronger evidence
 
 
 def find_subtotal(labels: dict[int, str], numbers: NDArray[Any]) -> int | None:
-    """Return the first subtotal row, if most candidates summarize the rows above or below them.
+    """Return the first subtotal row, if most candidates summarize their neighbors in one column.
+
+    The neighbors are all rows up to the previous candidate, or all rows up to the next candidate.
 
     Args:
         labels: The label of each candidate row, by row index in ascending order.
         numbers: The numeric cells of the table, of shape (rows, columns).
     """
-    rows = list(labels)
-    groups = [part[bool(n) :] for n, part in enumerate(np.split(numbers, rows))]
+    groups = [part[bool(n) :] for n, part in enumerate(np.split(numbers, list(labels)))]
     for side in (groups[:-1], groups[1:]):
-        verdicts = {
-            row: is_summary(labels[row], numbers[row], np.nansum(group, 0), (group == group).sum(0))
-            for row, group in zip(rows, side, strict=True)
-            if len(group) > 1
-        }
-        if 2 * sum(verdicts.values()) > len(verdicts):
-            return next(row for row, verdict in verdicts.items() if verdict)
+        masks = {}
+        for (row, label), group in zip(labels.items(), side, strict=True):
+            if len(group) > 1:
+                sums, counts = np.nansum(group, axis=0), np.isfinite(group).sum(axis=0)
+                is_sum = (np.abs(group) > 0).sum(axis=0) > 1  # 0 + 1 = 1 is often a coincidence
+                masks[row] = summarized(label, numbers[row], sums, counts) & is_sum
+        if masks and 2 * np.sum([*masks.values()], axis=0).max() > len(masks):
+            return next(row for row, mask in masks.items() if mask.any())
     return None

@@ -19,7 +19,7 @@ COMMENTS = ("#", "%", "//")
 SAMPLE = 1000  # lines that are examined to detect the separator and the header
 LONGEST = 64 << 20  # bytes of a row
 _TITLES = 20  # maximum number of lines above a fixed-width table
-_LETTERS = 1 << 18  # approximate size of the sample if lines are long
+_LETTERS = 1 << 18  # approximate number of characters in the sample if lines are long
 _WIDE = 100  # cells per line that are examined to detect the separator
 _NUMBER = re.compile(
     r"(?i)[+-]?((\d+([.,]\d*)?|[.,]\d+)([ed][+-]?\d+)?|nan|inf|infinity"
@@ -49,10 +49,11 @@ class Dialect:
         counted: Whether the first column holds numbers or dates.
         spans: Start and end position of each column in a fixed-width table, whose `separator` is a
             space.
-        aligned: The `spans` to use if a later row cannot be split at spaces.
+        aligned: Column positions in a table that is split at spaces. They become the `spans` if a
+            later row turns out to have an empty cell.
         titles: The lines above a fixed-width table, which `spans` do not apply to.
-        strict: Whether every line with the prefix is a comment: the user specifies the prefix, or
-            the first column is numeric and the file has other such comments.
+        strict: Whether every line with the prefix is a comment. This holds if the user specifies
+            the prefix, or if the first column is numeric and some lines are certainly comments.
     """
 
     separator: str = ","
@@ -168,7 +169,7 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
         comment: The comment prefix, if the user specifies it; "" for none.
     """
     ends = [n for n, line in enumerate(lines) if not line.strip() and 2 * n > len(lines) + 4]
-    lines = [line for line in lines[: max(ends, default=None)] if line.strip()]  # without remarks
+    lines = [line for line in lines[: max(ends, default=None)] if line.strip()]  # omit a footer
     usual = max(COMMENTS, key=lambda mark: sum(line.lstrip().startswith(mark) for line in lines))
     base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
     rows = [line for line in lines if not base.is_marked(line)]
@@ -209,7 +210,7 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
     return replace(dialect, strict=dialect.strict or has_comments)
 
 
-_MOSTLY = 0.8  # fraction of consistent lines above which another separator beats the space
+_MOSTLY = 0.8  # a separator that fits this fraction of the lines is preferred to the space
 
 
 def _try(dialect: Dialect, lines: Sequence[str]) -> list[list[str]]:
@@ -255,7 +256,7 @@ def _find_spans(lines: Sequence[str]) -> tuple[tuple[int, int], ...]:
     columns = zip_longest(*shown, fillvalue=" ")
     filled = "".join("x" if set(column) != {" "} else " " for column in columns)
     has_header = not any(map(_NUMBER.fullmatch, shown[0].split()))
-    # Join "New York" in all rows: the header leaves one word unnamed, or other gaps are wider
+    # "New York" is one cell if only one of its words has a header, or if other gaps are wider
     for match in re.finditer("(?<!x)(?=(x+) (x+))", filled if "  " in shown[0].strip() else ""):
         parts = [
             line[slice(*match.span(n))].strip()

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.profile import COMMA, POINT, to_numbers
-from mpidl.data.tables.columns.summaries import EXTREME, SUMMARY, is_summary
+from mpidl.data.tables.columns.summaries import EXTREME, SUMMARY, summarized
 from mpidl.data.tables.text.blocks import MalformedRow, TextRows, count_lines
 from mpidl.data.tables.text.content import TextBytes, read_up_to
 from mpidl.data.tables.text.dialect import Dialect
@@ -29,7 +29,7 @@ Tail = Sequence[tuple[int, str]]  # the byte offset and the text of each line
 
 
 def read_tail(text: TextBytes, encoding: str, size: int) -> tuple[Tail, int]:
-    """Return the lines in about `size` bytes up to the last nonempty row, and their end offset."""
+    """Return about `size` bytes of lines up to the last nonempty row, and the end offset."""
     for start in dict.fromkeys((max(0, (text.size or 0) - size), 0)):
         data = b""
         with text.open(start) as file:
@@ -107,7 +107,7 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
         for form, (sums, counts) in zip((POINT, COMMA), statistics, strict=True):
             numbers = to_numpy(to_numbers(to_texts(cells), form))
             fits = counts.sum() == statistics[:, 1].sum(axis=1).max()  # the file's decimal mark
-            if fits and is_summary(cells[column], numbers, sums, counts):
+            if fits and summarized(cells[column], numbers, sums, counts).any():
                 return count
     if not is_plain:
         return 0

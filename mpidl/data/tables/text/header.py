@@ -42,7 +42,7 @@ class TableHeader:
         names: Name of each column; "" if it has none.
         lines: Number of lines before the data.
         named: Whether the file names its columns.
-        above: The rows among these lines, which may recur in concatenated files.
+        above: The cells of each line before the data. Concatenated files may repeat these lines.
         units: The unit of each column that has one.
     """
 
@@ -232,7 +232,7 @@ def _names_in(comment: str, dialect: Dialect) -> tuple[str, ...]:
 def _units(
     names: Sequence[str], rows: Sequence[Row], dialect: Dialect
 ) -> tuple[int, dict[str, str]]:
-    """Return the number of first `rows` that hold units or a rule, and the units."""
+    """Return how many of the leading `rows` hold units or a horizontal line, and the units."""
     table = [[cell.strip() for cell in cells] for _, cells in rows[:_BELOW]]
     if len(table) > 1 and _RULE.fullmatch("".join(table[0])):
         return 1, {}

@@ -1,7 +1,7 @@
 """Reads text tables such as CSV in parallel.
 
-In a first pass the ranks locate all rows, the lines to skip (comments, repeated headers)
-and any errors, and exchange the results. Later passes only parse cells into columns.
+In a first pass the ranks find the rows, the lines to skip (comments, repeated headers) and
+any errors, and exchange the results. Later passes only parse cells into columns.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ def malformed(rows: TextRows, problem: Problem, lines: int) -> DataError:
 PLACES = 64  # maximum number of blocks that `sampled` draws from
 _EACH = 10  # minimum rows per sampled block
 _SAMPLE = 1 << 16  # maximum bytes per sampled block
-_ROOM = 4  # safety factor on the average size of these rows
+_ROOM = 4  # `sampled` reads this many times the bytes that the wanted rows need on average
 
 
 class TextFile(NamedTuple):
@@ -224,6 +224,8 @@ class TextTable(TableFile):
     Attributes:
         own: This rank's blocks.
         every: The blocks of all ranks.
+        types: The Arrow type of each column that is not parsed as strings. Missing numbers become
+            null. In a batch that fails to parse, the column stays strings.
     """
 
     names: tuple[str, ...]
@@ -235,6 +237,8 @@ class TextTable(TableFile):
     separator: str = ","
     lines: LinePlan | None = None
     origins: Mapping[str, str] = field(default_factory=dict)
+    types: Mapping[str, Any] = field(default_factory=dict)
+    comma: bool = False
 
     @cached_property
     def total(self) -> int:  # type: ignore[override]
@@ -245,21 +249,16 @@ class TextTable(TableFile):
         files = groupby(self.every, lambda slot: id(slot.part))
         return [sum(slot.block.rows for slot in slots) for _, slots in files]
 
-    def pieces(
-        self, names: Sequence[str], types: Mapping[str, Any] = {}, *, comma: bool = False
-    ) -> Iterator[Piece]:
-        """Yield this rank's rows, as strings unless `types` has another Arrow type for a column.
-
-        Missing numbers become null. In a batch that fails to parse, the column stays strings.
-        If `comma` is true, floats have decimal commas.
-        """
+    def pieces(self, names: Sequence[str]) -> Iterator[Piece]:
         start, string = 0, arrow.string()
         for (part, block, lines), data in self._data():
-            wanted = {part.columns[self.origins.get(n, n)]: types.get(n, string) for n in names}
+            wanted = {
+                part.columns[self.origins.get(n, n)]: self.types.get(n, string) for n in names
+            }
             if len(data) < block.size or part.rows.text.size != part.rows.size:
                 raise _changed(part.rows)
             try:
-                table = part.rows.columns(block, data, wanted, comma)
+                table = part.rows.columns(block, data, wanted, self.comma)
             except MalformedRow as error:
                 raise malformed(part.rows, error.args, lines) from error
             if table.num_rows != block.rows:

@@ -394,6 +394,14 @@ def test_a_late_decimal_point_among_decimal_commas_is_rejected(read):
         read(column(["0,5"] * ROWS + ["2.5"], ";"))
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_category_total_beside_small_integers_is_no_subtotal(read, seed):
+    rng = np.random.default_rng(seed)
+    kinds, cells = rng.choice(["Total", "Partial", "Annular"], 60), rng.integers(0, 3, (60, 12))
+    rows = "".join(f"{k},{','.join(map(str, row))}\n" for k, row in zip(kinds, cells, strict=True))
+    assert read(f"kind,{','.join('abcdefghijk')},y\n{rows}Partial{',1' * 12}\n").samples == 61
+
+
 def test_subtotals_in_one_of_several_files_are_rejected(tmp_path):
     (tmp_path / "a.csv").write_text(SITES)
     (tmp_path / "b.csv").write_text("site;x;y\nTotal;6;4,5\nD;4;1\n")

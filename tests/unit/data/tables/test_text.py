@@ -8,6 +8,7 @@ import io
 import lzma
 import re
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -241,7 +242,7 @@ def test_cells_come_in_the_types_that_are_wanted(read: Any) -> None:
     types = {name: arrow.float64() for name in "ab"} | {
         "k": arrow.dictionary(arrow.int32(), arrow.string())
     }
-    ((_, batch),) = table.pieces(["k", "b", "a"], types)
+    ((_, batch),) = replace(table, types=types).pieces(["k", "b", "a"])
     assert batch.to_pydict() == {"k": ["x", "y", "x"], "b": ["2.5", "NA", "low"], "a": [1, None, 3]}
 
 
