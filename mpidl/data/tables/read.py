@@ -89,7 +89,7 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         except DataError as error:
             sheets = "".join(f"; {note}" for note in file.notes if "--sheet" in note)
             raise error.replace(remedy=error.remedy + sheets) from None
-        arrays, stored = [], isinstance(file, StoredTable)
+        arrays, stored = list[str](), isinstance(file, StoredTable)
         if isinstance(file, StoredTable):
             numbers = [name for name in file.names if choice.of(name).kind == "number"]
             share = (0, 1) if context is None else (context.rank, context.size)

@@ -232,7 +232,7 @@ def _encode_short(
             _, _, plan, gaps, is_label = encoders[name]
             key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_label, batches[0].type.id
             groups.setdefault(key, []).append(name)
-    parts = {}
+    parts: dict[str, list[NDArray[Any]]] = {}
     for names in groups.values():
         with suppress(DataError):  # encoding the columns separately then names the cell
             cells = arrow.concat_arrays([kept[name][0] for name in names])

@@ -271,12 +271,13 @@ class Profile(msgspec.Struct):
             comma: Whether floats were parsed from text with decimal commas.
         """
         kind, is_float = column.type, arrow.types.is_floating(column.type)
+        numbers: NDArray[Any] | None = None
         if not (arrow.types.is_temporal(kind) or arrow.types.is_null(kind)):
             is_native = is_float and not arrow.types.is_float16(kind)
             numbers = to_numpy(column if is_native else column.cast(arrow.float64(), safe=False))
             missing = is_missing_number(numbers, gaps)
         else:
-            numbers, missing = None, to_numpy(column.is_null())
+            missing = to_numpy(column.is_null())
         if count := int(np.count_nonzero(missing)):
             self._miss("", count)
             self._see("gap", missing, column, place)

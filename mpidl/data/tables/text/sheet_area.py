@@ -34,7 +34,7 @@ def check_area(path: Path, sheet: str, extents: Iterable[Extent]) -> None:
 def check_ods(path: Path) -> None:
     """Check all sheets of a LibreOffice workbook, because calamine loads them all at once."""
     with suppress(zipfile.BadZipFile, KeyError), zipfile.ZipFile(path) as archive:  # other formats
-        extents, row = [], 0
+        extents, row = list[Extent](), 0
         for _, element in ElementTree.iterparse(archive.open("content.xml")):
             if element.tag == f"{_ODS}table-row":
                 row, column = row + int(element.get(f"{_ODS}number-rows-repeated", 1)), 0
