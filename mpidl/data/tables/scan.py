@@ -228,14 +228,14 @@ def _encode_short(
     """Remove short columns from `kept`, and encode those with equal plans in a single call."""
     groups: dict[Any, list[str]] = {}
     for name, batches in kept.items():
-        if len(batches) == 1 and len(batches[0]) <= SAMPLE:
+        if 0 < sum(map(len, batches)) <= SAMPLE and len({cells.type.id for cells in batches}) == 1:
             _, _, plan, gaps, is_label = encoders[name]
             key = plan.kind, plan.form, plan.unit, plan.words, gaps, is_label, batches[0].type.id
             groups.setdefault(key, []).append(name)
     parts: dict[str, list[NDArray[Any]]] = {}
     for names in groups.values():
         with suppress(DataError):  # encoding the columns separately then names the cell
-            cells = arrow.concat_arrays([kept[name][0] for name in names])
+            cells = arrow.concat_arrays([cells for name in names for cells in kept[name]])
             values = encoders[names[0]].encode(cells, str).reshape(len(names), -1)
             for name, column in zip(names, values, strict=True):
                 parts[name], kept[name] = [column], []

@@ -19,7 +19,6 @@ from mpidl.data.tables.text.dialect import Dialect
 # All spellings of a missing number
 GAPS = sorted({spelled for gap in MISSING for spelled in (gap, gap.upper(), gap.title())})
 GAPS += ["NaN", "<NA>", "-NaN"]
-_FAILED = re.compile(r"In CSV column #(\d+)")
 _HEX = re.compile(rb"0[xX][0-9a-fA-F]")
 WIDE = 1000  # with more columns, pyarrow's setup for each of them takes most of the time
 _TAIL = 1 << 16  # bytes at the end of a block that are searched first for a row end
@@ -106,33 +105,35 @@ def parse_rows(data: bytes, dialect: Dialect, types: Types, comma: bool) -> Any:
         column: arrow.string() if is_hex and arrow.types.is_integer(kind) else kind
         for column, kind in types.items()
     }
-    while True:
-        try:
-            table = csv.read_csv(
-                arrow.BufferReader(data),
-                csv.ReadOptions(
-                    use_threads=False,
-                    block_size=len(data) + 1,
-                    column_names=[str(column) for column in range(dialect.width)],
-                ),
-                csv.ParseOptions(
-                    delimiter=dialect.separator,
-                    newlines_in_values=b'"' in data,
-                    invalid_row_handler=skip,
-                ),
-                csv.ConvertOptions(
-                    column_types={str(column): kind for column, kind in types.items()},
-                    include_columns=[str(column) for column in types],
-                    null_values=gaps,
-                    decimal_point="," if comma else ".",
-                ),
-            )
-            break
-        except arrow.ArrowInvalid as error:
-            failed = _FAILED.match(str(error))
-            if failed is None or types.get(int(failed[1])) in (None, arrow.string()):
-                return None
-            types[int(failed[1])] = arrow.string()
+    try:
+        table = csv.read_csv(
+            arrow.BufferReader(data),
+            csv.ReadOptions(
+                use_threads=False,
+                block_size=len(data) + 1,
+                column_names=[str(column) for column in range(dialect.width)],
+            ),
+            csv.ParseOptions(
+                delimiter=dialect.separator,
+                newlines_in_values=b'"' in data,
+                invalid_row_handler=skip,
+            ),
+            csv.ConvertOptions(
+                column_types={str(column): kind for column, kind in types.items()},
+                include_columns=[str(column) for column in types],
+                null_values=gaps,
+                decimal_point="," if comma else ".",
+            ),
+        )
+    except arrow.ArrowInvalid:  # some cell is not a number: parse strings, and cast each column
+        strings = dict.fromkeys(types, arrow.string())
+        if types == strings or len(types) > WIDE:
+            return None
+        table = parse_rows(data, dialect, strings, comma)
+        for place, kind in enumerate(types.values()) if table is not None else ():
+            cells = _cast(table.column(place).combine_chunks(), kind, comma)
+            table = table.set_column(place, table.field(place).name, cells)
+        return table
     return None if odd else stripped(table, data)
 
 

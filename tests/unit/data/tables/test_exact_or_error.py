@@ -389,6 +389,12 @@ def test_late_cells_among_decimal_commas(read, cell, flags, value):
     assert source.plan.columns["x"].form == "1.234,5"
 
 
+def test_short_columns_of_several_blocks_keep_their_own_cells(read, monkeypatch):
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 64)
+    source = read("a,b,c,y\n" + "".join(f"{n}%,{2 * n}%,{3 * n} km,0\n" for n in range(30)))
+    assert source.read(0, 30)["features"].tolist() == [[n, 2 * n, 3 * n] for n in range(30)]
+
+
 def test_a_late_decimal_point_among_decimal_commas_is_rejected(read):
     with raises(DataError, column="x"):
         read(column(["0,5"] * ROWS + ["2.5"], ";"))
