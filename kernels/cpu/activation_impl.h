@@ -1,8 +1,5 @@
 /* Activations and their gradients, and dropout. */
-#define INV_SQRT2 ((REAL)0.70710678118654752)
-#define INV_SQRT_2PI ((REAL)0.39894228040143268)
-#define SQRT_2_PI ((REAL)0.79788456080286536)
-#define CUBIC ((REAL)0.044715)
+#include "activations.h"
 
 /* y[i] = f(x[i]), and dx[i] = dy[i] * slope(from[i]), for all i < n. */
 #define MAP(f, x, y, n)   \
@@ -11,27 +8,6 @@
 #define MAP_SLOPE(slope, dy, from, dx, n) \
     PARALLEL_FOR((n) * 8)                 \
     for (long i = 0; i < (n); i++) (dx)[i] = (dy)[i] * slope((from)[i])
-
-ALWAYS_INLINE REAL NAME(relu)(REAL v) {
-    return v < 0 ? 0 : v;
-}
-ALWAYS_INLINE REAL NAME(gelu)(REAL v) {
-    return (REAL)0.5 * v * (1 + NAME(fast_erf)(v * INV_SQRT2));
-}
-ALWAYS_INLINE REAL NAME(gelu_tanh)(REAL v) {
-    return (REAL)0.5 * v * (1 + NAME(fast_tanh)(SQRT_2_PI * (v + CUBIC * v * v * v)));
-}
-ALWAYS_INLINE REAL NAME(silu)(REAL v) {
-    return v * NAME(sigmoid)(v);
-}
-
-ALWAYS_INLINE REAL NAME(hard_sigmoid)(REAL v) {
-    const REAL w = v * (REAL)(1.0 / 6) + (REAL)0.5;
-    return w < 0 ? 0 : w > 1 ? 1 : w;
-}
-ALWAYS_INLINE REAL NAME(hard_swish)(REAL v) {
-    return v * NAME(hard_sigmoid)(v);
-}
 
 int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
     switch (kind) {
@@ -45,35 +21,6 @@ int NAME(act_forward)(const REAL *x, REAL *y, long n, int kind) {
     default: MAP(NAME(sigmoid), x, y, n);
     }
     return 0;
-}
-
-/* Derivatives. ReLU, tanh and both sigmoids use the output w; the others use the input v. */
-ALWAYS_INLINE REAL NAME(relu_slope)(REAL w) {
-    return w > 0 ? 1 : 0;
-}
-ALWAYS_INLINE REAL NAME(tanh_slope)(REAL w) {
-    return 1 - w * w;
-}
-ALWAYS_INLINE REAL NAME(sigmoid_slope)(REAL w) {
-    return w * (1 - w);
-}
-ALWAYS_INLINE REAL NAME(hard_sigmoid_slope)(REAL w) {
-    return w > 0 && w < 1 ? (REAL)(1.0 / 6) : 0;
-}
-ALWAYS_INLINE REAL NAME(hard_swish_slope)(REAL v) {
-    return v <= -3 ? 0 : v >= 3 ? 1 : v * (REAL)(1.0 / 3) + (REAL)0.5;
-}
-ALWAYS_INLINE REAL NAME(gelu_slope)(REAL v) {
-    return (REAL)0.5 * (1 + NAME(fast_erf)(v * INV_SQRT2)) +
-           v * INV_SQRT_2PI * NAME(fast_exp)((REAL)-0.5 * v * v);
-}
-ALWAYS_INLINE REAL NAME(gelu_tanh_slope)(REAL v) {
-    const REAL t = NAME(fast_tanh)(SQRT_2_PI * (v + CUBIC * v * v * v));
-    return (REAL)0.5 * (1 + t) + (REAL)0.5 * v * (1 - t * t) * SQRT_2_PI * (1 + 3 * CUBIC * v * v);
-}
-ALWAYS_INLINE REAL NAME(silu_slope)(REAL v) {
-    const REAL s = NAME(sigmoid)(v);
-    return s * (1 + v * (1 - s));
 }
 
 /* dx = dy * act'(x), from the input x and the output y; dx may be dy. */
@@ -91,6 +38,23 @@ int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, l
     return 0;
 }
 
+/* y = ramp(x); see activations.h. y may be x. */
+int NAME(ramp_forward)(const REAL *x, REAL *y, long n, double low, double high, double leak) {
+    const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
+    PARALLEL_FOR(n)
+    for (long i = 0; i < n; i += LANES) NAME(store)(y + i, NAME(ramp)(NAME(load)(x + i, n - i), f), n - i);
+    return 0;
+}
+
+/* dx = dy * ramp'(x). dx may be dy. */
+int NAME(ramp_backward)(const REAL *dy, const REAL *x, REAL *dx, long n, double low, double high, double leak) {
+    const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
+    PARALLEL_FOR(n)
+    for (long i = 0; i < n; i += LANES)
+        NAME(store)(dx + i, NAME(ramp_gradient)(NAME(load)(dy + i, n - i), NAME(load)(x + i, n - i), f), n - i);
+    return 0;
+}
+
 /* y = x / keep for kept elements, else 0. `drawn` holds seed, step and part. Element i uses word i
  * % 4 of Philox4x32-10 (Salmon et al., 2011) with counter (i / 4, step, stream + part) and key
  * seed. The mask is thus the same in both passes and on every device, without being stored. */
@@ -98,19 +62,24 @@ int NAME(dropout)(const REAL *x, REAL *y, long n, double keep, const long *drawn
     const long seed = drawn[0], step = drawn[1];
     const REAL scale = (REAL)(1 / keep);
     const uint32_t limit = keep >= 1 ? 0xffffffffu : (uint32_t)(keep * 4294967296.0);
+    const uint32_t part = (uint32_t)(stream + drawn[2]);
+    enum { GROUPS = 64 };
     PARALLEL_FOR(n * 8)
-    for (long group = 0; group < (n + 3) / 4; group++) {
-        uint32_t c[4] = {(uint32_t)group, (uint32_t)((uint64_t)group >> 32), (uint32_t)step,
-                         (uint32_t)(stream + drawn[2])};
-        philox(c, seed);
-        for (long i = 4 * group; i < n && i < 4 * group + 4; i++)
-            y[i] = c[i & 3] < limit ? x[i] * scale : 0;
+    for (long first = 0; first < n; first += 4 * GROUPS) {
+        /* first / 4 is a multiple of GROUPS, so adding a group does not carry into the high word */
+        const uint32_t low = (uint32_t)(first / 4), high = (uint32_t)((uint64_t)(first / 4) >> 32);
+        uint32_t words[4 * GROUPS];
+        for (int group = 0; group < GROUPS; group++) {
+            uint32_t c[4] = {low + (uint32_t)group, high, (uint32_t)step, part};
+            philox(c, seed);
+            UNROLLED(j, 4) words[4 * group + j] = c[j];
+        }
+        const long count = MIN(4 * GROUPS, n - first);
+#pragma omp simd
+        for (long i = 0; i < count; i++) {
+            const REAL kept = x[first + i] * scale;
+            y[first + i] = words[i] < limit ? kept : 0;
+        }
     }
     return 0;
 }
-#undef INV_SQRT2
-#undef INV_SQRT_2PI
-#undef SQRT_2_PI
-#undef CUBIC
-#undef MAP
-#undef MAP_SLOPE

@@ -1,136 +1,201 @@
-/* Scaled dot-product attention (Vaswani et al., 2017), computed per head and per block of queries.
- * Only the scores of one block are materialized.
+/* Scaled dot-product attention (Vaswani et al., 2017) with an online softmax (Dao et al., 2022).
+ * Only the scores of QUERIES queries and KEYS keys are materialized. They are stored as
+ * [key][query], so that the softmax works on whole vectors of queries.
  *
  * Queries are at q[(b * tq + t) * q_row + h * dim], keys and values at [(b * tk + t) * kv_row + h *
  * dim], outputs and their gradients at [((b * tq + t) * heads + h) * dim]. If causal, query t
  * attends to the keys up to t + tk - tq. */
-#define QUERIES 32
+#include "transpose.h"
+#define QUERIES PANEL
+#define KEYS 126 /* whole register tiles */
+#define EACH_QUERY PRAGMA(omp simd) for (long r = 0; r < QUERIES; r++)
 
-/* Return the offset of a sample's head in an array with `tokens` tokens per sample. */
-static inline long NAME(head_at)(long sample, long head, long tokens, long row, long dim) {
-    return sample * tokens * row + head * dim;
+/* Like panel_product, but rounds the operands to bfloat16 if that is enabled. */
+ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c, long c_row,
+                                long rows, long cols, long depth, int accumulate) {
+    if (REAL_BYTES == 4 && mpidl_bfloat16)
+        return NAME(gemm)(a, a_row, a_k, b, b_k, 1, c, c_row, 1, NULL, rows, cols, depth, 0, accumulate);
+    NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate);
+    return 0;
 }
 
-/* Compute scores (count, seen) for queries [first, first + count); masked scores are -infinity.
- * Return `seen`, the number of keys that the block attends to. */
-static long NAME(scores)(const REAL *q, const REAL *k, REAL *scores, long first, long count,
-                         const attention_geometry *g, double scale, int causal) {
-    const long ahead = g->tk - g->tq, last = first + count + ahead;
-    const long seen = !causal || last > g->tk ? g->tk : last < 0 ? 0 : last;
-    if (NAME(gemm)(q + first * g->q_stride, g->q_stride, 1, k, 1, g->kv_stride, scores, seen, 1,
-                   NULL, count, seen, g->dim, 0, 0))
-        return -1;
-    for (long i = 0; i < count * seen; i++) scores[i] *= (REAL)scale;
-    if (!causal) return seen;
-    for (long r = 0; r < count; r++) {
-        const long hidden = first + r + ahead + 1;
-        for (long c = hidden < 0 ? 0 : hidden; c < seen; c++)
-            scores[r * seen + c] = (REAL)-INFINITY;
+/* Copy `count` rows of `dim` elements to rows that are padded with zeros to whole vectors. */
+static void NAME(gather_rows)(const REAL *from, long row, long count, long dim, REAL *to) {
+    for (long t = 0; t < count; t++, from += row)
+        for (long i = 0; i < dim; i += LANES, to += LANES) *(VEC *)to = NAME(load)(from + i, dim - i);
+}
+
+/* Pack `count` queries, multiplied by `scale`, as [dim][QUERIES]. */
+static void NAME(pack_queries)(const REAL *q, long row, long count, long dim, REAL scale, REAL *packed) {
+    NAME(pack_panel)(q, 1, row, count, dim, packed);
+    for (long i = 0; i < dim * QUERIES; i++) packed[i] *= scale;
+}
+
+/* Store `count` columns of from [dim][QUERIES] as rows. */
+static void NAME(scatter_columns)(const REAL *from, long count, long dim, REAL *to, long row) {
+    for (long first = 0; first < count; first += LANES)
+        for (long i = 0; i < dim; i += LANES) {
+            VEC x[LANES];
+            UNROLLED(j, LANES) x[j] = *(const VEC *)(from + MIN(i + j, dim - 1) * QUERIES + first);
+            NAME(transpose)(x);
+            UNROLLED(r, LANES) if (first + r < count) NAME(store)(to + (first + r) * row + i, x[r], dim - i);
+        }
+}
+
+/* Return the number of keys that the queries before `end` attend to. */
+static inline long NAME(count_keys)(const attention_geometry *g, long end, int causal) {
+    return causal ? MAX(end + g->tk - g->tq, 0) : g->tk;
+}
+
+/* Set the scores of hidden keys to -infinity. The first query sees `visible` of the keys. */
+static void NAME(mask_scores)(REAL *scores, long keys, long visible) {
+    for (long c = MAX(visible, 0); c < keys; c++) {
+        const MASK hidden = (MASK)MIN(c - visible + 1, QUERIES);
+        EACH_QUERY scores[c * QUERIES + r] = (MASK)r < hidden ? (REAL)-INFINITY : scores[c * QUERIES + r];
     }
-    return seen;
+}
+
+/* Return exp(x), and exactly 0 where that underflows. A tiny weight would make its products
+ * subnormal, and those are very slow. */
+ALWAYS_INLINE REAL NAME(attention_weight)(REAL x) {
+    return REAL_BYTES == 4 && x < -60 ? 0 : NAME(fast_exp)(x);
+}
+
+/* Turn scores into weights relative to the running maximum `top`. Update the running `sum` of the
+ * weights, and set `factor` to the rescaling that earlier weights need. */
+static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restrict top, REAL *restrict sum, REAL *restrict factor) {
+    REAL most[QUERIES], total[QUERIES] = {0};
+    EACH_QUERY most[r] = top[r];
+    for (long c = 0; c < keys; c++) EACH_QUERY most[r] = MAX(scores[c * QUERIES + r], most[r]);
+    EACH_QUERY {
+        const REAL shift = most[r] == (REAL)-INFINITY ? 0 : most[r];
+        factor[r] = NAME(attention_weight)(top[r] - shift);
+        top[r] = most[r], most[r] = shift;
+    }
+    for (long c = 0; c < keys; c++)
+        EACH_QUERY total[r] += scores[c * QUERIES + r] = NAME(attention_weight)(scores[c * QUERIES + r] - most[r]);
+    EACH_QUERY sum[r] = sum[r] * factor[r] + total[r];
+}
+
+/* Compute one head of one sample. The pointers are at its first token. */
+static int NAME(head_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *out, REAL *lse,
+                              const attention_geometry *g, REAL scale, int causal) {
+    const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim;
+    REAL *keys = NAME(scratch)(SCRATCH_OTHER, 2 * g->tk * wide + (2 * dim + KEYS) * QUERIES);
+    if (!keys) return MPIDL_NO_MEMORY;
+    REAL *values = keys + g->tk * wide, *queries = values + g->tk * wide, *mixed = queries + dim * QUERIES, *scores = mixed + dim * QUERIES;
+    int failed = 0;
+    NAME(gather_rows)(k, g->kv_stride, g->tk, dim, keys);
+    NAME(gather_rows)(v, g->kv_stride, g->tk, dim, values);
+    for (long first = 0; first < g->tq; first += QUERIES) {
+        const long count = MIN(QUERIES, g->tq - first), seen = NAME(count_keys)(g, first + count, causal);
+        REAL top[QUERIES], sum[QUERIES] = {0}, factor[QUERIES];
+        EACH_QUERY top[r] = (REAL)-INFINITY;
+        NAME(pack_queries)(q + first * g->q_stride, g->q_stride, count, dim, scale, queries);
+        memset(mixed, 0, (size_t)(dim * QUERIES) * sizeof(REAL));
+        for (long c = 0; c < seen; c += KEYS) {
+            const long size = MIN(KEYS, seen - c);
+            failed |= NAME(product)(keys + c * wide, wide, 1, queries, QUERIES, scores, QUERIES, size, QUERIES, dim, 0);
+            if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
+            NAME(update_softmax)(scores, size, top, sum, factor);
+            for (long i = 0; c && i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
+            failed |= NAME(product)(values + c * wide, 1, wide, scores, QUERIES, mixed, QUERIES, dim, QUERIES, size, 1);
+        }
+        EACH_QUERY factor[r] = sum[r] == 0 ? 0 : 1 / sum[r];
+        for (long i = 0; i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
+        NAME(scatter_columns)(mixed, count, dim, out + first * row, row);
+        for (long r = 0; r < count; r++) lse[first + r] = top[r] + (REAL)log((double)sum[r]);
+    }
+    return failed;
+}
+
+/* Return the offset of the head `job`, numbered across samples, in an array of `tokens` rows per sample. */
+static inline long NAME(head_at)(const attention_geometry *g, long job, long tokens, long row) {
+    return job / g->heads * tokens * row + job % g->heads * g->dim;
 }
 
 /* Compute out, and lse (batch, heads, tq): the log-sum-exp of each query's scores. */
 int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *out, REAL *lse,
                             const attention_geometry *g, double scale, int causal) {
-    const long batch = g->n, heads = g->heads, tq = g->tq, tk = g->tk, dim = g->dim,
-               q_row = g->q_stride, kv_row = g->kv_stride;
     int failed = 0;
-    PARALLEL_FOR(batch * heads * tq * tk * dim)
-    for (long job = 0; job < batch * heads; job++) {
-        const long b = job / heads, h = job % heads;
-        const long at_q = NAME(head_at)(b, h, tq, q_row, dim);
-        const long at_kv = NAME(head_at)(b, h, tk, kv_row, dim);
-        const long at_out = NAME(head_at)(b, h, tq, heads * dim, dim);
-        REAL *s = mpidl_scratch(SCRATCH_OTHER, (size_t)(QUERIES * tk + 1) * sizeof(REAL));
-        if (!s) {
-            failed = 1;
-            continue;
-        }
-        for (long first = 0; first < tq; first += QUERIES) {
-            const long count = tq - first < QUERIES ? tq - first : QUERIES;
-            const long seen = NAME(scores)(q + at_q, k + at_kv, s, first, count, g, scale, causal);
-            REAL *to = out + at_out + first * heads * dim;
-            if (seen < 0) {
-                failed = 1;
-                break;
-            }
-            for (long r = 0; r < count; r++) {
-                REAL *row = s + r * seen, top = (REAL)-INFINITY, sum = 0;
-                for (long c = 0; c < seen; c++) top = row[c] > top ? row[c] : top;
-                top = top == (REAL)-INFINITY ? 0 : top;
-#pragma omp simd reduction(+ : sum)
-                for (long c = 0; c < seen; c++)
-                    sum += row[c] = row[c] == (REAL)-INFINITY ? 0 : NAME(fast_exp)(row[c] - top);
-                const REAL inverse = sum > 0 ? 1 / sum : 0;
-                for (long c = 0; c < seen; c++) row[c] *= inverse;
-                lse[(b * heads + h) * tq + first + r] = top + (REAL)log((double)sum);
-            }
-            failed |= NAME(gemm)(s, seen, 1, v + at_kv, kv_row, 1, to, heads * dim, 1, NULL, count,
-                                 dim, seen, 0, 0);
-        }
+    PARALLEL_FOR(g->n * g->heads * g->tq * g->tk * g->dim)
+    for (long job = 0; job < g->n * g->heads; job++) {
+        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride), at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride);
+        if (NAME(head_forward)(q + at_q, k + at_kv, v + at_kv, out + NAME(head_at)(g, job, g->tq, g->heads * g->dim),
+                               lse + job * g->tq, g, (REAL)scale, causal))
+            failed = MPIDL_NO_MEMORY;
     }
-    return failed ? MPIDL_NO_MEMORY : 0;
+    return failed;
+}
+
+/* Recompute the weights from the scores, and turn their gradients into those of the scores.
+ * `along` is the dot product of each query's output with its gradient. */
+static void NAME(softmax_gradient)(REAL *restrict scores, REAL *restrict slopes, long keys, REAL scale,
+                                   const REAL *restrict lse, const REAL *restrict along) {
+    for (long c = 0; c < keys; c++, scores += QUERIES, slopes += QUERIES) EACH_QUERY {
+        scores[r] = NAME(attention_weight)(scores[r] - lse[r]);
+        slopes[r] = scores[r] * (slopes[r] - along[r]) * scale;
+    }
+}
+
+/* Compute the gradients of one head of one sample. */
+static int NAME(head_backward)(const REAL *dout, const REAL *q, const REAL *k, const REAL *v, const REAL *out,
+                               const REAL *lse, REAL *dq, REAL *dk, REAL *dv, const attention_geometry *g, REAL scale, int causal) {
+    const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim, whole = g->tk * wide, part = wide * QUERIES;
+    REAL *keys = NAME(scratch)(SCRATCH_OTHER, 4 * whole + 5 * part + 2 * KEYS * QUERIES);
+    if (!keys) return MPIDL_NO_MEMORY;
+    REAL *values = keys + whole, *dkeys = values + whole, *dvalues = dkeys + whole;
+    /* The queries and the output gradients are needed both as columns and as rows. */
+    REAL *queries = dvalues + whole, *query_rows = queries + part, *grads = query_rows + part, *grad_rows = grads + part;
+    REAL *dqueries = grad_rows + part, *scores = dqueries + part, *slopes = scores + KEYS * QUERIES;
+    int failed = 0;
+    NAME(gather_rows)(k, g->kv_stride, g->tk, dim, keys);
+    NAME(gather_rows)(v, g->kv_stride, g->tk, dim, values);
+    memset(dkeys, 0, (size_t)(2 * whole) * sizeof(REAL));
+    for (long first = 0; first < g->tq; first += QUERIES) {
+        const long count = MIN(QUERIES, g->tq - first), seen = NAME(count_keys)(g, first + count, causal);
+        REAL shift[QUERIES] = {0}, along[QUERIES] = {0};
+        NAME(gather_rows)(q + first * g->q_stride, g->q_stride, count, dim, query_rows);
+        NAME(gather_rows)(dout + first * row, row, count, dim, grad_rows);
+        NAME(pack_queries)(query_rows, wide, count, dim, scale, queries);
+        NAME(pack_panel)(grad_rows, 1, wide, count, dim, grads);
+        NAME(pack_panel)(out + first * row, 1, row, count, dim, dqueries);
+        for (long i = 0; i < dim * QUERIES; i += QUERIES) EACH_QUERY along[r] += grads[i + r] * dqueries[i + r], dqueries[i + r] = 0;
+        for (long r = 0; r < count; r++) shift[r] = lse[first + r] == (REAL)-INFINITY ? 0 : lse[first + r];
+        for (long c = 0; c < seen; c += KEYS) {
+            const long size = MIN(KEYS, seen - c), at = c * wide;
+            failed |= NAME(product)(keys + at, wide, 1, queries, QUERIES, scores, QUERIES, size, QUERIES, dim, 0);
+            failed |= NAME(product)(values + at, wide, 1, grads, QUERIES, slopes, QUERIES, size, QUERIES, dim, 0);
+            if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
+            NAME(softmax_gradient)(scores, slopes, size, scale, shift, along);
+            failed |= NAME(product)(scores, QUERIES, 1, grad_rows, wide, dvalues + at, wide, size, wide, count, 1);
+            failed |= NAME(product)(slopes, QUERIES, 1, query_rows, wide, dkeys + at, wide, size, wide, count, 1);
+            failed |= NAME(product)(keys + at, 1, wide, slopes, QUERIES, dqueries, QUERIES, dim, QUERIES, size, 1);
+        }
+        NAME(scatter_columns)(dqueries, count, dim, dq + first * g->q_stride, g->q_stride);
+    }
+    for (long t = 0; t < g->tk; t++) {
+        NAME(copy_row)(dk + t * g->kv_stride, dkeys + t * wide, dim);
+        NAME(copy_row)(dv + t * g->kv_stride, dvalues + t * wide, dim);
+    }
+    return failed;
 }
 
 /* Gradients of q, k and v, with the layouts of q, k and v; overwritten. */
 int NAME(attention_backward)(const REAL *dout, const REAL *q, const REAL *k, const REAL *v,
                              const REAL *out, const REAL *lse, REAL *dq, REAL *dk, REAL *dv,
                              const attention_geometry *g, double scale, int causal) {
-    const long batch = g->n, heads = g->heads, tq = g->tq, tk = g->tk, dim = g->dim,
-               q_row = g->q_stride, kv_row = g->kv_stride;
     int failed = 0;
-    PARALLEL_FOR(batch * heads * tq * tk * dim)
-    for (long job = 0; job < batch * heads; job++) {
-        const long b = job / heads, h = job % heads, o_row = heads * dim;
-        const long at_q = NAME(head_at)(b, h, tq, q_row, dim);
-        const long at_kv = NAME(head_at)(b, h, tk, kv_row, dim);
-        const long at_out = NAME(head_at)(b, h, tq, o_row, dim);
-        REAL *p = mpidl_scratch(SCRATCH_OTHER, (size_t)(2 * QUERIES * tk + 1) * sizeof(REAL));
-        if (!p) {
-            failed = 1;
-            continue;
-        }
-        REAL *d = p + QUERIES * tk;
-        for (long t = 0; t < tk; t++) {
-            memset(dk + at_kv + t * kv_row, 0, (size_t)dim * sizeof(REAL));
-            memset(dv + at_kv + t * kv_row, 0, (size_t)dim * sizeof(REAL));
-        }
-        for (long first = 0; first < tq; first += QUERIES) {
-            const long count = tq - first < QUERIES ? tq - first : QUERIES;
-            const long seen = NAME(scores)(q + at_q, k + at_kv, p, first, count, g, scale, causal);
-            const REAL *grad = dout + at_out + first * o_row, *y = out + at_out + first * o_row;
-            if (seen < 0) {
-                failed = 1;
-                break;
-            }
-            for (long r = 0; r < count; r++) {
-                const REAL shift = lse[(b * heads + h) * tq + first + r];
-                for (long c = 0; c < seen; c++) {
-                    const REAL e = p[r * seen + c];
-                    p[r * seen + c] = e == (REAL)-INFINITY ? 0 : NAME(fast_exp)(e - shift);
-                }
-            }
-            failed |= NAME(gemm)(p, 1, seen, grad, o_row, 1, dv + at_kv, kv_row, 1, NULL, seen, dim,
-                                 count, 0, 1);
-            failed |= NAME(gemm)(grad, o_row, 1, v + at_kv, 1, kv_row, d, seen, 1, NULL, count,
-                                 seen, dim, 0, 0);
-            for (long r = 0; r < count; r++) {
-                REAL along = 0;
-#pragma omp simd reduction(+ : along)
-                for (long c = 0; c < dim; c++) along += grad[r * o_row + c] * y[r * o_row + c];
-                for (long c = 0; c < seen; c++)
-                    d[r * seen + c] = p[r * seen + c] * (d[r * seen + c] - along) * (REAL)scale;
-            }
-            failed |= NAME(gemm)(d, seen, 1, k + at_kv, kv_row, 1, dq + at_q + first * q_row, q_row,
-                                 1, NULL, count, dim, seen, 0, 0);
-            failed |= NAME(gemm)(d, 1, seen, q + at_q + first * q_row, q_row, 1, dk + at_kv, kv_row,
-                                 1, NULL, seen, dim, count, 0, 1);
-        }
+    PARALLEL_FOR(g->n * g->heads * g->tq * g->tk * g->dim)
+    for (long job = 0; job < g->n * g->heads; job++) {
+        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride), at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride),
+                   at_out = NAME(head_at)(g, job, g->tq, g->heads * g->dim);
+        if (NAME(head_backward)(dout + at_out, q + at_q, k + at_kv, v + at_kv, out + at_out, lse + job * g->tq,
+                                dq + at_q, dk + at_kv, dv + at_kv, g, (REAL)scale, causal))
+            failed = MPIDL_NO_MEMORY;
     }
-    return failed ? MPIDL_NO_MEMORY : 0;
+    return failed;
 }
-#undef QUERIES
 
 /* Attention over a paged KV cache. Token t attends to the first visible[t] tokens of its sequence,
  * and gives zeros if there are none. Token c of sequence s is stored in row table[s * columns + c /

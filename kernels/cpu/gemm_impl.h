@@ -1,6 +1,7 @@
 /* GEMM with arbitrary strides. Blocks of A and B are packed so that a tile reads memory
  * sequentially, unless the packed copy would be used only a few times. Results are bitwise
- * independent of the packing, the thread count and the number of rows (see tile.h). */
+ * independent of the packing, the thread count and the number of rows: each element is summed over
+ * k in ascending order, and long sums are split at fixed positions to limit rounding errors. */
 #include "transpose.h"
 #define DEPTH 256              /* a panel of B of this depth stays in the first-level cache */
 #define CHUNK (16 * TILE_ROWS) /* rows of A that stay in the second-level cache */
@@ -73,142 +74,156 @@ static void NAME(pack_a)(const NAME(gemm_t) * g, long i, long rows, long k0, lon
     }
 }
 
-/* Pack columns [j, j + cols) of B at k0 as [k][PANEL]. */
-static void NAME(pack_b)(const NAME(gemm_t) * g, long j, long cols, long k0, long depth,
-                         REAL *packed) {
-    const REAL *b = g->b + k0 * g->b_k + j * g->b_col;
-    if (g->b_col == 1 && cols == PANEL) {
+/* Pack `cols` <= PANEL columns of B as [k][PANEL], padded with zeros. */
+void NAME(pack_panel)(const REAL *b, long b_k, long b_col, long cols, long depth, REAL *packed) {
+    if (b_col == 1) {
         for (long k = 0; k < depth; k++)
-            memcpy(packed + k * PANEL, b + k * g->b_k, PANEL * sizeof(REAL));
-        return;
-    }
-    long done = 0;
-    if (g->b_k == 1 && cols == PANEL)
-        for (; done + LANES <= depth; done += LANES)
-#pragma GCC unroll 2
-            for (int v = 0; v < TILE_VECTORS; v++) {
+            UNROLLED(v, TILE_VECTORS) *(VEC *)(packed + k * PANEL + v * LANES) =
+                cols > v * LANES ? NAME(load)(b + k * b_k + v * LANES, cols - v * LANES) : (VEC){0};
+    } else if (b_k == 1) {
+        for (long first = 0; first < PANEL; first += LANES)
+            for (long k = 0; k < depth; k += LANES) {
                 VEC x[LANES];
-#pragma GCC unroll 16
-                for (int q = 0; q < LANES; q++)
-                    x[q] = *(const VEC *)(b + (v * LANES + q) * g->b_col + done);
+                UNROLLED(q, LANES) x[q] = first + q < cols ? NAME(load)(b + (first + q) * b_col + k, depth - k) : (VEC){0};
                 NAME(transpose)(x);
-#pragma GCC unroll 16
-                for (int q = 0; q < LANES; q++)
-                    *(VEC *)(packed + (done + q) * PANEL + v * LANES) = x[q];
+                UNROLLED(q, LANES) if (k + q < depth) *(VEC *)(packed + (k + q) * PANEL + first) = x[q];
             }
-    if (cols < PANEL) memset(packed, 0, (size_t)(depth * PANEL) * sizeof(REAL));
-    for (long q = 0; q < cols; q++)
-        for (long k = done; k < depth; k++) packed[k * PANEL + q] = b[k * g->b_k + q * g->b_col];
+    } else {
+        for (long k = 0; k < depth; k++)
+            for (long q = 0; q < PANEL; q++) packed[k * PANEL + q] = q < cols ? b[k * b_k + q * b_col] : 0;
+    }
 }
 
-/* Apply bias and ReLU to a finished tile. */
-static void NAME(finish)(const NAME(gemm_t) * g, REAL *tile, long row, long rows, long j,
-                         long cols) {
-    const REAL *bias = g->bias ? g->bias + j : NULL;
-    if (cols == PANEL) {
-        const VEC zero = {0};
-        for (long r = 0; r < rows; r++)
-#pragma GCC unroll 2
-            for (int v = 0; v < TILE_VECTORS; v++) {
-                VEC *to = (VEC *)(tile + r * row + v * LANES), x = *to;
-                if (bias) x += *(const VEC *)(bias + v * LANES);
-                if (g->relu) x = (VEC)((IVEC)x & ~(IVEC)(x < zero)); /* keeps a NaN */
-                *to = x;
-            }
-        return;
+/* A product of A (rows, depth) and one panel of B, whose rows are readable in whole vectors:
+ * C = act(A B + bias), plus the former C with `accumulate`. The rows of B and C are contiguous. */
+typedef struct {
+    const REAL *b, *bias;
+    long a_row, a_k, b_k, c_row, cols, depth;
+    int relu, accumulate;
+} NAME(panel);
+
+/* The microkernel: `rows` rows of C in registers. Strides that are constants save registers. */
+ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME(panel) * p, const REAL *a,
+                                   long a_row, long a_k, long b_k, REAL *c) {
+    VEC acc[TILE_ROWS][TILE_VECTORS];
+    const REAL *b = p->b;
+    const long c_row = p->c_row, lanes = p->cols - (vectors - 1) * LANES;
+    UNROLLED(r, rows) UNROLLED(v, vectors) {
+        acc[r][v] = (VEC){0};
+        if (v * VECTOR_BYTES % 64 == 0) __builtin_prefetch(c + r * c_row + v * LANES, 1);
     }
+    for (long k = p->depth; k > 0; k--, a += a_k, b += b_k) {
+        VEC w[TILE_VECTORS];
+        UNROLLED(v, vectors) w[v] = *(const VEC *)(b + v * LANES);
+        UNROLLED(r, rows) UNROLLED(v, vectors) acc[r][v] += a[r * a_row] * w[v];
+    }
+#define EACH_VECTOR UNROLLED(r, rows) UNROLLED(v, vectors)
+#define USED (v < vectors - 1 ? LANES : lanes)
+    if (p->accumulate) EACH_VECTOR acc[r][v] += NAME(load)(c + r * c_row + v * LANES, USED);
+    if (p->bias) UNROLLED(v, vectors) {
+        const VEC bias = NAME(load)(p->bias + v * LANES, USED);
+        UNROLLED(r, rows) acc[r][v] += bias;
+    }
+    if (p->relu) EACH_VECTOR acc[r][v] = NAME(rectify)(acc[r][v]);
+    EACH_VECTOR NAME(store)(c + r * c_row + v * LANES, acc[r][v], USED);
+#undef EACH_VECTOR
+#undef USED
+}
+
+/* Compute up to TILE_ROWS rows of a product with a panel. */
+static void NAME(any_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+#define CALL(R) NAME(gemm_tile)(R, vectors, p, a, a_row, p->a_k, p->b_k, c)
+    if (p->cols <= LANES) {
+        const int vectors = 1;
+        const long a_row = p->a_row;
+        FOR_ROWS(TILE_ROWS, rows, CALL)
+    } else if (p->a_row != 1) {
+        const int vectors = 2;
+        const long a_row = p->a_row;
+        FOR_ROWS(TILE_ROWS, rows, CALL)
+    } else if (rows == TILE_ROWS && p->a_k == TILE_ROWS && p->b_k == PANEL) {
+        NAME(gemm_tile)(TILE_ROWS, 2, p, a, 1, TILE_ROWS, PANEL, c);
+    } else {
+        const int vectors = 2;
+        const long a_row = 1;
+        FOR_ROWS(TILE_ROWS, rows, CALL)
+    }
+#undef CALL
+}
+
+/* Compute a product with a panel in tiles of equal height, since a low tile is slow. */
+static void NAME(even_tiles)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+    const long tiles = CEIL_DIV(rows, TILE_ROWS), height = tiles ? rows / tiles : 0, taller = rows - height * tiles;
+    for (long t = 0; t < tiles; t++) {
+        const long count = height + (t < taller);
+        NAME(any_tile)(p, a, c, count);
+        a += count * p->a_row, c += count * p->c_row;
+    }
+}
+
+/* C (rows, cols) = A B, or C += A B, for operands in the cache: one thread and no packing. The rows
+ * of B and C are contiguous, and those of B must be readable in whole vectors. */
+void NAME(panel_product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c,
+                         long c_row, long rows, long cols, long depth, int accumulate) {
+    for (long j = 0; j < cols; j += PANEL) {
+        const NAME(panel) p = {b + j, NULL, a_row, a_k, b_k, c_row, MIN(PANEL, cols - j), depth, 0, accumulate};
+        NAME(even_tiles)(&p, a, c + j, rows);
+    }
+}
+
+/* Compute a tile of a C whose rows are not contiguous, by way of a copy. */
+static void NAME(strided_tile)(const NAME(gemm_t) * g, NAME(panel) p, const REAL *a, REAL *c, long rows) {
+    REAL tile[TILE_ROWS * PANEL];
+    p.c_row = PANEL;
+    for (long r = 0; p.accumulate && r < rows; r++)
+        for (long q = 0; q < p.cols; q++) tile[r * PANEL + q] = c[r * g->c_row + q * g->c_col];
+    NAME(any_tile)(&p, a, tile, rows);
     for (long r = 0; r < rows; r++)
-        for (long q = 0; q < cols; q++) {
-            const REAL x = tile[r * row + q] + (bias ? bias[q] : 0);
-            tile[r * row + q] = g->relu && x < 0 ? 0 : x;
-        }
+        for (long q = 0; q < p.cols; q++) c[r * g->c_row + q * g->c_col] = tile[r * PANEL + q];
 }
 
-/* Update the `rows` x `cols` tile of C at (i, j). The last block of k also applies bias and ReLU.
- */
-static void NAME(gemm_block)(const NAME(gemm_t) * g, const REAL *a, long a_row, long a_k,
-                             const REAL *b, long b_k, long i, long rows, long j, long cols,
-                             long depth, int first, int last) {
-    REAL scratch[TILE_ROWS * PANEL] __attribute__((aligned(64)));
-    REAL *out = g->c + i * g->c_row + j * g->c_col;
-    const int direct = g->c_col == 1 && cols == PANEL;
-    REAL *tile = direct ? out : scratch;
-    const long row = direct ? g->c_row : PANEL;
-    if (!direct && !first)
-        for (long r = 0; r < rows; r++)
-            for (long q = 0; q < PANEL; q++)
-                scratch[r * PANEL + q] = q < cols ? out[r * g->c_row + q * g->c_col] : 0;
-#define CALL(R) NAME(gemm_tile)(R, a, a_row, a_k, b, b_k, tile, row, depth, first)
-    FOR_ROWS(rows, CALL)
-#undef CALL
-    if (last && (g->bias || g->relu)) NAME(finish)(g, tile, row, rows, j, cols);
-    if (!direct)
-        for (long r = 0; r < rows; r++)
-            for (long q = 0; q < cols; q++)
-                out[r * g->c_row + q * g->c_col] = scratch[r * PANEL + q];
-}
-
-/* Update a full-size tile. Strides that are compile-time constants save registers. */
-static void NAME(gemm_full)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k,
-                            REAL *tile, long row, long depth, int first) {
-#pragma GCC unroll 16
-    for (int r = 0; r < TILE_ROWS; r++) __builtin_prefetch(tile + r * row, 1);
-#define CALL(A_ROW, A_K, B_K) \
-    NAME(gemm_tile)(TILE_ROWS, a, A_ROW, A_K, b, B_K, tile, row, depth, first)
-    if (a_row == 1 && a_k == TILE_ROWS && b_k == PANEL)
-        CALL(1, TILE_ROWS, PANEL);
-    else if (a_row == 1)
-        CALL(1, a_k, b_k);
-    else
-        CALL(a_row, 1, b_k);
-#undef CALL
-}
-
-/* Path for few rows, for which packing B does not pay off. Splits sums as `gemm` does. */
-static void NAME(gemm_thin)(const NAME(gemm_t) * g) {
-    for (long k0 = 0; k0 < g->k || k0 == 0; k0 += DEPTH) {
-        const long depth = g->k - k0 < DEPTH ? g->k - k0 : DEPTH;
-        PARALLEL_FOR(g->m * g->n * g->k / 16)
-        for (long j = 0; j < g->n; j += PANEL)
-            NAME(gemm_block)
-            (g, g->a + k0 * g->a_k, g->a_row, g->a_k, g->b + k0 * g->b_k + j, g->b_k, 0, g->m, j,
-             PANEL, depth, k0 == 0 && !g->accumulate, k0 + depth == g->k);
-    }
-}
-
-/* Compute columns [j0, j0 + width) of a chunk of rows. The first chunk packs B for all chunks. An
- * operand that would be used only a few times is read unpacked. */
-static void NAME(gemm_chunk)(const NAME(gemm_t) * g, long i, long j0, long width, long k0,
-                             long depth, REAL *packed_a, REAL *packed_b) {
-    const long chunk = g->m - i < CHUNK ? g->m - i : CHUNK;
-    const int keep_a = g->n <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1);
+/* Compute the rows [i, i + rows) and columns [j0, j0 + width) for one block of k. An operand that is
+ * used only a few times is read unpacked. B is packed if `packs_b`, and else by an earlier call. */
+static void NAME(gemm_chunk)(const NAME(gemm_t) * g, long i, long rows, long j0, long width, long k0,
+                             long depth, REAL *packed_a, REAL *packed_b, int packs_b) {
+    const int keep_a = width <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1);
     const int keep_b = 2 * g->m <= FEW * TILE_ROWS && g->b_col == 1; /* its rows are strided */
-    const int last = k0 + depth == g->k, first = k0 == 0 && !g->accumulate;
+    const int last = k0 + depth == g->k;
     const REAL *a = keep_a ? g->a + i * g->a_row + k0 * g->a_k : packed_a;
-    const long a_row = keep_a ? g->a_row : 1, a_k = keep_a ? g->a_k : TILE_ROWS;
-    const long a_tile = keep_a ? TILE_ROWS * g->a_row : TILE_ROWS * depth;
-    if (!keep_a) NAME(pack_a)(g, i, chunk, k0, depth, packed_a);
-    PARALLEL_FOR(chunk * width * depth / 16)
-    for (long p = 0; p < PANELS(width); p++) {
-        REAL *panel = packed_b + p * PANEL * depth;
-        const long j = j0 + p * PANEL, cols = g->n - j < PANEL ? g->n - j : PANEL;
-        const int as_is = keep_b && cols == PANEL;
-        const REAL *b = as_is ? g->b + k0 * g->b_k + j : panel;
-        const long b_k = as_is ? g->b_k : PANEL;
-        if (i == 0 && !as_is) NAME(pack_b)(g, j, cols, k0, depth, panel);
-        const int direct = g->c_col == 1 && cols == PANEL;
-        for (long t = 0; t < chunk; t += TILE_ROWS) {
-            const long rows = chunk - t < TILE_ROWS ? chunk - t : TILE_ROWS;
-            const REAL *from = a + t / TILE_ROWS * a_tile;
-            if (direct && rows == TILE_ROWS) {
-                REAL *tile = g->c + (i + t) * g->c_row + j;
-                NAME(gemm_full)(from, a_row, a_k, b, b_k, tile, g->c_row, depth, first);
-                if (last && (g->bias || g->relu)) NAME(finish)(g, tile, g->c_row, rows, j, PANEL);
-            } else
-                NAME(gemm_block)
-                (g, from, a_row, a_k, b, b_k, i + t, rows, j, cols, depth, first, last);
+    const long a_tile = keep_a ? g->a_row : depth; /* per row, from one tile to the next */
+    if (!keep_a) NAME(pack_a)(g, i, rows, k0, depth, packed_a);
+    for (long j = j0; j < j0 + width; j += PANEL, packed_b += PANEL * depth) {
+        const long cols = MIN(PANEL, j0 + width - j);
+        const int as_is = keep_b && cols % LANES == 0;
+        const REAL *b = g->b + k0 * g->b_k + j * g->b_col;
+        const NAME(panel) p = {as_is ? b : packed_b, last && g->bias ? g->bias + j : NULL,
+                               keep_a ? g->a_row : 1, keep_a ? g->a_k : TILE_ROWS, as_is ? g->b_k : PANEL,
+                               g->c_row, cols, depth, last && g->relu, k0 > 0 || g->accumulate};
+        REAL *c = g->c + i * g->c_row + j * g->c_col;
+        if (packs_b && !as_is) NAME(pack_panel)(b, g->b_k, g->b_col, cols, depth, packed_b);
+        if (keep_a && g->c_col == 1) {
+            NAME(even_tiles)(&p, a, c, rows);
+            continue;
         }
+        for (long t = 0; t < rows; t += TILE_ROWS)
+            if (g->c_col == 1)
+                NAME(any_tile)(&p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
+            else
+                NAME(strided_tile)(g, p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
     }
+}
+
+/* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. */
+static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, long j1) {
+    const long part_a = CHUNK * DEPTH + PANEL; /* plus the spill of pack_rows */
+    REAL *packed = NAME(scratch)(SCRATCH_GEMM, part_a + PANELS(MIN(j1 - j0, WIDTH)) * PANEL * DEPTH);
+    if (!packed) return MPIDL_NO_MEMORY;
+    for (long j = j0; j < j1; j += WIDTH)
+        for (long k0 = 0; k0 < g->k || k0 == 0; k0 += DEPTH)
+            for (long i = i0; i < i1; i += CHUNK)
+                NAME(gemm_chunk)(g, i, MIN(CHUNK, i1 - i), j, MIN(WIDTH, j1 - j), k0, MIN(DEPTH, g->k - k0),
+                                 packed, packed + part_a, i == i0);
+    return 0;
 }
 
 /* C (m, n) = act(A (m, k) B (k, n) + bias (n)), or C += with accumulate. All strides in elements,
@@ -223,21 +238,31 @@ int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_
                               c_col, c_row, n,    m, k,     relu, accumulate}
              : (NAME(gemm_t)){a,     b,     bias, c, a_row, a_k,  b_k,       b_col,
                               c_row, c_col, m,    n, k,     relu, accumulate};
-    if (g.m <= TILE_ROWS && g.m > 0 && g.b_col == 1 && g.c_col == 1 && g.n % PANEL == 0) {
-        NAME(gemm_thin)(&g);
-        return 0;
+    if (mpidl_threads == 1 || m * n * k < 1 << 19 || IN_PARALLEL) return NAME(gemm_part)(&g, 0, g.m, 0, g.n);
+    int failed = 0;
+    PARALLEL { /* each thread takes a part of the longer side of C */
+        const long panels = PANELS(g.n), me = THREAD, all = THREADS;
+        if (g.m > g.n ? NAME(gemm_part)(&g, g.m * me / all, g.m * (me + 1) / all, 0, g.n)
+                      : NAME(gemm_part)(&g, 0, g.m, panels * me / all * PANEL, MIN(panels * (me + 1) / all * PANEL, g.n)))
+            failed = MPIDL_NO_MEMORY;
     }
-    const long width = g.n < WIDTH ? PANELS(g.n) * PANEL : WIDTH;
-    const long part_a = CHUNK * DEPTH + LANES; /* plus the spill of pack_rows */
-    REAL *packed = mpidl_scratch(SCRATCH_GEMM, (size_t)(part_a + width * DEPTH) * sizeof(REAL));
-    if (!packed) return MPIDL_NO_MEMORY;
-    for (long k0 = 0; k0 < k || k0 == 0; k0 += DEPTH)
-        for (long j = 0; j < g.n; j += WIDTH)
-            for (long i = 0; i < g.m; i += CHUNK)
-                NAME(gemm_chunk)
-                (&g, i, j, g.n - j < WIDTH ? g.n - j : WIDTH, k0, k - k0 < DEPTH ? k - k0 : DEPTH,
-                 packed, packed + part_a);
-    return 0;
+    return failed;
+}
+
+/* C[i] = A[i] B[i] for i < count, never rounded to bfloat16. With `sign` 1 or -1, add the product
+ * to C or subtract it. */
+int NAME(gemm_each)(const REAL *a, long a_next, long a_row, long a_k, const REAL *b, long b_next, long b_k, long b_col,
+                    REAL *c, long c_next, long c_row, long c_col, long count, long m, long n, long k, int sign) {
+    int failed = 0;
+    PARALLEL_FOR(count < mpidl_threads ? 0 : count * m * n * k / 16)
+    for (long i = 0; i < count; i++)
+        for (int pass = 0; pass < 2; pass++) { /* C - A B = -(-C + A B) */
+            for (long r = 0; sign < 0 && r < m; r++)
+                for (long q = 0; q < n; q++) c[i * c_next + r * c_row + q * c_col] *= -1;
+            if (!pass && NAME(gemm_exact)(a + i * a_next, a_row, a_k, b + i * b_next, b_k, b_col, c + i * c_next, c_row, c_col, NULL, m, n, k, 0, sign != 0))
+                failed = MPIDL_NO_MEMORY;
+        }
+    return failed;
 }
 
 #if REAL_BYTES == 4

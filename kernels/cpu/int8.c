@@ -92,7 +92,7 @@ static void vnni_panel(long rows, const uint8_t *q, const long *start, const flo
     for (long tile = 0, r = 0; tile < tiles; tile++) {
         const long count = (rows - r) / (tiles - tile); /* tiles of similar size */
         float *to = width < COLUMNS ? edge : out + column;
-        FOR_14_ROWS(count, CALL)
+        FOR_ROWS(14, count, CALL)
         for (long i = 0; i < count && to == edge; i++)
             memcpy(out + i * m->cols + column, edge + i * COLUMNS, (size_t)width * sizeof(float));
         r += count, start += count, scale += count, out += count * m->cols;

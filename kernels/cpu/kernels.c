@@ -12,12 +12,9 @@ typedef float vec_f32 __attribute__((vector_size(VECTOR_BYTES), aligned(4), may_
 #define IVEC ivec_f32
 typedef int32_t ivec_f32 __attribute__((vector_size(VECTOR_BYTES)));
 #include "math_impl.h"
-#include "tile.h"
+#include "vector.h"
 #include "calls.h"
 #include FAMILY
-#undef LANES
-#undef PANEL
-#undef PANELS
 #undef REAL
 #undef MASK
 #undef NAME
@@ -34,9 +31,6 @@ typedef double vec_f64 __attribute__((vector_size(VECTOR_BYTES), aligned(8), may
 #define IVEC ivec_f64
 typedef int64_t ivec_f64 __attribute__((vector_size(VECTOR_BYTES)));
 #include "math_impl.h"
-#include "tile.h"
+#include "vector.h"
 #include "calls.h"
 #include FAMILY
-#undef LANES
-#undef PANEL
-#undef PANELS

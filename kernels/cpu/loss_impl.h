@@ -11,20 +11,18 @@ int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL 
     PARALLEL_FOR(rows * classes * 8)
     for (long r = 0; r < rows; r++) {
         const REAL *z = logits + r * classes;
-        REAL *d = dlogits + r * classes, top = z[0], sum = 0, all = 0;
+        REAL *d = dlogits + r * classes, sum = 0, all = 0;
         const long label = (long)labels[r];
-        long best = 0;
         if (label < 0) {
             memset(d, 0, (size_t)classes * sizeof(REAL));
             loss[r] = 0;
             hit[r] = 0;
             continue;
         }
-        for (long c = 1; c < classes; c++)
-            if (z[c] > top) {
-                top = z[c];
-                best = c;
-            }
+        const REAL top = NAME(maximum)(z, classes), own = z[label] - top;
+        int is_hit = own == 0;
+        if (is_hit) /* of equal logits, the first counts */
+            for (long c = 0; c < label; c++) is_hit &= z[c] != top;
 #pragma omp simd reduction(+ : sum, all)
         for (long c = 0; c < classes; c++) {
             const REAL e = NAME(fast_exp)(z[c] - top);
@@ -32,10 +30,11 @@ int NAME(softmax_cross_entropy)(const REAL *logits, const int64_t *labels, REAL 
             sum += e;
             all += z[c] - top;
         }
-        loss[r] = (REAL)log((double)sum) - full * (z[label] - top);
+        loss[r] = (REAL)log((double)sum) - full * own;
         if (spread > 0) loss[r] -= spread * all; /* `all` is -inf if a class is masked */
-        hit[r] = best == label;
-        for (long c = 0; c < classes; c++) d[c] = (d[c] / sum - spread) * s;
+        hit[r] = (uint8_t)is_hit;
+        const REAL inverse = 1 / sum;
+        for (long c = 0; c < classes; c++) d[c] = (d[c] * inverse - spread) * s;
         d[label] -= full * s;
     }
     return 0;

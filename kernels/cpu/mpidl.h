@@ -16,9 +16,11 @@
 #include <omp.h>
 #define THREAD omp_get_thread_num()
 #define THREADS omp_get_num_threads()
+#define IN_PARALLEL omp_in_parallel()
 #else
 #define THREAD 0
 #define THREADS 1
+#define IN_PARALLEL 0
 #endif
 
 /* Threads split the outputs, never a single sum, so results are bitwise independent of the thread
@@ -32,6 +34,15 @@ extern int mpidl_threads, mpidl_winograd;
            if (mpidl_threads > 1 && (work) > (1 << 15)))
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
+/* Loop over this thread's contiguous share of [0, count), without a barrier at the end. */
+#define FOR_MINE(i, count) \
+    for (long i = (count) * THREAD / THREADS, end_##i = (count) * (THREAD + 1) / THREADS; i < end_##i; i++)
+/* Loop over registers: `count` must be a compile-time constant. */
+#define UNROLLED(i, count) PRAGMA(GCC unroll 16) for (int i = 0; i < (count); i++)
+
+#define MIN(a, b) ((a) < (b) ? (a) : (b))
+#define MAX(a, b) ((a) > (b) ? (a) : (b))
+#define CEIL_DIV(a, b) (((a) + (b) - 1) / (b))
 
 /* Implementations of matmul with bfloat16 operands; see bfloat16.c. */
 enum { BFLOAT16_OFF, BFLOAT16_PLAIN, BFLOAT16_AVX512, BFLOAT16_AMX };
@@ -63,45 +74,31 @@ void *mpidl_scratch(int slot, size_t bytes);
 #endif
 #define TILE_VECTORS 2
 
-/* A tile needs its number of rows at compile time to live in registers. */
-#define FOR_14_ROWS(rows, CALL) \
-    switch (rows) {             \
-    case 1: CALL(1); break;     \
-    case 2: CALL(2); break;     \
-    case 3: CALL(3); break;     \
-    case 4: CALL(4); break;     \
-    case 5: CALL(5); break;     \
-    case 6: CALL(6); break;     \
-    case 7: CALL(7); break;     \
-    case 8: CALL(8); break;     \
-    case 9: CALL(9); break;     \
-    case 10: CALL(10); break;   \
-    case 11: CALL(11); break;   \
-    case 12: CALL(12); break;   \
-    case 13: CALL(13); break;   \
-    default: CALL(14);          \
+/* Expand CALL(R) for the constant R that equals `rows`, from 1 to `most` <= 14. A tile needs its
+ * number of rows at compile time to live in registers. */
+#define ROW_CASE(R, most, CALL) \
+    case R:                     \
+        if (R <= most) CALL(MIN(R, most)); \
+        break;
+// clang-format off
+#define FOR_ROWS(most, rows, CALL)                                                \
+    switch (rows) {                                                               \
+        ROW_CASE(1, most, CALL) ROW_CASE(2, most, CALL) ROW_CASE(3, most, CALL)    \
+        ROW_CASE(4, most, CALL) ROW_CASE(5, most, CALL) ROW_CASE(6, most, CALL)    \
+        ROW_CASE(7, most, CALL) ROW_CASE(8, most, CALL) ROW_CASE(9, most, CALL)    \
+        ROW_CASE(10, most, CALL) ROW_CASE(11, most, CALL) ROW_CASE(12, most, CALL) \
+        ROW_CASE(13, most, CALL) ROW_CASE(14, most, CALL)                          \
     }
-#if TILE_ROWS == 14
-#define FOR_ROWS FOR_14_ROWS
-#else
-#define FOR_ROWS(rows, CALL) \
-    switch (rows) {          \
-    case 1: CALL(1); break;  \
-    case 2: CALL(2); break;  \
-    case 3: CALL(3); break;  \
-    case 4: CALL(4); break;  \
-    case 5: CALL(5); break;  \
-    default: CALL(6);        \
-    }
-#endif
+// clang-format on
 
 /* Philox4x32-10 (Salmon et al., 2011): the words of counter c, in place, under key seed. */
 ALWAYS_INLINE void philox(uint32_t c[4], long seed) {
     uint32_t k0 = (uint32_t)seed, k1 = (uint32_t)((uint64_t)seed >> 32);
-    for (int round = 0; round < 10; round++, k0 += 0x9E3779B9u, k1 += 0xBB67AE85u) {
+    UNROLLED(round, 10) {
         const uint64_t a = 0xD2511F53ull * c[0], b = 0xCD9E8D57ull * c[2];
         const uint32_t next[4] = {(uint32_t)(b >> 32) ^ c[1] ^ k0, (uint32_t)b,
                                   (uint32_t)(a >> 32) ^ c[3] ^ k1, (uint32_t)a};
-        memcpy(c, next, sizeof next);
+        UNROLLED(j, 4) c[j] = next[j];
+        k0 += 0x9E3779B9u, k1 += 0xBB67AE85u;
     }
 }

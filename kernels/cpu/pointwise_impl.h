@@ -30,19 +30,54 @@ int NAME(relu_backward)(const REAL *dy, const REAL *y, REAL *dx, long n) {
     return 0;
 }
 
+/* y = a + b, or its ReLU. y may be a or b. */
+int NAME(add)(const REAL *a, const REAL *b, REAL *y, long n, int relu) {
+    PARALLEL_FOR(n)
+    for (long i = 0; i < n; i += LANES) {
+        const VEC sum = NAME(load)(a + i, n - i) + NAME(load)(b + i, n - i);
+        NAME(store)(y + i, relu ? NAME(rectify)(sum) : sum, n - i);
+    }
+    return 0;
+}
+
 /* sums[c] = sum over r of x[r, c]. */
 int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
-    double *total = mpidl_scratch(SCRATCH_OTHER, (size_t)(cols + 1) * sizeof(double));
-    if (!total) return MPIDL_NO_MEMORY;
-    memset(total, 0, (size_t)cols * sizeof(double));
-    memset(sums, 0, (size_t)cols * sizeof(REAL));
-    for (long first = 0; first < rows; first += SUM_BLOCK) {
-        const long last = rows - first < SUM_BLOCK ? rows : first + SUM_BLOCK;
-        for (long r = first; r < last; r++, x += cols)
-            for (long c = 0; c < cols; c++) sums[c] += x[c];
-        NAME(carry)(sums, total, cols);
+    enum { STRIP = 8, COLUMNS = 1024 }; /* rows that are read side by side, and columns of a job */
+    const long width = MIN(COLUMNS, PADDED(CEIL_DIV(MAX(cols, 1), mpidl_threads)));
+    PARALLEL_FOR(rows * cols)
+    for (long low = 0; low < cols; low += width) {
+        const long count = MIN(width, cols - low);
+        REAL part[COLUMNS];
+        double total[COLUMNS];
+        for (long c = 0; c < PADDED(count); c++) total[c] = part[c] = 0;
+        for (long first = 0; first < rows; first += STRIP) {
+            const long end = MIN(first + STRIP, rows);
+            for (long c = 0; c < count; c += LANES) {
+                VEC sum = {0};
+                for (long r = first; r < end; r++) sum += NAME(load)(x + r * cols + low + c, count - c);
+                *(VEC *)(part + c) += sum;
+            }
+            if (end % SUM_BLOCK == 0 || end == rows) NAME(carry)(part, total, count);
+        }
+        for (long c = 0; c < count; c++) sums[low + c] = (REAL)total[c];
     }
-    for (long c = 0; c < cols; c++) sums[c] = (REAL)total[c];
+    return 0;
+}
+
+/* y (before, count, after) = M x for x (before, size, after). The sparse matrix M has the entries
+ * [starts[i], starts[i + 1]) of `columns` and `values` in row i. */
+int NAME(sparse_along)(const REAL *x, REAL *y, const int64_t *starts, const int64_t *columns, const REAL *values,
+                       long before, long size, long count, long after) {
+    PARALLEL_FOR(before * count * after)
+    for (long row = 0; row < before * count; row++) {
+        const REAL *from = x + row / count * size * after;
+        const long low = starts[row % count], high = starts[row % count + 1];
+        for (long c = 0; c < after; c += LANES) {
+            VEC sum = {0};
+            for (long i = low; i < high; i++) sum += values[i] * NAME(load)(from + columns[i] * after + c, after - c);
+            NAME(store)(y + row * after + c, sum, after - c);
+        }
+    }
     return 0;
 }
 

@@ -1,13 +1,13 @@
-/* The element-wise part of recurrent cells, after the matmuls. Gates are concatenated in the order
- * i, f, g, o (LSTM) and r, z, n (GRU). */
+/* Recurrent cells: their element-wise parts, and whole sequences. Gates are concatenated in the
+ * order i, f, g, o (LSTM) and r, z, n (GRU). */
 
 /* LSTM (Hochreiter and Schmidhuber, 1997): gates (rows, 4 hidden) from pre-activations to
  * activations, in place; c, h (rows, hidden). */
 int NAME(lstm_forward)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long rows,
                        long hidden) {
-    PARALLEL_FOR(rows * hidden * 32)
     for (long r = 0; r < rows; r++) {
         REAL *i = gates + 4 * r * hidden, *f = i + hidden, *g = f + hidden, *o = g + hidden;
+#pragma omp simd
         for (long j = 0; j < hidden; j++) {
             i[j] = NAME(sigmoid)(i[j]);
             f[j] = NAME(sigmoid)(f[j]);
@@ -25,9 +25,9 @@ int NAME(lstm_forward)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long
  * c to the gradient of c_before. */
 int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const REAL *dh, REAL *dc,
                         long rows, long hidden) {
-    PARALLEL_FOR(rows * hidden * 32)
     for (long r = 0; r < rows; r++) {
         REAL *i = gates + 4 * r * hidden, *f = i + hidden, *g = f + hidden, *o = g + hidden;
+#pragma omp simd
         for (long j = 0; j < hidden; j++) {
             const long at = r * hidden + j;
             const REAL t = NAME(fast_tanh)(c[at]), d = dc[at] + dh[at] * o[j] * (1 - t * t),
@@ -47,10 +47,10 @@ int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const 
  * = tanh(x_n + r * h_n); h = (1 - z) n + z h_before. */
 int NAME(gru_forward)(REAL *x_gates, const REAL *h_gates, const REAL *h_before, REAL *h, long rows,
                       long hidden) {
-    PARALLEL_FOR(rows * hidden * 32)
     for (long r = 0; r < rows; r++) {
         REAL *a = x_gates + 3 * r * hidden;
         const REAL *b = h_gates + 3 * r * hidden;
+#pragma omp simd
         for (long j = 0; j < hidden; j++) {
             const REAL reset = NAME(sigmoid)(a[j] + b[j]),
                        update = NAME(sigmoid)(a[hidden + j] + b[hidden + j]);
@@ -68,9 +68,9 @@ int NAME(gru_forward)(REAL *x_gates, const REAL *h_gates, const REAL *h_before, 
  * the part of the gradient of h_before that bypasses the gates. */
 int NAME(gru_backward)(REAL *x_gates, REAL *h_gates, const REAL *h_before, REAL *dh, long rows,
                        long hidden) {
-    PARALLEL_FOR(rows * hidden * 32)
     for (long r = 0; r < rows; r++) {
         REAL *a = x_gates + 3 * r * hidden, *b = h_gates + 3 * r * hidden;
+#pragma omp simd
         for (long j = 0; j < hidden; j++) {
             const long at = r * hidden + j;
             const REAL reset = a[j], update = a[hidden + j], new = a[2 * hidden + j], d = dh[at];
@@ -84,5 +84,104 @@ int NAME(gru_backward)(REAL *x_gates, REAL *h_gates, const REAL *h_before, REAL 
             dh[at] = d * update;
         }
     }
+    return 0;
+}
+
+/* --- sequences --- */
+
+/* The recurrent weights as a packed matrix (depth, cols), which every time step multiplies. */
+typedef struct {
+    const REAL *panels;
+    long depth, cols;
+} NAME(packed_weights);
+
+/* Pack w (hidden, gates * hidden), or its transpose. `panels` is NULL if there is no memory. */
+static NAME(packed_weights) NAME(pack_recurrent)(const REAL *w, long hidden, long gates, int transposed) {
+    const long wide = gates * hidden, depth = transposed ? wide : hidden, cols = transposed ? hidden : wide;
+    const long w_k = transposed ? 1 : wide, w_col = transposed ? wide : 1;
+    REAL *panels = NAME(scratch)(SCRATCH_WEIGHTS, PANELS(cols) * PANEL * depth);
+    for (long j = 0; panels && j < cols; j += PANEL)
+        NAME(pack_panel)(w + j * w_col, w_k, w_col, MIN(PANEL, cols - j), depth, panels + j * depth);
+    return (NAME(packed_weights)){panels, depth, cols};
+}
+
+/* c (rows, cols) += a (rows, depth) w. Odd time steps start with the panels that are still cached. */
+static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, REAL *c, long rows, long step) {
+    enum { DEPTH = 256 };
+    const long panels = PANELS(w->cols);
+    for (long p = 0; p < panels; p++) {
+        const long j = (step % 2 ? panels - 1 - p : p) * PANEL;
+        for (long k = 0; k < w->depth; k += DEPTH)
+            NAME(panel_product)(a + k, w->depth, 1, w->panels + j * w->depth + k * PANEL, PANEL, c + j, w->cols, rows,
+                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1);
+    }
+}
+
+/* The samples are independent, so each thread runs all time steps of its samples. */
+#define FOR_MY_SAMPLES(first, count) \
+    PARALLEL for (long first = rows * THREAD / THREADS, count = rows * (THREAD + 1) / THREADS - first; count; count = 0)
+
+/* Run an LSTM. gates (steps, rows, 4 hidden) holds the input projections with all biases, and receives
+ * the activations. h and c (steps + 1, rows, hidden) start with the initial states. */
+int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps, long states, long rows, long hidden) {
+    const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 4, 0);
+    const long next = rows * hidden;
+    if (!packed.panels) return MPIDL_NO_MEMORY;
+    (void)states;
+    FOR_MY_SAMPLES(first, count)
+        for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
+            NAME(add_recurrent)(&packed, h + at, gates + 4 * at, count, step);
+            NAME(lstm_forward)(gates + 4 * at, c + at, c + at + next, h + at + next, count, hidden);
+        }
+    return 0;
+}
+
+/* Turn gates into the pre-activation gradients. dh (steps, rows, hidden) holds the gradients of the
+ * outputs, and dc (rows, hidden) is scratch memory. Both are overwritten. */
+int NAME(lstm_sequence_backward)(REAL *gates, const REAL *w, const REAL *c, REAL *dh, REAL *dc, long steps, long states, long rows, long hidden) {
+    const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 4, 1);
+    const long next = rows * hidden;
+    if (!packed.panels) return MPIDL_NO_MEMORY;
+    (void)states;
+    memset(dc, 0, (size_t)next * sizeof(REAL));
+    FOR_MY_SAMPLES(first, count)
+        for (long step = steps - 1, at = step * next + first * hidden; step >= 0; step--, at -= next) {
+            NAME(lstm_backward)(gates + 4 * at, c + at, c + at + next, dh + at, dc + first * hidden, count, hidden);
+            if (step) NAME(add_recurrent)(&packed, gates + 4 * at, dh + at - next, count, step);
+        }
+    return 0;
+}
+
+/* Run a GRU. x_gates (steps, rows, 3 hidden) holds the input projections, and receives the
+ * activations. h_gates receives the projections of the states. bias (3 hidden) may be NULL. */
+int NAME(gru_sequence)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *bias, REAL *h, long steps, long states, long rows, long hidden) {
+    const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 3, 0);
+    const long next = rows * hidden;
+    if (!packed.panels) return MPIDL_NO_MEMORY;
+    (void)states;
+    FOR_MY_SAMPLES(first, count)
+        for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
+            for (long r = 0; r < count; r++)
+                for (long j = 0; j < 3 * hidden; j++) h_gates[3 * (at + r * hidden) + j] = bias ? bias[j] : 0;
+            NAME(add_recurrent)(&packed, h + at, h_gates + 3 * at, count, step);
+            NAME(gru_forward)(x_gates + 3 * at, h_gates + 3 * at, h + at, h + at + next, count, hidden);
+        }
+    return 0;
+}
+
+/* Turn x_gates and h_gates into the pre-activation gradients. dh (steps, rows, hidden) holds the
+ * gradients of the outputs, and is overwritten. */
+int NAME(gru_sequence_backward)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *h, REAL *dh, long steps, long states, long rows, long hidden) {
+    const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 3, 1);
+    const long next = rows * hidden;
+    if (!packed.panels) return MPIDL_NO_MEMORY;
+    (void)states;
+    FOR_MY_SAMPLES(first, count)
+        for (long step = steps - 1, at = step * next + first * hidden; step >= 0; step--, at -= next) {
+            NAME(gru_backward)(x_gates + 3 * at, h_gates + 3 * at, h + at, dh + at, count, hidden);
+            if (!step) break;
+            for (long i = at; i < at + count * hidden; i++) dh[i - next] += dh[i];
+            NAME(add_recurrent)(&packed, h_gates + 3 * at, dh + at - next, count, step);
+        }
     return 0;
 }

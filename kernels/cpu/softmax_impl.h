@@ -5,8 +5,8 @@ int NAME(softmax_forward)(const REAL *x, REAL *y, long rows, long cols, int loga
     PARALLEL_FOR(rows * cols * 8)
     for (long r = 0; r < rows; r++) {
         const REAL *in = x + r * cols;
-        REAL *out = y + r * cols, top = cols ? in[0] : 0, sum = 0;
-        for (long c = 1; c < cols; c++) top = in[c] > top ? in[c] : top;
+        REAL *out = y + r * cols, sum = 0;
+        const REAL top = NAME(maximum)(in, cols);
         if (logarithm) {
 #pragma omp simd reduction(+ : sum)
             for (long c = 0; c < cols; c++) sum += NAME(fast_exp)(in[c] - top);
@@ -29,9 +29,11 @@ int NAME(softmax_backward)(const REAL *dy, const REAL *y, REAL *dx, long rows, l
         const REAL *g = dy + r * cols, *out = y + r * cols;
         REAL *to = dx + r * cols, sum = 0;
         if (logarithm) {
+#pragma omp simd reduction(+ : sum)
             for (long c = 0; c < cols; c++) sum += g[c];
             for (long c = 0; c < cols; c++) to[c] = g[c] - NAME(fast_exp)(out[c]) * sum;
         } else {
+#pragma omp simd reduction(+ : sum)
             for (long c = 0; c < cols; c++) sum += g[c] * out[c];
             for (long c = 0; c < cols; c++) to[c] = out[c] * (g[c] - sum);
         }
@@ -71,12 +73,19 @@ int NAME(pair_loss)(const REAL *x, const REAL *target, REAL *loss, REAL *dx, lon
             loss[r] = (REAL)NAME(relative_error)(x + at, target + at, dx + at, cols, scale, delta);
             continue;
         }
-        for (long c = r * cols; c < (r + 1) * cols; c++) {
-            const REAL e = x[c] - target[c], a = e < 0 ? -e : e;
-            if (kind == LOSS_MSE) {
+        if (kind == LOSS_MSE) {
+#pragma omp simd reduction(+ : sum)
+            for (long c = r * cols; c < (r + 1) * cols; c++) {
+                const REAL e = x[c] - target[c];
                 sum += e * e;
                 dx[c] = 2 * e * s;
-            } else if (kind == LOSS_HUBER) {
+            }
+            loss[r] = (REAL)sum;
+            continue;
+        }
+        for (long c = r * cols; c < (r + 1) * cols; c++) {
+            const REAL e = x[c] - target[c], a = e < 0 ? -e : e;
+            if (kind == LOSS_HUBER) {
                 sum += a <= d ? (REAL)0.5 * e * e : d * (a - (REAL)0.5 * d);
                 dx[c] = (a <= d ? e : e < 0 ? -d : d) * s;
             } else if (kind == LOSS_MAE) {

@@ -1,4 +1,5 @@
 #include "mpidl.h"
+#include <sys/mman.h>
 
 int mpidl_threads = 1, mpidl_winograd = 1;
 
@@ -36,12 +37,17 @@ void *mpidl_scratch(int slot, size_t bytes) {
     static __thread struct {
         void *memory;
         size_t bytes;
-    } held[SCRATCH_SLOTS];
-    if (held[slot].bytes < bytes) {
-        free(held[slot].memory);
-        held[slot].bytes = (bytes + (bytes >> 3) + 4095) & ~(size_t)4095;
-        held[slot].memory = aligned_alloc(4096, held[slot].bytes);
-        if (!held[slot].memory) held[slot].bytes = 0;
+    } slots[SCRATCH_SLOTS];
+    if (slots[slot].bytes < bytes) {
+        free(slots[slot].memory);
+        /* Packed operands are read with large strides, for which small pages miss the TLB. */
+        const size_t page = bytes < 1 << 19 ? 4096 : 2 << 20;
+        slots[slot].bytes = CEIL_DIV(bytes + (bytes >> 3), page) * page;
+        slots[slot].memory = aligned_alloc(page, slots[slot].bytes);
+        if (!slots[slot].memory) slots[slot].bytes = 0;
+#ifdef MADV_HUGEPAGE
+        if (page > 4096) madvise(slots[slot].memory, slots[slot].bytes, MADV_HUGEPAGE);
+#endif
     }
-    return held[slot].memory;
+    return slots[slot].memory;
 }

@@ -1,421 +1,355 @@
-/* 3x3 convolutions with stride 1 by Winograd's minimal filtering F(4x4, 3x3) (Lavin and Gray,
- * 2016). A tile of 4x4 outputs takes 36 instead of 144 multiplications per pair of channels. Inputs
- * and weights are transformed, multiplied in 36 matmuls (one per "point") with the microkernel of
- * tile.h, and transformed back. NHWC; channel counts must be multiples of the vector width.
+/* Correlation by Winograd's minimal filtering F(4, 3) along one or two axes of stride 1 (Lavin and
+ * Gray, 2016). A tile of 4x4 outputs takes 36 instead of 144 multiplications per pair of channels,
+ * and a tile of 4 outputs takes 6 instead of 12. Inputs and weights are transformed, multiplied in
+ * one matmul for each of these 36 or 6 points, and transformed back.
  *
- * Tiles are numbered across all images and transformed in blocks. Results do not depend on the
- * blocks or threads: each tile's outputs are computed independently, and sums over tiles (weight
- * gradients) run in tile order. */
-#include "transpose.h"
-#define POINTS 36
-/* Stride in elements between points. One extra cache line keeps the 36 values of a tile, which
- * would otherwise be whole pages apart, from evicting each other. */
-#define APART(elements) ((elements) + 64 / (long)sizeof(REAL))
-#define FEW 16 /* with this many more channels than tiles, the weight transform dominates */
+ * The kernel is cut into segments of 3 taps along a transformed axis and 1 tap along any other. The
+ * matmuls sum over segments and input channels, in chunks. With a dilation d, the outputs of a tile
+ * are d apart. Tiles are numbered across all samples and processed in blocks. The output of a tile
+ * does not depend on its block or thread, and weight gradients are summed in tile order. */
+#include "winograd_lines.h"
+#define CHUNK (8192 / (PANEL * REAL_BYTES)) /* the weights of a point and chunk stay in L1 */
+/* Pitch between points. One extra cache line keeps the values of a tile, which would otherwise be
+ * whole pages apart, from evicting each other. */
+#define APART(elements) ((elements) + 64 / REAL_BYTES)
+#define MOST_TILES (8 * 14) /* per block */
 
 typedef struct {
-    long n, height, width, channels, pad; /* of the images that are read */
-    long out_height, out_width, down, across, tiles;
-} NAME(frame_t);
+    const correlation *p;
+    int row_axis, column_axis; /* the transformed axes; row_axis is 0 if there is only one */
+    long points;
+    long tiles_along[AXES], tiles, segments_along[AXES], segments;
+    long joined, parts, chunks; /* segments per chunk, and chunks per segment: one of them is 1 */
+    long depth;                 /* of the deepest chunk */
+} NAME(tiling);
 
-static NAME(frame_t) NAME(frame)(long n, long height, long width, long channels, long pad,
-                                 long out_height, long out_width) {
-    const long down = (out_height + 3) / 4, across = (out_width + 3) / 4;
-    return (NAME(frame_t)){n,          height,    width, channels, pad,
-                           out_height, out_width, down,  across,   n * down * across};
+ALWAYS_INLINE int NAME(is_transformed)(const NAME(tiling) * t, int a) {
+    return a && (a == t->row_axis || a == t->column_axis);
 }
 
-/* pad and the output size refer to the convolution being computed, also for an input gradient. */
-int NAME(winograd_fits)(const conv_geometry *g, long pad, long out_height, long out_width) {
-    const long down = (out_height + 3) / 4, across = (out_width + 3) / 4;
-    const int shape = g->kh == 3 && g->kw == 3 && g->sh == 1 && pad <= 2;
-    const int channels = g->channels >= 16 && g->outputs >= 16 && g->channels % LANES == 0 &&
-                         g->outputs % LANES == 0;
-    return mpidl_winograd && shape && channels &&
-           3 * POINTS * down * across <= 2 * 9 * out_height * out_width;
+static NAME(tiling) NAME(make_tiling)(const correlation *p, int row_axis, int column_axis) {
+    NAME(tiling) t = {p, row_axis, column_axis, row_axis ? 36 : 6, .tiles = 1, .segments = 1};
+    for (int a = 0; a < AXES; a++) {
+        const correlation_axis *axis = &p->axis[a];
+        const int cut = NAME(is_transformed)(&t, a);
+        t.tiles *= t.tiles_along[a] = cut ? axis->dilation * CEIL_DIV(axis->count, 4 * axis->dilation) : axis->count;
+        t.segments *= t.segments_along[a] = cut ? CEIL_DIV(axis->taps, 3) : axis->taps;
+    }
+    t.joined = MIN(MAX(CHUNK / p->in, 1), t.segments), t.parts = CEIL_DIV(p->in, CHUNK);
+    t.chunks = CEIL_DIV(t.segments, t.joined) * t.parts;
+    t.depth = t.joined * MIN(p->in, CHUNK);
+    return t;
 }
 
-/* One column (or row) of B^T d B: six values in, six out. */
-ALWAYS_INLINE void NAME(input_line)(const VEC d[6], VEC t[6]) {
-    const VEC a = d[4] - (REAL)4 * d[2], b = d[3] - (REAL)4 * d[1], c = d[4] - d[2],
-              e = (REAL)2 * (d[3] - d[1]);
-    t[0] = (REAL)4 * d[0] - (REAL)5 * d[2] + d[4];
-    t[1] = a + b;
-    t[2] = a - b;
-    t[3] = c + e;
-    t[4] = c - e;
-    t[5] = (REAL)4 * d[1] - (REAL)5 * d[3] + d[5];
+/* Estimate the time for one sample and group, in vector multiply-adds. The weights are transformed
+ * once per batch, which is assumed to have 8 samples. */
+static double NAME(estimate_time)(const NAME(tiling) * t) {
+    const double inputs = CEIL_DIV(t->p->in, LANES), outputs = CEIL_DIV(t->p->out, LANES);
+    const double products = (double)(t->segments * t->p->in) * outputs, tiles = (double)t->tiles / (double)t->tiles_along[0];
+    const double transforms = (t->row_axis ? 5 : 4) * (t->segments * inputs + outputs);
+    return tiles * (t->points * (1.1 * products + transforms) + 60 * t->segments + 60) + t->points * products * 3 / 8;
 }
 
-/* One line of A^T m A: six values in, four out. */
-ALWAYS_INLINE void NAME(output_line)(const VEC m[6], VEC y[4]) {
-    const VEC p = m[1] + m[2], q = m[1] - m[2], r = m[3] + m[4], s = m[3] - m[4];
-    y[0] = m[0] + p + r;
-    y[1] = q + (REAL)2 * s;
-    y[2] = p + (REAL)4 * r;
-    y[3] = q + (REAL)8 * s + m[5];
+/* Return the fastest tiling, with `points` 0 if the direct algorithm is about as fast. */
+static NAME(tiling) NAME(choose_tiling)(const correlation *p) {
+    NAME(tiling) best = {p};
+    const long pixels = p->axis[1].count * p->axis[2].count * p->axis[3].count;
+    double least = 0.9 * (double)pixels * unpadded_share(p) * (double)(count_taps(p) * p->in * CEIL_DIV(p->out, LANES));
+#define FITS(a) (p->axis[a].stride == 1 && p->axis[a].taps > 1)
+    for (int column = INNER; column > 0; column--)
+        for (int row = column - 1; row >= 0 && FITS(column); row--) {
+            if (row && !FITS(row)) continue;
+            const NAME(tiling) t = NAME(make_tiling)(p, row, column);
+            const double time = NAME(estimate_time)(&t);
+            if (time < least) best = t, least = time;
+        }
+#undef FITS
+    return best;
 }
 
-/* One line of A dy A^T: four values in, six out. */
-ALWAYS_INLINE void NAME(gradient_line)(const VEC y[4], VEC m[6]) {
-    const VEC p = y[0] + y[2], q = y[1] + y[3], r = y[0] + (REAL)4 * y[2],
-              s = (REAL)2 * y[1] + (REAL)8 * y[3];
-    m[0] = y[0];
-    m[1] = p + q;
-    m[2] = p - q;
-    m[3] = r + s;
-    m[4] = r - s;
-    m[5] = y[3];
+int NAME(winograd_is_faster)(const correlation *p) {
+    return mpidl_winograd && NAME(choose_tiling)(p).points;
 }
 
-/* Compute V[point][tile][channel] for tiles [first, first + count). */
-static void NAME(input_tile)(const NAME(frame_t) * f, const REAL *images, long tile, REAL *v,
-                             long between) {
-    const long image = tile / (f->down * f->across), y0 = tile / f->across % f->down * 4 - f->pad,
-               x0 = tile % f->across * 4 - f->pad;
-    const REAL *from = images + image * f->height * f->width * f->channels;
-    const int inside = y0 >= 0 && x0 >= 0 && y0 + 6 <= f->height && x0 + 6 <= f->width;
-    for (long c = 0; c < f->channels; c += LANES) {
-        VEC d[6][6], t[6][6];
-        for (int x = 0; x < 6; x++) {
-            VEC column[6], line[6];
-            for (int y = 0; y < 6; y++) {
-                const long row = y0 + y, col = x0 + x;
-                if (inside || (row >= 0 && row < f->height && col >= 0 && col < f->width))
-                    column[y] = *(const VEC *)(from + (row * f->width + col) * f->channels + c);
-                else
-                    column[y] = (VEC){0};
+/* The first output of a tile along each axis. */
+typedef struct {
+    long at[AXES];
+} NAME(tile);
+
+static void NAME(list_tiles)(const NAME(tiling) * t, long first, long count, NAME(tile) * list) {
+    long index[AXES];
+    for (int a = INNER; a >= 0; first /= t->tiles_along[a--]) index[a] = first % t->tiles_along[a];
+    for (long i = 0; i < count; i++) {
+        for (int a = 0; a < AXES; a++) {
+            const long gap = t->p->axis[a].dilation;
+            list[i].at[a] = !NAME(is_transformed)(t, a) ? index[a] : gap == 1 ? 4 * index[a] : index[a] % gap + index[a] / gap * 4 * gap;
+        }
+        for (int a = INNER; a >= 0 && ++index[a] == t->tiles_along[a]; a--) index[a] = 0;
+    }
+}
+
+/* A range of segments and a range of input channels, over which one matmul sums. */
+typedef struct {
+    long segment, segments, channel, channels, depth;
+} NAME(chunk);
+
+static NAME(chunk) NAME(find_chunk)(const NAME(tiling) * t, long index) {
+    const long segment = index / t->parts * t->joined, channel = index % t->parts * CHUNK;
+    const long segments = MIN(t->joined, t->segments - segment), channels = MIN(CHUNK, t->p->in - channel);
+    return (NAME(chunk)){segment, segments, channel, channels, segments * channels};
+}
+
+/* Find the first tap of a segment along each axis. */
+static void NAME(find_segment)(const NAME(tiling) * t, long segment, long tap[AXES]) {
+    for (int a = INNER; a >= 0; segment /= t->segments_along[a--])
+        tap[a] = segment % t->segments_along[a] * (NAME(is_transformed)(t, a) ? 3 : 1);
+}
+
+/* A square of pixels or taps in memory. The bits of `rows` and `columns` mark those that exist. */
+typedef struct {
+    long offset, row_pitch, column_pitch;
+    unsigned rows, columns;
+} NAME(square);
+
+#define HAS(s, y, x) ((s).rows >> (y) & (s).columns >> (x) & 1)
+#define AT(s, y, x) ((s).offset + (y) * (s).row_pitch + (x) * (s).column_pitch)
+
+/* Extend a square by one axis: along a transformed axis, it covers `length` positions that are `gap`
+ * apart from `first` on. Positions outside [0, size) do not exist. */
+ALWAYS_INLINE void NAME(add_axis)(const NAME(tiling) * t, NAME(square) * s, int a, long first, long gap,
+                                  const int length, long size, long pitch) {
+    s->offset += first * pitch;
+    if (!NAME(is_transformed)(t, a)) {
+        if (first < 0 || first >= size) s->rows = 0;
+        return;
+    }
+    unsigned bits = (1u << length) - 1;
+    if (first < 0 || first + (length - 1) * gap >= size)
+        UNROLLED(i, length) bits &= ~((unsigned)((unsigned long)(first + i * gap) >= (unsigned long)size) << i);
+    if (a == t->row_axis)
+        s->rows &= bits, s->row_pitch = gap * pitch;
+    else
+        s->columns = bits, s->column_pitch = gap * pitch;
+}
+
+ALWAYS_INLINE NAME(square) NAME(find_outputs)(const NAME(tiling) * t, const NAME(tile) * tile) {
+    NAME(square) s = {.rows = 15};
+    UNROLLED(a, AXES) {
+        const correlation_axis *axis = &t->p->axis[a];
+        NAME(add_axis)(t, &s, a, tile->at[a], axis->dilation, 4, axis->count, axis->y_pitch);
+    }
+    return s;
+}
+
+static NAME(square) NAME(find_weights)(const NAME(tiling) * t, long segment) {
+    NAME(square) s = {.rows = 7};
+    long tap[AXES];
+    NAME(find_segment)(t, segment, tap);
+    for (int a = 0; a < AXES; a++) NAME(add_axis)(t, &s, a, tap[a], 1, 3, t->p->axis[a].taps, t->p->axis[a].w_pitch);
+    return s;
+}
+
+/* Expand CALL(is_square) with a constant argument. */
+#define FOR_AXES(t, CALL) \
+    if ((t)->row_axis) CALL(1); else CALL(0)
+
+/* Pitch of the tiles in V. Joined segments are stored in whole vectors, which may spill over. */
+ALWAYS_INLINE long NAME(input_pitch)(const NAME(tiling) * t) {
+    return PADDED(t->depth + (t->joined > 1 && t->p->in % LANES ? LANES : 0));
+}
+
+/* Compute one chunk of V = B^T d B as [point][tile][depth]; points are `apart`. */
+static void NAME(transform_inputs)(const NAME(tiling) * t, NAME(chunk) chunk, const REAL *images,
+                                   const NAME(tile) * tiles, long count, REAL *v, long apart) {
+    const long pitch = NAME(input_pitch)(t);
+    for (long segment = 0; segment < chunk.segments; segment++) {
+        long tap[AXES];
+        NAME(find_segment)(t, chunk.segment + segment, tap);
+        for (long i = 0; i < count; i++) {
+            NAME(square) s = {.offset = chunk.channel, .rows = 63};
+            UNROLLED(a, AXES) {
+                const correlation_axis *axis = &t->p->axis[a];
+                const long first = axis->origin + tiles[i].at[a] * axis->stride + tap[a] * axis->dilation;
+                NAME(add_axis)(t, &s, a, first, axis->dilation, 6, axis->size, axis->x_pitch);
             }
-            NAME(input_line)(column, line);
-            for (int y = 0; y < 6; y++) d[y][x] = line[y];
-        }
-        for (int y = 0; y < 6; y++) NAME(input_line)(d[y], t[y]);
-        for (int y = 0; y < 6; y++)
-            for (int x = 0; x < 6; x++) *(VEC *)(v + (y * 6 + x) * between + c) = t[y][x];
-    }
-}
-
-/* Compute `count` output channels of one tile from M[point][tile][channel], clipped at the image
- * border, with bias and ReLU. */
-static void NAME(output_tile)(const NAME(frame_t) * f, const REAL *m, long between, long tile,
-                              const REAL *bias, int relu, long count, long channels, REAL *images) {
-    const long image = tile / (f->down * f->across), y0 = tile / f->across % f->down * 4,
-               x0 = tile % f->across * 4;
-    const long high = f->out_height - y0 < 4 ? f->out_height - y0 : 4,
-               wide = f->out_width - x0 < 4 ? f->out_width - x0 : 4;
-    REAL *to = images + ((image * f->out_height + y0) * f->out_width + x0) * channels;
-    for (long c = 0; c < count; c += LANES) {
-        VEC d[4][6];
-        const VEC b = bias ? *(const VEC *)(bias + c) : (VEC){0};
-        for (int x = 0; x < 6; x++) {
-            VEC column[6], line[4];
-            for (int y = 0; y < 6; y++) column[y] = *(const VEC *)(m + (y * 6 + x) * between + c);
-            NAME(output_line)(column, line);
-            for (int y = 0; y < 4; y++) d[y][x] = line[y];
-        }
-        for (long y = 0; y < high; y++) {
-            VEC line[4];
-            NAME(output_line)(d[y], line);
-            for (long x = 0; x < wide; x++) {
-                VEC value = line[x] + b;
-                if (relu) value = (VEC)((IVEC)value & ~(IVEC)(value < (REAL)0)); /* keeps a NaN */
-                *(VEC *)(to + (y * f->out_width + x) * channels + c) = value;
-            }
-        }
-    }
-}
-
-/* dM = A dy A^T of one tile, in panels: [point][panel][tile][PANEL]. */
-static void NAME(gradient_tile)(const NAME(frame_t) * f, const REAL *dout, long channels, long tile,
-                                REAL *m, long between, long panel) {
-    const long image = tile / (f->down * f->across), y0 = tile / f->across % f->down * 4,
-               x0 = tile % f->across * 4;
-    const REAL *from = dout + ((image * f->out_height + y0) * f->out_width + x0) * channels;
-    for (long c = 0; c < channels; c += LANES) {
-        VEC d[6][4], t[6];
-        for (int x = 0; x < 4; x++) {
-            VEC column[4], line[6];
-            for (int y = 0; y < 4; y++)
-                column[y] = y0 + y < f->out_height && x0 + x < f->out_width
-                                ? *(const VEC *)(from + (y * f->out_width + x) * channels + c)
-                                : (VEC){0};
-            NAME(gradient_line)(column, line);
-            for (int y = 0; y < 6; y++) d[y][x] = line[y];
-        }
-        REAL *to = m + c / PANEL * panel + c % PANEL;
-        for (int y = 0; y < 6; y++) {
-            NAME(gradient_line)(d[y], t);
-            for (int x = 0; x < 6; x++) *(VEC *)(to + (y * 6 + x) * between) = t[x];
-        }
-    }
-}
-
-static const double NAME(G)[6][3] = {{1 / 4.0, 0, 0},
-                                     {-1 / 6.0, -1 / 6.0, -1 / 6.0},
-                                     {-1 / 6.0, 1 / 6.0, -1 / 6.0},
-                                     {1 / 24.0, 1 / 12.0, 1 / 6.0},
-                                     {1 / 24.0, -1 / 12.0, 1 / 6.0},
-                                     {0, 0, 1}};
-#define G NAME(G)
-
-/* One column (or row) of G w G^T: three weights in, six out. */
-ALWAYS_INLINE void NAME(weight_line)(const VEC w[3], VEC t[6]) {
-    const VEC a = (REAL)(-1 / 6.0) * (w[0] + w[2]), b = (REAL)(1 / 6.0) * w[1],
-              c = (REAL)(1 / 24.0) * w[0] + (REAL)(1 / 6.0) * w[2], d = (REAL)(1 / 12.0) * w[1];
-    t[0] = (REAL)(1 / 4.0) * w[0];
-    t[1] = a - b;
-    t[2] = a + b;
-    t[3] = c + d;
-    t[4] = c - d;
-    t[5] = w[2];
-}
-
-/* Load the 3x3 weights of LANES outputs for LANES inputs; taps[s][k] belongs to input k. Turned
- * weights are flipped, and their inputs are contiguous in memory. */
-ALWAYS_INLINE void NAME(read_taps)(const REAL *w, long ci, long co, int turned,
-                                   VEC taps[9][LANES]) {
-    for (int s = 0; s < 9; s++) {
-        const REAL *from = w + (turned ? 8 - s : s) * ci * co;
-#pragma GCC unroll 16
-        for (int k = 0; k < LANES; k++) taps[s][k] = *(const VEC *)(from + k * co);
-        if (turned) NAME(transpose)(taps[s]);
-    }
-}
-
-/* Compute panel p of G w G^T for w (3, 3, ci, co), as [point][ci][PANEL]. If `turned`, use the
- * flipped weights (3, 3, co, ci). `between` is the stride between points, in elements. */
-static void NAME(transform_panel)(const REAL *w, long ci, long co, int turned, long p, REAL *u,
-                                  long between) {
-    const long in = turned ? co : ci, out = turned ? ci : co;
-    for (long first = 0; first < in; first += LANES)
-        for (long v = 0; v < PANEL; v += LANES) {
-            const long column = p * PANEL + v;
-            VEC taps[9][LANES], half[6][3], line[6];
-            if (column < out) NAME(read_taps)
-            (w + (turned ? column * co + first : first * co + column), ci, co, turned, taps);
-            else memset(taps, 0, sizeof taps);
-            for (int k = 0; k < LANES; k++) {
-                for (int x = 0; x < 3; x++) {
-                    const VEC column[3] = {taps[x][k], taps[3 + x][k], taps[6 + x][k]};
-                    NAME(weight_line)(column, line);
-                    for (int y = 0; y < 6; y++) half[y][x] = line[y];
+            REAL *to = v + i * pitch + segment * chunk.channels;
+            for (long c = 0; c < chunk.channels; c += LANES) {
+                const long lanes = chunk.channels - c;
+#define WRITE *(VEC *)(to + (y * 6 + x) * apart + c) = value
+#define WHOLE(is_square) TRANSFORM(input_line, 6, 6, is_square, *(const VEC *)(images + AT(s, y, x) + c), WRITE)
+#define PART(is_square) TRANSFORM(input_line, 6, 6, is_square, HAS(s, y, x) ? NAME(load)(images + AT(s, y, x) + c, lanes) : (VEC){0}, WRITE)
+                if ((s.rows & s.columns) == 63 && lanes >= LANES) {
+                    FOR_AXES(t, WHOLE);
+                } else {
+                    FOR_AXES(t, PART);
                 }
-                for (int y = 0; y < 6; y++) {
-                    NAME(weight_line)(half[y], line);
-                    for (int x = 0; x < 6; x++)
-                        *(VEC *)(u + (y * 6 + x) * between + (first + k) * PANEL + v) = line[x];
-                }
+#undef WRITE
+#undef WHOLE
+#undef PART
             }
         }
-}
-
-/* Return the tiles per block: few enough to stay in the L2 cache, but more if the weights would be
- * reread too often. */
-static long NAME(block_of)(const NAME(frame_t) * f, long channels) {
-    const long together = f->channels + channels,
-               weights = f->channels * channels * POINTS * (long)sizeof(REAL);
-    long tiles = (256 << 10) / (POINTS * (long)sizeof(REAL) * together);
-    if (weights > 320 << 10 && tiles < 48) tiles = 48;
-    if (weights > 4 << 20) tiles = 96;
-    tiles = tiles < TILE_ROWS ? TILE_ROWS : tiles / TILE_ROWS * TILE_ROWS;
-    return tiles < f->tiles || f->tiles == 0 ? tiles : f->tiles;
-}
-
-/* M[point] = V[point] U[point] for a block of tiles. */
-ALWAYS_INLINE void NAME(point_product)(const REAL *v, const REAL *u, REAL *m, long tiles, long in,
-                                       long wide) {
-    const long parts = (tiles + TILE_ROWS - 1) / TILE_ROWS; /* equal sizes */
-    for (long p = 0; p < wide / PANEL; p++)
-        for (long i = 0; i < parts; i++) {
-            const long t = i * tiles / parts, rows = (i + 1) * tiles / parts - t;
-#define CALL(R)     \
-    NAME(gemm_tile) \
-    (R, v + t * in, in, 1, u + p * in * PANEL, PANEL, m + t * wide + p * PANEL, wide, in, 1)
-            FOR_ROWS(rows, CALL)
-#undef CALL
-        }
-}
-
-/* Path for far fewer tiles than channels: transform all tiles first, then transform and use one
- * weight panel at a time, so that the panel stays in the cache. */
-static int NAME(winograd_by_panel)(const NAME(frame_t) * f, const REAL *in, const REAL *w, long ci,
-                                   long co, int turned, const REAL *bias, int relu, REAL *out) {
-    const long channels = turned ? ci : co, depth = f->channels, tiles = f->tiles;
-    const long inputs = APART(tiles * depth), weights = APART(depth * PANEL),
-               results = APART(tiles * PANEL);
-    REAL *v = mpidl_scratch(SCRATCH_INPUT, (size_t)(POINTS * inputs) * sizeof(REAL));
-    REAL *us =
-        mpidl_scratch(SCRATCH_WEIGHTS, (size_t)(mpidl_threads * POINTS * weights) * sizeof(REAL));
-    REAL *ms =
-        mpidl_scratch(SCRATCH_OUTPUT, (size_t)(mpidl_threads * POINTS * results) * sizeof(REAL));
-    if (!v || !us || !ms) return MPIDL_NO_MEMORY;
-    PARALLEL {
-        REAL *u = us + THREAD * POINTS * weights, *m = ms + THREAD * POINTS * results;
-        SHARED_FOR for (long t = 0; t < tiles; t++)
-            NAME(input_tile)(f, in, t, v + t * depth, inputs);
-        SHARED_FOR for (long p = 0; p < PANELS(channels); p++) {
-            const long first = p * PANEL,
-                       count = channels - first < PANEL ? channels - first : PANEL;
-            NAME(transform_panel)(w, ci, co, turned, p, u, weights);
-            for (long point = 0; point < POINTS; point++)
-                NAME(point_product)
-                (v + point * inputs, u + point * weights, m + point * results, tiles, depth, PANEL);
-            for (long t = 0; t < tiles; t++)
-                NAME(output_tile)
-                (f, m + t * PANEL, results, t, bias ? bias + first : NULL, relu, count, channels,
-                 out + first);
-        }
-    }
-    return 0;
-}
-
-static int NAME(winograd)(const NAME(frame_t) * f, const REAL *in, const REAL *w, long ci, long co,
-                          int turned, const REAL *bias, int relu, REAL *out) {
-    const long channels = turned ? ci : co, wide = PANELS(channels) * PANEL,
-               block = NAME(block_of)(f, channels);
-    if (FEW * f->tiles <= f->channels)
-        return NAME(winograd_by_panel)(f, in, w, ci, co, turned, bias, relu, out);
-    const long depth = f->channels, inputs = APART(block * depth), weights = APART(depth * wide),
-               results = APART(block * wide);
-    REAL *u = mpidl_scratch(SCRATCH_WEIGHTS, (size_t)(POINTS * weights) * sizeof(REAL));
-    REAL *v = mpidl_scratch(SCRATCH_INPUT, (size_t)(POINTS * inputs) * sizeof(REAL));
-    REAL *m = mpidl_scratch(SCRATCH_OUTPUT, (size_t)(POINTS * results) * sizeof(REAL));
-    if (!u || !v || !m) return MPIDL_NO_MEMORY;
-    PARALLEL_FOR(depth * wide * POINTS)
-    for (long p = 0; p < wide / PANEL; p++)
-        NAME(transform_panel)(w, ci, co, turned, p, u + p * depth * PANEL, weights);
-    PARALLEL for (long first = 0; first < f->tiles; first += block) {
-        const long count = f->tiles - first < block ? f->tiles - first : block;
-        SHARED_FOR for (long t = 0; t < count; t++)
-            NAME(input_tile)(f, in, first + t, v + t * depth, inputs);
-        SHARED_FOR for (long point = 0; point < POINTS; point++) NAME(point_product)(
-            v + point * inputs, u + point * weights, m + point * results, count, depth, wide);
-        SHARED_FOR for (long t = 0; t < count; t++) NAME(output_tile)(
-            f, m + t * wide, results, first + t, bias, relu, channels, channels, out);
-    }
-    return 0;
-}
-
-int NAME(winograd_forward)(const REAL *in, const REAL *w, const REAL *bias, REAL *out,
-                           const conv_geometry *g, int relu) {
-    const NAME(frame_t) f = NAME(frame)(g->n, g->h, g->w, g->channels, g->ph, g->oh, g->ow);
-    return NAME(winograd)(&f, in, w, g->channels, g->outputs, 0, bias, relu, out);
-}
-
-/* The gradient of the input is the convolution of dout with flipped, transposed weights and padding
- * 2 - pad. */
-int NAME(winograd_backward_input)(const REAL *dout, const REAL *w, REAL *din,
-                                  const conv_geometry *g) {
-    const NAME(frame_t) f = NAME(frame)(g->n, g->oh, g->ow, g->outputs, 2 - g->ph, g->h, g->w);
-    return NAME(winograd)(&f, dout, w, g->channels, g->outputs, 1, NULL, 0, din);
-}
-
-/* dw (3, 3, ci, co) = G^T (sum over tiles of V^T dM) G for one input and `count` outputs. `between`
- * is the stride between points, in elements. */
-ALWAYS_INLINE void NAME(finish_weights)(const REAL *sums, long between, long count, REAL *dw,
-                                        long tap) {
-    for (long c = 0; c < count; c += LANES) {
-        VEC half[3][6];
-        for (int x = 0; x < 6; x++)
-            for (int y = 0; y < 3; y++) {
-                VEC sum = {0};
-                for (int s = 0; s < 6; s++)
-                    sum += (REAL)G[s][y] * *(const VEC *)(sums + (s * 6 + x) * between + c);
-                half[y][x] = sum;
-            }
-        for (int y = 0; y < 3; y++)
-            for (int x = 0; x < 3; x++) {
-                VEC sum = {0};
-                for (int s = 0; s < 6; s++) sum += (REAL)G[s][x] * half[y][s];
-                *(VEC *)(dw + (y * 3 + x) * tap + c) = sum;
-            }
     }
 }
 
-/* Path for far fewer tiles than channels: finish one block of weight gradients before starting the
- * next, so that the block stays in the cache. */
-static int NAME(weights_by_part)(const NAME(frame_t) * f, const REAL *in, const REAL *dout, long co,
-                                 REAL *dw) {
-    enum { ROWS = 16 * TILE_ROWS };
-    const long ci = f->channels, tiles = f->tiles, panels = PANELS(co), wide = panels * PANEL,
-               parts = (ci + ROWS - 1) / ROWS;
-    const long inputs = APART(tiles * ci), results = APART(tiles * wide),
-               between = APART(ROWS * PANEL);
-    REAL *v = mpidl_scratch(SCRATCH_INPUT, (size_t)(POINTS * inputs) * sizeof(REAL));
-    REAL *m = mpidl_scratch(SCRATCH_OUTPUT, (size_t)(POINTS * results) * sizeof(REAL));
-    REAL *all =
-        mpidl_scratch(SCRATCH_WEIGHTS, (size_t)(mpidl_threads * POINTS * between) * sizeof(REAL));
-    if (!v || !m || !all) return MPIDL_NO_MEMORY;
-    if (wide != co) memset(m, 0, (size_t)(POINTS * results) * sizeof(REAL));
-    PARALLEL {
-        REAL *sums = all + THREAD * POINTS * between;
-        SHARED_FOR for (long t = 0; t < tiles; t++) {
-            NAME(input_tile)(f, in, t, v + t * ci, inputs);
-            NAME(gradient_tile)(f, dout, co, t, m + t * PANEL, results, tiles * PANEL);
-        }
-        SHARED_FOR for (long job = 0; job < parts * panels; job++) {
-            const long low = job / panels * ROWS, p = job % panels,
-                       rows = ci - low < ROWS ? ci - low : ROWS,
-                       count = co - p * PANEL < PANEL ? co - p * PANEL : PANEL;
-            for (long point = 0; point < POINTS; point++)
-                for (long k = 0; k < rows; k += TILE_ROWS) {
-                    const long high = rows - k < TILE_ROWS ? rows - k : TILE_ROWS;
-                    const REAL *a = v + point * inputs + low + k,
-                               *b = m + point * results + p * tiles * PANEL;
-                    REAL *to = sums + point * between + k * PANEL;
-#define CALL(R) NAME(gemm_tile)(R, a, 1, ci, b, PANEL, to, PANEL, tiles, 1)
-                    FOR_ROWS(high, CALL)
-#undef CALL
-                }
-            for (long k = 0; k < rows; k++) NAME(finish_weights)
-            (sums + k * PANEL, between, count, dw + (low + k) * co + p * PANEL, ci * co);
-        }
-    }
-    return 0;
-}
-
-int NAME(winograd_backward_weights)(const REAL *in, const REAL *dout, REAL *dw,
-                                    const conv_geometry *g) {
-    const NAME(frame_t) f = NAME(frame)(g->n, g->h, g->w, g->channels, g->ph, g->oh, g->ow);
-    const long ci = g->channels, co = g->outputs;
-    const long wide = PANELS(co) * PANEL, panels = wide / PANEL,
-               rows = (ci + TILE_ROWS - 1) / TILE_ROWS;
-    if (f.tiles && FEW * f.tiles <= ci) return NAME(weights_by_part)(&f, in, dout, co, dw);
-    long block = 96;
-    if (block > f.tiles) block = f.tiles ? f.tiles : 1;
-    const long inputs = APART(block * ci), results = APART(block * wide),
-               between = APART(ci * wide);
-    REAL *sums = mpidl_scratch(SCRATCH_WEIGHTS, (size_t)(POINTS * between) * sizeof(REAL));
-    REAL *v = mpidl_scratch(SCRATCH_INPUT, (size_t)(POINTS * inputs) * sizeof(REAL));
-    REAL *m = mpidl_scratch(SCRATCH_OUTPUT, (size_t)(POINTS * results) * sizeof(REAL));
-    if (!sums || !v || !m) return MPIDL_NO_MEMORY;
-    if (!f.tiles) memset(sums, 0, (size_t)(POINTS * between) * sizeof(REAL));
-    if (wide != co) memset(m, 0, (size_t)(POINTS * results) * sizeof(REAL));
-    PARALLEL for (long first = 0; first < f.tiles; first += block) {
-        const long count = f.tiles - first < block ? f.tiles - first : block;
-        SHARED_FOR for (long t = 0; t < count; t++) {
-            NAME(input_tile)(&f, in, first + t, v + t * ci, inputs);
-            NAME(gradient_tile)(&f, dout, co, first + t, m + t * PANEL, results, block * PANEL);
-        }
-        SHARED_FOR for (long job = 0; job < POINTS * panels; job++) {
-            const long point = job / panels, p = job % panels;
-            for (long t = 0; t < rows; t++) {
-                const long k = t * ci / rows, high = (t + 1) * ci / rows - k;
-                const REAL *a = v + point * inputs + k,
-                           *b = m + point * results + p * block * PANEL;
-                REAL *to = sums + point * between + k * wide + p * PANEL;
-#define CALL(R) NAME(gemm_tile)(R, a, 1, ci, b, PANEL, to, wide, count, first == 0)
-                FOR_ROWS(high, CALL)
+/* Compute one chunk of U = G w G^T for `cols` outputs, as [point][depth][PANEL]. */
+static void NAME(transform_weights)(const NAME(tiling) * t, NAME(chunk) chunk, const REAL *w, long cols, REAL *u) {
+    const long apart = APART(t->depth * PANEL);
+    for (long segment = 0; segment < chunk.segments; segment++) {
+        const NAME(square) s = NAME(find_weights)(t, chunk.segment + segment);
+        for (long c = 0; c < chunk.channels; c += LANES) {
+            const long count = MIN(LANES, chunk.channels - c);
+            REAL taps[3][3][LANES * PANEL] __attribute__((aligned(64)));
+            for (int y = 0; y < (t->row_axis ? 3 : 1); y++)
+                for (int x = 0; x < 3; x++) /* no columns give zeros */
+                    NAME(pack_panel)(w + AT(s, y, x) + (chunk.channel + c) * t->p->w_in, t->p->w_in, t->p->w_out,
+                                     HAS(s, y, x) ? cols : 0, count, taps[y][x]);
+            REAL *to = u + (segment * chunk.channels + c) * PANEL;
+            for (long i = 0; i < count * PANEL; i += cols > LANES ? LANES : PANEL) {
+#define CALL(is_square) TRANSFORM(weight_line, 3, 6, is_square, *(const VEC *)(taps[y][x] + i), *(VEC *)(to + (y * 6 + x) * apart + i) = value)
+                FOR_AXES(t, CALL);
 #undef CALL
             }
         }
     }
-    PARALLEL_FOR(ci * co * POINTS)
-    for (long k = 0; k < ci; k++)
-        NAME(finish_weights)(sums + k * wide, between, co, dw + k * co, ci * co);
+}
+
+/* Compute `cols` channels of the outputs A^T M A from M [point][tile][PANEL], with bias and ReLU. */
+static void NAME(transform_outputs)(const NAME(tiling) * t, const REAL *m, long apart, const NAME(tile) * tiles,
+                                    long count, const REAL *bias, int relu, REAL *images, long cols) {
+    for (long i = 0; i < count; i++, m += PANEL) {
+        const NAME(square) s = NAME(find_outputs)(t, tiles + i);
+        for (long c = 0; c < cols; c += LANES) {
+            const VEC b = bias ? NAME(load)(bias + c, cols - c) : (VEC){0};
+#define CALL(is_square) TRANSFORM(output_line, 6, 4, is_square, *(const VEC *)(m + (y * 6 + x) * apart + c), \
+    if (HAS(s, y, x)) NAME(store)(images + AT(s, y, x) + c, relu ? NAME(rectify)(value + b) : (VEC)(value + b), cols - c))
+            FOR_AXES(t, CALL);
+#undef CALL
+        }
+    }
+}
+
+/* Return the tiles per block: few enough to stay in the L2 cache, but more if the weights, which
+ * every block reads, do not stay there themselves. Blocks have nearly equal sizes. */
+static long NAME(choose_block)(const NAME(tiling) * t, long least) {
+    const long bytes = t->points * t->chunks * t->depth * REAL_BYTES, weights = bytes * t->p->out;
+    long most = (256 << 10) / (bytes + t->points * PANEL * REAL_BYTES) / TILE_ROWS * TILE_ROWS;
+    most = MAX(most, weights > 2 << 20 ? MOST_TILES : weights > 320 << 10 ? 42 : least);
+    return CEIL_DIV(t->tiles, CEIL_DIV(t->tiles, MIN(most, MOST_TILES)));
+}
+
+static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
+    const long out = t->p->out, panels = PANELS(out), block = NAME(choose_block)(t, TILE_ROWS), blocks = CEIL_DIV(t->tiles, block);
+    const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), u_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
+    /* Weights that are used once are transformed right before their use, to stay in the cache. */
+    const int reuses = blocks > 1;
+    REAL *weights = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? panels * t->chunks : mpidl_threads) * t->points * u_apart);
+    int failed = !weights;
+#define TRANSFORM_WEIGHTS(column, chunk, u) NAME(transform_weights)(t, chunk, w + (column) * t->p->w_out, MIN(PANEL, out - (column)), u)
+    if (weights) PARALLEL {
+        REAL *v = NAME(scratch)(SCRATCH_INPUT, t->chunks * t->points * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, t->points * m_apart);
+        NAME(tile) tiles[MOST_TILES];
+        if (!v || !m) failed = 1;
+        if (reuses) {
+            SHARED_FOR for (long i = 0; i < panels * t->chunks; i++)
+                TRANSFORM_WEIGHTS(i / t->chunks * PANEL, NAME(find_chunk)(t, i % t->chunks), weights + i * t->points * u_apart);
+        }
+        long listed = -1;
+        if (v && m) FOR_MINE(job, blocks * panels) {
+            const long first = job / panels * block, count = MIN(block, t->tiles - first), column = job % panels * PANEL, cols = MIN(PANEL, out - column);
+            if (listed != first) NAME(list_tiles)(t, first, count, tiles);
+            for (long i = 0; i < t->chunks; i++) {
+                const NAME(chunk) chunk = NAME(find_chunk)(t, i);
+                REAL *u = weights + (reuses ? job % panels * t->chunks + i : THREAD) * t->points * u_apart, *inputs = v + i * t->points * v_apart;
+                if (listed != first) NAME(transform_inputs)(t, chunk, x, tiles, count, inputs, v_apart);
+                if (!reuses) TRANSFORM_WEIGHTS(column, chunk, u);
+                for (long point = 0; point < t->points; point++)
+                    NAME(panel_product)(inputs + point * v_apart, pitch, 1, u + point * u_apart, PANEL, m + point * m_apart, PANEL, count, PADDED(cols), chunk.depth, i > 0);
+            }
+            listed = first;
+            NAME(transform_outputs)(t, m, m_apart, tiles, count, bias ? bias + column : NULL, relu, y + column, cols);
+        }
+    }
+#undef TRANSFORM_WEIGHTS
+    return failed;
+}
+
+int NAME(winograd)(const correlation *p, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
+    const NAME(tiling) t = NAME(choose_tiling)(p);
+    for (long g = 0; g < p->groups; g++)
+        if (NAME(winograd_group)(&t, x + g * p->in, w + g * p->w_group, bias ? bias + g * p->out : NULL, y + g * p->out, relu))
+            return MPIDL_NO_MEMORY;
     return 0;
 }
-#undef POINTS
-#undef G
-#undef FEW
-#undef APART
+
+/* --- weight gradient: dw = G^T (sum over tiles of V^T dM) G --- */
+
+/* Compute `cols` channels of dM = A dy A^T as [point][tile][PANEL]. */
+static void NAME(transform_gradients)(const NAME(tiling) * t, const REAL *dy, long cols, const NAME(tile) * tiles,
+                                      long count, REAL *m, long apart) {
+    for (long i = 0; i < count; i++, m += PANEL) {
+        const NAME(square) s = NAME(find_outputs)(t, tiles + i);
+        for (long c = 0; c < cols; c += LANES) {
+#define CALL(is_square) TRANSFORM(gradient_line, 4, 6, is_square, HAS(s, y, x) ? NAME(load)(dy + AT(s, y, x) + c, cols - c) : (VEC){0}, *(VEC *)(m + (y * 6 + x) * apart + c) = value)
+            FOR_AXES(t, CALL);
+#undef CALL
+        }
+    }
+}
+
+/* Compute one chunk and one panel of dw from its sums [point][depth][PANEL]. */
+static void NAME(finish_weights)(const NAME(tiling) * t, long job, const REAL *sums, REAL *dw) {
+    const long panels = PANELS(t->p->out), column = job % panels * PANEL, cols = MIN(PANEL, t->p->out - column), apart = APART(t->depth * PANEL);
+    const NAME(chunk) chunk = NAME(find_chunk)(t, job / panels);
+    for (long segment = 0; segment < chunk.segments; segment++) {
+        const NAME(square) s = NAME(find_weights)(t, chunk.segment + segment);
+        for (long k = 0; k < chunk.channels; k++, sums += PANEL)
+            for (long c = 0; c < cols; c += LANES) {
+                REAL *to = dw + (chunk.channel + k) * t->p->w_in + column + c;
+#define CALL(is_square) TRANSFORM(weight_gradient_line, 6, 3, is_square, *(const VEC *)(sums + (y * 6 + x) * apart + c), if (HAS(s, y, x)) NAME(store)(to + AT(s, y, x), value, cols - c))
+                FOR_AXES(t, CALL);
+#undef CALL
+            }
+    }
+}
+
+/* A job is one chunk and one panel of dw. Each thread owns a range of the jobs' points. */
+static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, const REAL *dy, REAL *dw) {
+    const long out = t->p->out, panels = PANELS(out), jobs = t->chunks * panels, points = t->points, block = NAME(choose_block)(t, 42);
+    const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), s_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
+    /* With a single block, each job is finished at once, while its sums are in the cache. */
+    const int keeps = block < t->tiles;
+    REAL *all = NAME(scratch)(SCRATCH_WEIGHTS, (keeps ? jobs : mpidl_threads) * points * s_apart);
+    int failed = !all;
+    if (all) PARALLEL {
+        REAL *v = NAME(scratch)(SCRATCH_INPUT, points * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, panels * points * m_apart);
+        NAME(tile) tiles[MOST_TILES];
+        const long unit = keeps ? 1 : points, low = jobs * points / unit * THREAD / THREADS * unit, high = jobs * points / unit * (THREAD + 1) / THREADS * unit;
+        if (!v || !m) failed = 1;
+        for (long first = 0; v && m && first < t->tiles; first += block) {
+            const long count = MIN(block, t->tiles - first);
+            NAME(list_tiles)(t, first, count, tiles);
+            for (long job = low / points; job * points < high; job++) {
+                const NAME(chunk) chunk = NAME(find_chunk)(t, job / panels);
+                const long column = job % panels * PANEL, cols = MIN(PANEL, out - column), done = job - low / points;
+                REAL *sums = all + (keeps ? job : THREAD) * points * s_apart, *slopes = m + job % panels * points * m_apart;
+                if (!done || !column) NAME(transform_inputs)(t, chunk, x, tiles, count, v, v_apart);
+                if (done < panels) NAME(transform_gradients)(t, dy + column, cols, tiles, count, slopes, m_apart);
+                for (long point = MAX(low - job * points, 0); point < MIN(high - job * points, points); point++)
+                    NAME(panel_product)(v + point * v_apart, 1, pitch, slopes + point * m_apart, PANEL, sums + point * s_apart, PANEL, chunk.depth, PADDED(cols), count, first > 0);
+                if (!keeps) NAME(finish_weights)(t, job, sums, dw);
+            }
+        }
+    }
+    if (failed || !keeps) return failed;
+    PARALLEL_FOR(jobs * points * s_apart)
+    for (long job = 0; job < jobs; job++) NAME(finish_weights)(t, job, all + job * points * s_apart, dw);
+    return 0;
+}
+
+int NAME(winograd_weights)(const correlation *p, const REAL *x, const REAL *dy, REAL *dw) {
+    const NAME(tiling) t = NAME(choose_tiling)(p);
+    for (long g = 0; g < p->groups; g++)
+        if (NAME(winograd_group_weights)(&t, x + g * p->in, dy + g * p->out, dw + g * p->w_group))
+            return MPIDL_NO_MEMORY;
+    return 0;
+}

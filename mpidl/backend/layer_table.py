@@ -25,9 +25,6 @@ _TAPS = "real(g.kd*g.kh*g.kw*g.c*g.outputs)"
 _TILE = (("COLS", "width"), ("WHOLE", "packed"), ("EXACT", "exact"))
 _SLABS = "g:conv_geometry tile_h:size tile_w:size slab:size slabs:size parts:size"
 _FLASH = (("HEAD", "g.dim"), ("EXACT", "exact"))
-_X = "real(g.n*g.h*g.w*g.channels)"
-_Y = "real(g.n*g.oh*g.ow*g.outputs)"
-_W = "real(g.kh*g.kw*g.channels*g.outputs)"
 _POOL_IN = "real(g.n*g.h*g.w*g.c)"
 _POOL_OUT = "real(g.n*g.oh*g.ow*g.c)"
 
@@ -93,17 +90,24 @@ CONVOLUTIONS: dict[str, Kernel] = {
         each("n"),
         (CUDA,),
     ),
-    "conv2d_forward": Kernel(
-        "conv2d",
-        f"x:{_X} w:{_W} b:real?(g.outputs) out:{_Y} g:conv_geometry relu:code",
+    "convolve": Kernel(
+        "convolution",
+        f"x:{_IMAGE} w:{_TAPS} b:real?(g.outputs) out:{_PIXELS} g:conv_geometry relu:code",
         None,
-        (PLAIN, C),
+        (C,),
     ),
-    "conv2d_backward_input": Kernel(
-        "conv2d", f"dy:{_Y} w:{_W} out:{_X} g:conv_geometry", None, (PLAIN, C)
+    "convolve_input_gradient": Kernel(
+        "convolution", f"dy:{_PIXELS} w:{_TAPS} out:{_IMAGE} g:conv_geometry", None, (C,)
     ),
-    "conv2d_backward_weights": Kernel(
-        "conv2d", f"x:{_X} dy:{_Y} dw:{_W} db:real?(g.outputs) g:conv_geometry", None, (PLAIN, C)
+    "convolve_weight_gradient": Kernel(
+        "convolution",
+        f"x:{_IMAGE} dy:{_PIXELS} dw:{_TAPS} db:real?(g.outputs) g:conv_geometry",
+        None,
+        (C,),
+    ),
+    "maxpool_nd_forward": Kernel("pooling", f"x:{_IMAGE} out:{_PIXELS} g:conv_geometry", None, (C,)),
+    "maxpool_nd_backward": Kernel(
+        "pooling", f"dy:{_PIXELS} x:{_IMAGE} y:{_PIXELS} out:{_IMAGE} g:conv_geometry", None, (C,)
     ),
     "maxpool2d_forward": Kernel(
         "pool2d",
@@ -241,6 +245,10 @@ _BYTES = (
     "value_steps:float32(slots*heads)"
 )
 _CELLS = "real(rows*units)"
+_STEPS = "steps*rows*units"
+_STATES = "real(states*rows*units)"  # one state more than steps
+_SEQUENCE = "steps:size states:size rows:size units:size"
+_GRU = f"x_gates:real(3*{_STEPS}) h_gates:real(3*{_STEPS}) w:real(3*units*units)"
 
 SEQUENCES: dict[str, Kernel] = {
     "embedding_forward": Kernel(
@@ -386,5 +394,24 @@ SEQUENCES: dict[str, Kernel] = {
         f"x_gates:real(3*rows*units) h_gates:real(3*rows*units) h_before:{_CELLS} dh:{_CELLS} "
         "rows:size units:size",
         each("rows", "units"),
+    ),
+    "lstm_sequence": Kernel(
+        "recurrent",
+        f"gates:real(4*{_STEPS}) w:real(4*units*units) h:{_STATES} c:{_STATES} {_SEQUENCE}",
+        None,
+        (C,),
+    ),
+    "lstm_sequence_backward": Kernel(
+        "recurrent",
+        f"gates:real(4*{_STEPS}) w:real(4*units*units) c:{_STATES} dh:real({_STEPS}) dc:{_CELLS} "
+        f"{_SEQUENCE}",
+        None,
+        (C,),
+    ),
+    "gru_sequence": Kernel(
+        "recurrent", f"{_GRU} bias:real?(3*units) h:{_STATES} {_SEQUENCE}", None, (C,)
+    ),
+    "gru_sequence_backward": Kernel(
+        "recurrent", f"{_GRU} h:{_STATES} dh:real({_STEPS}) {_SEQUENCE}", None, (C,)
     ),
 }

@@ -51,7 +51,7 @@ class Workspace:
         buffer = self._buffers.get(name)
         if buffer is None or buffer.size < count or buffer.dtype != np.dtype(dtype):
             self.ops.allocations += 1
-            buffer = self._buffers[name] = self.ops.xp.empty(count, dtype)
+            buffer = self._buffers[name] = self.ops.allocate(count, dtype)
         view = buffer[:count].reshape(shape)
         self._views[name] = shape, dtype, view
         return view
@@ -59,10 +59,11 @@ class Workspace:
     def passing(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
         """Return an uninitialized array for a short-lived value, such as an activation gradient.
 
-        On a backend with a memory pool, the memory returns to the pool when the last reference to
-        the array is dropped. On other backends this is the same as `get`.
+        The memory returns to the backend's pool when the last reference to the array is dropped.
+        If the backend does not pool such an array, this is the same as `get`.
         """
-        return self.ops.xp.empty(shape, dtype) if self.ops.pools else self.get(name, shape, dtype)
+        array = self.ops.borrow(shape, dtype)
+        return self.get(name, shape, dtype) if array is None else array
 
 
 class Ops(
@@ -108,6 +109,16 @@ class Ops(
 
     def column_space(self, count: int, dtype: Any) -> Array:
         return self._column_memory.get("columns", (count,), dtype)
+
+    def allocate(self, count: int, dtype: DTypeLike) -> Array:
+        """Return an uninitialized vector, aligned for the backend's kernels."""
+        vector: Array = self.xp.empty(count, dtype)
+        return vector
+
+    def borrow(self, shape: tuple[int, ...], dtype: DTypeLike) -> Array | None:
+        """Return an uninitialized array from the memory pool, or None if it is not pooled."""
+        array: Array | None = self.xp.empty(shape, dtype) if self.pools else None
+        return array
 
     def workspace(self) -> Workspace:
         """Return a new, empty `Workspace`."""

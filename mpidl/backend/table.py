@@ -152,6 +152,7 @@ TICKETS = 16 * 16 * 8
 _ROWS = "real(rows*cols)"
 _SEGMENTS = "real(parts*rows*cols)"
 _STATISTIC = "acc(parts*cols)"
+_RAMP = "low:double high:double leak:double"
 _TICKETS = "tickets:uint32(16*16*8)"
 _INT8 = "w:int8(panels*groups*32*4) base:int32(panels*32) scales:float32(panels*32)"
 _INT8_DENSE = (
@@ -219,6 +220,18 @@ KERNELS: dict[str, Kernel] = {
     "act_backward": Kernel(
         "activation", "dy:real(n) x:real(n) y:real(n) out:real(n) n:size kind:code", each("n")
     ),
+    "ramp_forward": Kernel("activation", f"x:real(n) out:real(n) n:size {_RAMP}", None, (C,)),
+    "ramp_backward": Kernel(
+        "activation", f"dy:real(n) x:real(n) out:real(n) n:size {_RAMP}", None, (C,)
+    ),
+    "add": Kernel("pointwise", "a:real(n) b:real(n) out:real(n) n:size relu:code", None, (C,)),
+    "sparse_along": Kernel(
+        "pointwise",
+        "x:real(before*size*after) out:real(before*count*after) starts:int64 columns:int64 "
+        "values:real before:size size:size count:size after:size",
+        None,
+        (C,),
+    ),
     "dropout": Kernel(
         "activation",
         "x:real(n) out:real(n) n:size keep:double drawn:int64(3) stream:size",
@@ -271,6 +284,21 @@ KERNELS: dict[str, Kernel] = {
         None,
         (PLAIN, C),
         passes=("strip_dots", "add_strips"),
+    ),
+    "segment_activate": Kernel(
+        "norm",
+        f"x:{_SEGMENTS} scale:{_STATISTIC} shift:{_STATISTIC} out:{_SEGMENTS} parts:size "
+        f"rows:size cols:size kind:code {_RAMP}",
+        None,
+        (C,),
+    ),
+    "segment_activate_dots": Kernel(
+        "norm",
+        f"dy:{_SEGMENTS} x:{_SEGMENTS} scale:{_STATISTIC} shift:{_STATISTIC} mean:{_STATISTIC} "
+        f"sum_dy:{_STATISTIC} sum_dyx:{_STATISTIC} parts:size rows:size cols:size kind:code "
+        f"{_RAMP}",
+        None,
+        (C,),
     ),
     "segment_dx": Kernel(
         "norm",
@@ -326,6 +354,13 @@ KERNELS: dict[str, Kernel] = {
         "gemm",
         "a:view a0:size a1:size b:view b0:size b1:size out:view c0:size c1:size bias:real?(cols) "
         "rows:size cols:size k:size relu:code accumulate:code",
+        None,
+        (C,),
+    ),
+    "gemm_each": Kernel(
+        "gemm",
+        "a:view a0:size a1:size a2:size b:view b0:size b1:size b2:size out:view c0:size c1:size "
+        "c2:size count:size rows:size cols:size k:size sign:code",
         None,
         (C,),
     ),

@@ -12,12 +12,14 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 
 from mpidl.backend import Array, Ops, Workspace
+from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ConfigError, ShapeError
 from mpidl.nn.parameters import FlatParameters
@@ -242,6 +244,7 @@ class Layer(ABC):
         is_frozen: Whether all parameters of the layer are frozen.
         reports_gradients: Whether the backward pass calls `runtime.ready` itself, as gradients
             become final.
+        nonlinearity: The element-wise function that the layer computes, if it is an activation.
 
     Example:
         >>> from mpidl import create_ops
@@ -275,11 +278,15 @@ class Layer(ABC):
     remark: str = ""
     unused: tuple[str, ...] = ()
     is_frozen = False
+    nonlinearity: Nonlinearity | None = None
 
     def __init_subclass__(cls, *, base: bool = False, **kwargs: Any) -> None:
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
         super().__init_subclass__(**kwargs)
         cls.recordable = vars(cls).get("recordable", False)
+        if "forward" in vars(cls):  # an inherited fusion would bypass the new forward pass
+            for name in {"nonlinearity", "forward_activated"} - vars(cls).keys():
+                setattr(cls, name, vars(Layer)[name])
         if not base and not isinstance(getattr(cls, "kind", None), str):
             raise ConfigError(
                 f"the layer class {cls.__name__} does not define its kind (the class attribute "
@@ -377,6 +384,12 @@ class Layer(ABC):
             gradient.
         """
 
+    def forward_activated(
+        self, x: Array, activation: Nonlinearity, *, train: bool
+    ) -> tuple[Array, Backward] | None:
+        """Run `forward` fused with the activation that follows, or return None if that is not possible."""
+        return None
+
     def value(self, name: str) -> Array:
         """Return a view of the parameter `name` in the compute dtype."""
         return self.parameters.compute_value(f"{self.name}.{name}")
@@ -427,6 +440,33 @@ class ShapePreserving(Layer, base=True):
 
     def output_shape(self, shape: Shape) -> Shape:
         return shape
+
+
+def run_layers(
+    layers: Sequence[Layer], x: Array, *, train: bool, enter: Callable[[Layer], None] | None = None
+) -> tuple[Array, list[Backward]]:
+    """Run layers in sequence, and fuse activations into the preceding layers where possible.
+
+    Args:
+        enter: Called with each layer before it runs.
+
+    Returns:
+        The output, and the backward function of each layer.
+    """
+    steps: list[Backward] = []
+    fused = None
+    for layer, following in zip_longest(layers, layers[1:]):
+        if enter is not None:
+            enter(layer)
+        if fused is not None:  # the previous layer has applied this activation
+            fused = None
+            steps.append(lambda dy: dy)
+            continue
+        if following is not None and following.nonlinearity is not None:
+            fused = layer.forward_activated(x, following.nonlinearity, train=train)
+        x, step = fused or layer.forward(x, train=train)
+        steps.append(step)
+    return x, steps
 
 
 def number_layers(layers: Sequence[Layer]) -> list[str]:

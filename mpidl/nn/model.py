@@ -15,7 +15,7 @@ from mpidl.backend import Array, Ops
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
-from mpidl.nn.layer import ActivationPool, Backward, Layer, Runtime, Shape, number_layers
+from mpidl.nn.layer import ActivationPool, Backward, Layer, Runtime, Shape, number_layers, run_layers
 from mpidl.nn.layers.containers import FieldBatch, fuse
 from mpidl.nn.parameters import FlatParameters, Ties, check_tied
 from mpidl.nn.specs import Layout, ParameterSpec
@@ -281,15 +281,14 @@ class Model:
         self.parameters.refresh(train=train)
         current = self._passes.begin(self.runtime.key, until)
         self.runtime.activations = current.activations
-        steps: list[Backward] = []
-        storage = self.parameters.storage
         start, stop = self.chunks[chunk].layers
-        for layer in self.layers[start:stop]:
-            storage.enter(layer.name, *self._tied.get(layer.name, ()))
-            x, step = layer.forward(x, train=train)
-            steps.append(self._last_step(layer, step, x) if layer.name == until else step)
-            if layer.name == until:
-                break
+        layers = self.layers[start:stop]
+        last = until and next((layer for layer in layers if layer.name == until), None)
+        if last:
+            layers = layers[: layers.index(last) + 1]
+        x, steps = run_layers(layers, x, train=train, enter=self._enter)
+        if last:
+            steps[-1] = self._last_step(last, steps[-1], x)
         if not train:
             current.release()
 
@@ -311,6 +310,10 @@ class Model:
                     later.append(current.release)
 
         return x, backward
+
+    def _enter(self, layer: Layer) -> None:
+        """Make the parameters of a layer available, if they are sharded."""
+        self.parameters.storage.enter(layer.name, *self._tied.get(layer.name, ()))
 
     def _last_step(self, layer: Layer, step: Backward, y: Array) -> Backward:
         """Return the backward function of the last layer that a pass has run.
@@ -344,13 +347,11 @@ class Model:
         self, steps: Sequence[Backward], dy: Array, ready: GradientsReady | None, first: int
     ) -> Array | None:
         """Run the backward closures of the layers from `first` on, in reverse order."""
-        storage = self.parameters.storage
         gradient: Array | None = dy
         for index in range(first + len(steps) - 1, first - 1, -1):
             if gradient is None:
                 break
-            name = self.layers[index].name
-            storage.enter(name, *self._tied.get(name, ()))
+            self._enter(self.layers[index])
             reports = self.layers[index].reports_gradients
             self.runtime.ready = ready if reports else None
             gradient = steps[index - first](gradient)

@@ -15,6 +15,7 @@ from mpidl.backend.examples.compare import try_kernel
 from mpidl.backend.signature import C
 from mpidl.backend.table import KERNELS
 from tests.arm.emulated import COMPILER, EMULATOR, EmulatedOps
+from tests.unit.backend.drawn_operations import OPERATIONS, check_operation
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(900)]
 DRAWS = [(0, 3, 1, 0), (1, 1, 1, 1), (17, 33, 3, 2), (70, 64, 5, 3)]  # three sizes and a seed
@@ -51,3 +52,11 @@ def test_matmul_agrees_with_numpy(arm, dtype, transposed, m, n, k):
     expected = np.maximum(a.astype(np.float64) @ b + bias, 0)
     np.testing.assert_allclose(out, expected, atol=3e-4 if dtype == np.float32 else 1e-10)
     assert arm.calls == before + 1
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_kernels_without_a_numpy_twin_agree_with_the_general_path(arm, name):
+    before = arm.calls
+    for seed in range(8):
+        check_operation(arm, name, (np.float32, np.float64)[seed % 2], seed)
+    assert arm.calls > before

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
-from numpy.typing import DTypeLike
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend.array import Array
 from mpidl.backend.kernels import codes
@@ -55,6 +56,27 @@ class Launcher(ABC):
 
 
 ACTIVATIONS = codes("ACT")
+
+
+class Nonlinearity(NamedTuple):
+    """An element-wise activation function.
+
+    Attributes:
+        name: A key of `ACTIVATIONS`. The other attributes generalize "relu" to a ramp.
+        low: The ramp is the identity between `low` and `high`.
+        high: Above this input, the ramp is constant.
+        leak: The slope of the ramp below `low`, as in a leaky ReLU.
+    """
+
+    name: str = "relu"
+    low: float = 0.0
+    high: float = math.inf
+    leak: float = 0.0
+
+    @property
+    def arguments(self) -> tuple[int, float, float, float]:
+        """The function as the C kernels take it."""
+        return ACTIVATIONS[self.name], float(self.low), float(self.high), float(self.leak)
 
 
 class PointwiseOps(Launcher):
@@ -121,6 +143,22 @@ class PointwiseOps(Launcher):
         """Compute out = dy * act'(x), from input x and output y = act(x). out may be dy."""
         self.launch("act_backward", dy, x, y, out, x.size, ACTIVATIONS[kind])
 
+    def ramp_forward(self, x: Array, out: Array, ramp: Nonlinearity) -> None:
+        """Compute out = ramp(x): a clipped or leaky ReLU. out must not be x."""
+        xp = self.xp
+        xp.clip(x, ramp.low, ramp.high, out=out)
+        if ramp.leak:
+            xp.add(out, xp.minimum(x - ramp.low, 0) * ramp.leak, out=out)
+
+    def ramp_backward(self, dy: Array, x: Array, ramp: Nonlinearity) -> None:
+        """Multiply dy in place by the derivative of `ramp_forward` at x."""
+        xp = self.xp
+        above = xp.greater(x, ramp.low)
+        if ramp.leak:
+            dy[...] = xp.where(above, dy, dy * ramp.leak)
+        inside = xp.less(x, ramp.high)
+        xp.multiply(dy, inside if ramp.leak else xp.logical_and(above, inside), out=dy)
+
     def dropout(self, x: Array, out: Array, keep: float, drawn: Array, stream: int) -> None:
         """Compute out = x / keep with probability `keep`, else 0 (Srivastava et al., 2014).
 
@@ -144,6 +182,7 @@ class PointwiseOps(Launcher):
 
 
 Space = Callable[[str, tuple[int, ...], DTypeLike], Array]
+LinearMap = Callable[[Array, Array], None]
 
 
 class DenseOps(PointwiseOps):
@@ -217,6 +256,14 @@ class DenseOps(PointwiseOps):
             out += product
         else:
             out[...] = product
+
+    def prepare_linear_map(self, matrix: NDArray[Any], dtype: DTypeLike) -> LinearMap:
+        """Return a function that multiplies a stack of arrays by a constant host matrix (m, k).
+
+        The function takes x (s, k, n) and writes the product to out (s, m, n).
+        """
+        weights = self.xp.asarray(matrix).astype(dtype)
+        return lambda x, out: self.matmul_each(weights, x, out)
 
     def dense_forward(self, x: Array, w: Array, b: Array | None, out: Array, *, relu: bool) -> None:
         """Compute out (n, o) = act(x (n, i) @ w (i, o) + b (o))."""

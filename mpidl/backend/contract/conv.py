@@ -15,7 +15,6 @@ from mpidl.backend.contract.basic import DenseOps
 from mpidl.backend.kernels import structs
 
 Triple = tuple[int, int, int]
-FEW_PIXELS = 4  # output images with at most this many pixels use im2col
 
 
 @dataclass(frozen=True)
@@ -64,17 +63,6 @@ class ConvGeometry:
         """True if this is an ungrouped 1x1 convolution, which is a plain matmul."""
         ones = (1, 1, 1)
         return self.kernel == self.stride == ones and self.pad == (0, 0, 0) and self.groups == 1
-
-    @property
-    def is_direct(self) -> bool:
-        """True if the direct (no im2col) kernels apply: 2-D, one group, square stride and padding.
-
-        The direct kernels read all weights once per image, so im2col is faster for tiny images.
-        """
-        flat = self.size[0] == self.kernel[0] == self.stride[0] == 1 and self.pad[0] == 0
-        square = self.stride[1] == self.stride[2] and self.pad[1] == self.pad[2]
-        several = self.out_size[1] * self.out_size[2] > FEW_PIXELS
-        return flat and square and several and self.groups == 1 and self.dilation == (1, 1, 1)
 
     def record(self, n: int, group: int = 0) -> NDArray[np.void]:
         """Return the `conv_geometry` struct for n images and one channel group."""
@@ -219,6 +207,28 @@ class ConvOps(DenseOps):
         """Compute the input gradient out (n, h, w, c), adding dy at the argmax indices `place`."""
         self.launch("maxpool_backward", dy, place, out, g.record(len(dy)))
 
+    def maxpool_nd_forward(self, x: Array, out: Array, g: ConvGeometry) -> None:
+        """Max-pool x (n, *size, c) over the windows of `g`, which has no dilation, into `out`."""
+        maxima = out.reshape(len(x), *g.out_size, g.in_channels)
+        maxima[...] = -np.inf
+        for outputs, inputs in _window_slices(g):
+            values = x.reshape(len(x), *g.size, g.in_channels)[inputs]
+            maxima[outputs] = self.xp.maximum(maxima[outputs], values)
+
+    def maxpool_nd_backward(
+        self, dy: Array, x: Array, y: Array, out: Array, g: ConvGeometry
+    ) -> None:
+        """Compute the input gradient of `maxpool_nd_forward`: dy goes to each first maximum."""
+        xp = self.xp
+        x, out = (array.reshape(len(array), *g.size, g.in_channels) for array in (x, out))
+        y, dy = (array.reshape(len(array), *g.out_size, g.in_channels) for array in (y, dy))
+        unassigned = dy.copy()
+        out[...] = 0
+        for outputs, inputs in _window_slices(g):
+            is_maximum = xp.logical_or(xp.equal(x[inputs], y[outputs]), xp.isnan(x[inputs]))
+            out[inputs] += xp.where(is_maximum, unassigned[outputs], 0)
+            unassigned[outputs] = xp.where(is_maximum, 0, unassigned[outputs])
+
     def avgpool_forward(self, x: Array, out: Array, g: PoolGeometry) -> None:
         """Average-pool x into `out`. Padding does not count toward the average."""
         self.launch("avgpool_forward", x, out, g.record(len(x)))
@@ -253,6 +263,21 @@ class ConvOps(DenseOps):
         columns = self.column_space(count, x.dtype).reshape(pixels, -1)
         self.launch("im2col", x, columns, g.record(len(x), group))
         return columns
+
+
+def _window_slices(g: ConvGeometry) -> Iterator[tuple[tuple[slice, ...], tuple[slice, ...]]]:
+    """For each position in a window, yield the outputs that read an input there, and the inputs."""
+    for position in np.ndindex(*g.kernel):
+        outputs, inputs = [slice(None)], [slice(None)]
+        for tap, size, count, stride, pad in zip(
+            position, g.size, g.out_size, g.stride, g.pad, strict=True
+        ):
+            first = max(0, -((tap - pad) // stride))
+            stop = max(first, min(count, (size - 1 + pad - tap) // stride + 1))
+            start = first * stride + tap - pad
+            outputs.append(slice(first, stop))
+            inputs.append(slice(start, start + (stop - first) * stride, stride))
+        yield tuple(outputs), tuple(inputs)
 
 
 def _rows(rows: Array, low: int, high: int, g: ConvGeometry) -> Array:

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.basic import Launcher, Space, accumulator
+from mpidl.backend.contract.basic import Launcher, Nonlinearity, Space, accumulator
 
 
 class NormOps(Launcher):
@@ -19,7 +19,13 @@ class NormOps(Launcher):
     The `row_*` operations implement layer norm (Ba et al., 2016) and RMS norm (Zhang and Sennrich,
     2019). The `segment_*` operations treat x as (segments, rows, cols) and reduce over the rows:
     batch norm uses one segment, group and instance norm use one per sample.
+
+    Attributes:
+        activates_in_norms: Whether batch and group norm can apply any `Nonlinearity` to their
+            output, in the same pass over the data.
     """
+
+    activates_in_norms = False
 
     def row_norm_forward(
         self,
@@ -102,7 +108,42 @@ class NormOps(Launcher):
         """Compute out = a * dy + b * x + c; a, b, c (segments, cols). out may be dy."""
         self.launch("segment_dx", dy, x, a, b, c, out, *x.shape)
 
+    def _write_output(
+        self, norm: ChannelNorm | GroupNormPass, x: Array, affine: Pair, out: Array
+    ) -> None:
+        """Compute out = act(x * scale + shift + addend) for `affine` = (scale, shift)."""
+        addend = norm.addend if isinstance(norm, ChannelNorm) else None
+        if (activation := self._activation(norm)) is None:
+            self.segment_affine(x, *affine, addend, out, relu=norm.relu)
+        else:
+            self.launch("segment_activate", x, *affine, out, *x.shape, *activation.arguments)
 
+    def _sum_gradients(
+        self,
+        norm: ChannelNorm | GroupNormPass,
+        dy: Array,
+        x: Array,
+        out: Array,
+        affine: Pair,
+        center: Array,
+    ) -> Pair:
+        """Pass dy through the activation in place, and return the sums of `segment_dots`."""
+        sums = norm.space("sum_dy", center.shape, center.dtype), norm.space("sum_dyx", center.shape, center.dtype)
+        if (activation := self._activation(norm)) is None:
+            self.segment_dots(dy, x, out if norm.relu else None, center, *sums)
+        else:
+            arrays = dy, x, *affine, center, *sums
+            self.launch("segment_activate_dots", *arrays, *x.shape, *activation.arguments)
+        return sums
+
+    def _activation(self, norm: ChannelNorm | GroupNormPass) -> Nonlinearity | None:
+        """Return the activation whose input the backward pass recomputes instead of reading it."""
+        has_addend = isinstance(norm, ChannelNorm) and norm.addend is not None
+        recomputes_relu = norm.relu and self.activates_in_norms and not has_addend
+        return Nonlinearity() if recomputes_relu else norm.activation
+
+
+Pair = tuple[Array, Array]
 Vector = NDArray[np.float64]
 
 
@@ -120,6 +161,7 @@ class ChannelNorm:
         eps: Added to the variance.
         addend: Residual that is added to the output before the ReLU.
         kept: Values that the forward pass saves for the backward pass.
+        activation: Applied to the output instead of a ReLU; needs `activates_in_norms`.
     """
 
     weight: Array
@@ -133,6 +175,7 @@ class ChannelNorm:
     eps: float
     addend: Array | None = None
     kept: Any = None
+    activation: Nonlinearity | None = None
 
 
 class BatchNormOps(NormOps):
@@ -156,8 +199,8 @@ class BatchNormOps(NormOps):
         weight, bias = (_float64(vector) for vector in (norm.weight, norm.bias))
         scale = _store(norm, "scale", weight * rstd, x)
         shift = _store(norm, "shift", bias - mean * weight * rstd, x)
-        self.segment_affine(x, scale, shift, norm.addend, out, relu=norm.relu)
-        norm.kept = mean, rstd, weight, count, _store(norm, "center", mean, x), train
+        self._write_output(norm, x, (scale, shift), out)
+        norm.kept = mean, rstd, weight, count, _store(norm, "center", mean, x), train, scale, shift
 
     def batch_norm_backward(
         self,
@@ -183,10 +226,8 @@ class BatchNormOps(NormOps):
             dx: Output array for the gradient of x. If None, the gradient overwrites dy, which is
                 allowed only if `norm.addend` is not set.
         """
-        mean, rstd, weight, count, center, train = norm.kept
-        sum_dy = norm.space("sum_dy", center.shape, center.dtype)
-        sum_dyx = norm.space("sum_dyx", center.shape, center.dtype)
-        self.segment_dots(dy, x, out if norm.relu else None, center, sum_dy, sum_dyx)
+        mean, rstd, weight, count, center, train, scale, shift = norm.kept
+        sum_dy, sum_dyx = self._sum_gradients(norm, dy, x, out, (scale, shift), center)
         sums = np.concatenate([_float64(part[0]) for part in (sum_dy, sum_dyx)])
         gradients[0][...] = sums[len(rstd) :] * rstd
         gradients[1][...] = sum_dy[0]
@@ -248,9 +289,6 @@ def _store(norm: ChannelNorm, name: str, values: Vector, like: Array) -> Array:
     return vector
 
 
-Pair = tuple[Array, Array]
-
-
 @dataclass
 class GroupNormPass:
     """The arguments and saved state of one forward and backward pass of group norm.
@@ -264,6 +302,7 @@ class GroupNormPass:
         relu: Apply a ReLU to the output.
         eps: Added to the variance.
         kept: Values that the forward pass saves for the backward pass.
+        activation: Applied to the output instead of a ReLU; needs `activates_in_norms`.
     """
 
     weight: Array
@@ -275,6 +314,7 @@ class GroupNormPass:
     relu: bool
     eps: float
     kept: Any = None
+    activation: Nonlinearity | None = None
 
     def pair(self, first: str, second: str, x: Array) -> Pair:
         """Return two (samples, channels) workspace arrays in the accumulation dtype of x."""
@@ -295,8 +335,8 @@ class GroupNormOps(NormOps):
         rstd = 1 / xp.sqrt(variance + mean.dtype.type(norm.eps))
         scale = xp.ascontiguousarray((rstd * norm.weight).astype(mean.dtype))
         shift = xp.ascontiguousarray((norm.bias - center * scale).astype(mean.dtype))
-        self.segment_affine(x, scale, shift, None, out, relu=norm.relu)
-        norm.kept = scale, xp.ascontiguousarray(center.astype(mean.dtype)), rstd
+        self._write_output(norm, x, (scale, shift), out)
+        norm.kept = scale, shift, xp.ascontiguousarray(center.astype(mean.dtype)), rstd
 
     def group_norm_backward(
         self,
@@ -319,9 +359,8 @@ class GroupNormOps(NormOps):
             gradients: Gradients of weight and bias, (channels,) each, overwritten.
             to_input: Compute the gradient of x.
         """
-        scale, center, rstd = norm.kept
-        sum_dy, sum_dyx = norm.pair("sum_dy", "sum_dyx", x)
-        self.segment_dots(dy, x, out if norm.relu else None, center, sum_dy, sum_dyx)
+        scale, shift, center, rstd = norm.kept
+        sum_dy, sum_dyx = self._sum_gradients(norm, dy, x, out, (scale, shift), center)
         gradients[1][...] = sum_dy.sum(axis=0)
         gradients[0][...] = (sum_dyx * rstd).sum(axis=0)
         if not to_input:

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
-from mpidl.backend.contract.basic import Launcher
+from mpidl.backend.contract.basic import DenseOps, Launcher
 from mpidl.backend.kernels import structs
 from mpidl.errors import BackendError
 
@@ -33,7 +33,7 @@ class CacheView(NamedTuple):
     value_steps: Array | None = None
 
 
-class SequenceOps(Launcher):
+class SequenceOps(DenseOps):
     """Embedding, attention, LSTM and GRU cells."""
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
@@ -49,7 +49,7 @@ class SequenceOps(Launcher):
     ) -> None:
         """Compute out = softmax(scale q k^T) v for each sample and head (Vaswani et al., 2017).
 
-        A GPU never materializes the scores. A CPU materializes them for one block of queries.
+        The matrix of all scores is never materialized.
 
         Args:
             q: (n, tq, heads, dim). q, k and v may be views whose last two axes are contiguous and
@@ -179,6 +179,65 @@ class SequenceOps(Launcher):
         of the gradient of h_before that bypasses the gates.
         """
         self.launch("gru_backward", x_gates, h_gates, h_before, dh, *dh.shape)
+
+    def lstm_sequence(self, gates: Array, w: Array, h: Array, c: Array) -> None:
+        """Run an LSTM over all time steps.
+
+        Args:
+            gates: (t, n, 4 hidden) input projections with all biases. Overwritten with the
+                activations.
+            w: (hidden, 4 hidden) recurrent weights.
+            h: (t + 1, n, hidden) hidden states. The first is given, and the others are written.
+            c: Cell states, like h.
+        """
+        for step in range(len(gates)):
+            self.matmul(h[step], w, gates[step], accumulate=True)
+            self.lstm_forward(gates[step], c[step], c[step + 1], h[step + 1])
+
+    def lstm_sequence_backward(
+        self, gates: Array, w: Array, c: Array, dh: Array, dc: Array
+    ) -> None:
+        """Overwrite the gates of `lstm_sequence` with their pre-activation gradients.
+
+        Args:
+            dh: (t, n, hidden) gradients of the outputs, overwritten.
+            dc: (n, hidden) scratch memory, in the dtype of c.
+        """
+        dc[...] = 0
+        for step in reversed(range(len(gates))):
+            self.lstm_backward(gates[step], c[step], c[step + 1], dh[step], dc)
+            if step:
+                self.matmul(gates[step], w.T, dh[step - 1], accumulate=True)
+
+    def gru_sequence(
+        self, x_gates: Array, h_gates: Array, w: Array, bias: Array | None, h: Array
+    ) -> None:
+        """Run a GRU over all time steps.
+
+        Args:
+            x_gates: (t, n, 3 hidden) input projections. Overwritten with the activations.
+            h_gates: Same shape. Overwritten with the projections of the hidden states.
+            w: (hidden, 3 hidden) recurrent weights.
+            bias: (3 hidden,) recurrent bias.
+            h: (t + 1, n, hidden) hidden states. The first is given, and the others are written.
+        """
+        for step in range(len(x_gates)):
+            self.dense_forward(h[step], w, bias, h_gates[step], relu=False)
+            self.gru_forward(x_gates[step], h_gates[step], h[step], h[step + 1])
+
+    def gru_sequence_backward(
+        self, x_gates: Array, h_gates: Array, w: Array, h: Array, dh: Array
+    ) -> None:
+        """Overwrite both gate arrays of `gru_sequence` with their pre-activation gradients.
+
+        Args:
+            dh: (t, n, hidden) gradients of the outputs, overwritten.
+        """
+        for step in reversed(range(len(x_gates))):
+            self.gru_backward(x_gates[step], h_gates[step], h[step], dh[step])
+            if step:
+                self.add(dh[step - 1], dh[step], dh[step - 1], relu=False)
+                self.matmul(h_gates[step], w.T, dh[step - 1], accumulate=True)
 
 
 def attention_geometry(

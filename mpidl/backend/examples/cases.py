@@ -186,21 +186,6 @@ def tiles_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [normal(g, *y.shape), x, y, normal(g, *x.shape), sizes, m % 2]
 
 
-def conv2d(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Generate x, w, bias, output and geometry. k == 5 selects a Winograd shape."""
-    kernel, stride = (3, 3) if k == 5 else (1 + n % 4, k), 1 if k == 5 else 1 + m % 2
-    pad = int(g.integers(0, min(kernel)))
-    size = (1, kernel[0] + n % 9, kernel[1] + m % 9)
-    channels = (16, 32) if k == 5 else (1 + n % 5, 1 + m % 7)
-    full = (1, *kernel), (1, stride, stride), (0, pad, pad)
-    geometry = ConvGeometry(size, *channels, *full)
-    images = n % 3
-    x = normal(g, images, *size[1:], channels[0])
-    w, b = normal(g, *kernel, *channels) * 0.3, normal(g, channels[1]) if m % 2 else None
-    y = normal(g, images, *geometry.out_size[1:], channels[1])
-    return [x, w, b, y, geometry.record(images)]
-
-
 def _int8_weights(g: np.random.Generator, k: int, cols: int, runs: int = 1) -> Args:
     numbers = g.integers(-127, 128, (k, cols)).astype(np.int8)
     packed = pack_int8(numbers, (g.random(cols) / 127).astype(np.float32), runs)
@@ -232,18 +217,6 @@ def int8_conv(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     y = normal(g, images, outs, cols).astype(np.float32)
     sizes = (geometry.record(images), *packed[0].shape[:2], pool, outs, m % 3 % 2)
     return [x, *packed, bias, y, *sizes]
-
-
-def conv2d_input(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    x, w, _, dy, sizes = conv2d(g, n, m, k)
-    while sizes["sh"] > 1 or sizes["ph"] >= min(sizes["kh"], sizes["kw"]):
-        x, w, _, dy, sizes = conv2d(g, n, m + 1, k)
-    return [dy, w, x, sizes]
-
-
-def conv2d_weights(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    x, w, b, dy, sizes = conv2d(g, n, m, k)
-    return [x, dy, w, b, sizes]
 
 
 def cross_entropy(g: np.random.Generator, n: int, m: int, k: int) -> Args:
@@ -439,9 +412,6 @@ CASES: dict[str, Case] = {
     "pixel_mean_back": lambda g, n, m, k: [normal(g, n, m), normal(g, n, k, m), n, k, m],
     "maxpool2d_forward": tiles,
     "maxpool2d_backward": tiles_back,
-    "conv2d_forward": lambda g, n, m, k: [*conv2d(g, n, m, k), m % 3 % 2],
-    "conv2d_backward_input": conv2d_input,
-    "conv2d_backward_weights": conv2d_weights,
     "augment_gather": augment.gather,
     "augment_gather_u8": augment.gather_u8,
     "augment_vectors": augment.vectors,

@@ -8,8 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.plain.basic import column_sums
-
 NDArr = NDArray[Any]
 ALL = slice(None)
 
@@ -57,35 +55,6 @@ def col2im(columns: NDArr, dx: NDArr, g: NDArr) -> None:
         padded[(ALL, *slices)] += grid[(ALL, ALL, ALL, ALL, *position)]
     inner = tuple(slice(p, p + s) for s, p in zip(size, pad, strict=True))
     _group(dx, g)[...] = padded[(ALL, *inner)]
-
-
-def _columns(x: NDArr, g: NDArr) -> NDArr:
-    columns = np.empty(_sizes(g, "n oh ow kh kw channels"), x.dtype)
-    im2col(x, columns, g)
-    return columns.reshape(-1, int(g["kh"] * g["kw"] * g["channels"]))
-
-
-def conv2d_forward(x: NDArr, w: NDArr, b: NDArr | None, out: NDArr, g: NDArr, relu: int) -> None:
-    """Compute an ungrouped convolution with optional bias and ReLU."""
-    outputs = int(g["outputs"])
-    flat = out.reshape(-1, outputs)
-    np.matmul(_columns(x, g), w.reshape(-1, outputs), out=flat)
-    if b is not None:
-        flat += b
-    if relu:
-        np.maximum(flat, 0, out=flat)
-
-
-def conv2d_backward_input(dy: NDArr, w: NDArr, out: NDArr, g: NDArr) -> None:
-    outputs = int(g["outputs"])
-    col2im(dy.reshape(-1, outputs) @ w.reshape(-1, outputs).T, out, g)
-
-
-def conv2d_backward_weights(x: NDArr, dy: NDArr, dw: NDArr, db: NDArr | None, g: NDArr) -> None:
-    flat = dy.reshape(-1, int(g["outputs"]))
-    np.matmul(_columns(x, g).T, flat, out=dw.reshape(-1, flat.shape[1]))
-    if db is not None:
-        column_sums(flat, db, *flat.shape)
 
 
 def _tiles(x: NDArr, g: NDArr) -> NDArr:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from mpidl.backend import Array
-from mpidl.backend.contract.basic import ACTIVATIONS
+from mpidl.backend.contract.basic import ACTIVATIONS, Nonlinearity
 from mpidl.errors import ConfigError, nearest
-from mpidl.nn.layer import Backward, ShapePreserving
+from mpidl.nn.layer import Backward, Layer, ShapePreserving
 
 WHOLES = "", "channels", "samples"
 STREAMS = 1 << 16  # random streams per layer: one for each micro-batch of a step
@@ -40,6 +40,10 @@ class Activation(ShapePreserving):
         super().__init__()
         self.function = name
         self.feeds_dense = False
+
+    @property
+    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
+        return Nonlinearity(self.function)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         activations = self.runtime.activations
@@ -175,15 +179,22 @@ class Clip(ShapePreserving):
         self.low = low
         self.high = high
 
+    @property
+    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
+        return Nonlinearity(low=self.low, high=self.high)
+
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        xp = self.ops.xp
-        y = self.workspace.get("y", x.shape, x.dtype)
-        xp.clip(x, self.low, self.high, out=y)
+        return run_ramp(self, x, self.nonlinearity)
 
-        def backward(dy: Array) -> Array:
-            dy = dy.reshape(y.shape)
-            inside = xp.logical_and(xp.greater(y, self.low), xp.less(y, self.high))
-            xp.multiply(dy, inside, out=dy)
-            return dy
 
-        return y, backward
+def run_ramp(layer: Layer, x: Array, ramp: Nonlinearity) -> tuple[Array, Backward]:
+    """Run the forward pass of a layer that is a clipped or leaky ReLU."""
+    y = layer.workspace.get("y", x.shape, x.dtype)
+    layer.ops.ramp_forward(x, y, ramp)
+
+    def backward(dy: Array) -> Array:
+        dy = dy.reshape(x.shape)
+        layer.ops.ramp_backward(dy, x, ramp)
+        return dy
+
+    return y, backward

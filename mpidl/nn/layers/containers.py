@@ -12,9 +12,11 @@ from typing import Any, cast
 import numpy as np
 
 from mpidl.backend import Array, Ops
+from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import DataError, ShapeError
-from mpidl.nn.layer import Backward, Layer, Runtime, Shape, ShapePreserving, number_layers
-from mpidl.nn.layers.activation import Activation
+from mpidl.nn.layer import Backward, Layer, Runtime, Shape, ShapePreserving, number_layers, run_layers
+from mpidl.nn.layers.activation import Activation, ReLU, run_ramp
+from mpidl.nn.layers.constant import Affine
 from mpidl.nn.layers.conv import Conv2D, MaxPool2D
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.norm import BatchNorm
@@ -144,10 +146,7 @@ class Sequential(Composite):
         return shape
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        steps: list[Backward] = []
-        for _, part in self.parts:
-            x, step = part.forward(x, train=train)
-            steps.append(step)
+        x, steps = run_layers([part for _, part in self.parts], x, train=train)
 
         def backward(dy: Array) -> Array | None:
             gradient: Array | None = dy
@@ -243,6 +242,31 @@ class Residual(Composite):
             return dx
 
         return y, backward
+
+
+class LeakyReLU(Residual):
+    """The leaky ReLU, slope * x + (1 - slope) * relu(x), computed in one pass.
+
+    It has the structure of that sum because the parameter names in checkpoints of converted modules
+    depend on the number of residual layers.
+
+    Args:
+        slope: The slope for negative inputs.
+    """
+
+    def __init__(self, slope: float) -> None:
+        super().__init__([ReLU(), Affine(1 - slope)], Affine(slope))
+        self._ramp = Nonlinearity(leak=slope)
+
+    @property
+    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
+        return self._ramp
+
+    def activation_elements(self, shape: Shape) -> int:
+        return math.prod(shape)
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        return run_ramp(self, x, self._ramp)
 
 
 class Concat(Composite):

@@ -90,6 +90,44 @@ class MaxPool2D(_Pool2D):
         return y, backward
 
 
+class MaxPoolND(Layer):
+    """Max-pooling of x (n, *size, c) over one to three axes; incomplete windows are dropped.
+
+    Args:
+        kernel: Size of the windows along each axis.
+        stride: Distance between windows along each axis.
+        pad: Padding on both sides of each axis, at most half a window. It is never the maximum.
+    """
+
+    kind = "max_pool"
+
+    def __init__(self, kernel: Shape, stride: Shape, pad: Shape) -> None:
+        super().__init__()
+        self.kernel, self.stride, self.pad = kernel, stride, pad
+
+    def _geometry(self, shape: Shape) -> ConvGeometry:
+        size, kernel, stride = (_to_3d(sizes, 1) for sizes in (shape[:-1], self.kernel, self.stride))
+        return ConvGeometry(size, shape[-1], shape[-1], kernel, stride, _to_3d(self.pad, 0))
+
+    def output_shape(self, shape: Shape) -> Shape:
+        axes = len(self.kernel)
+        if len(shape) != axes + 1 or min(self._geometry(shape).out_size) < 1:
+            raise self.shape_error(shape, f"pooling needs {AXES[axes]} of at least {self.kernel}")
+        return (*self._geometry(shape).out_size[-axes:], shape[-1])
+
+    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        y = self.workspace.get("y", (len(x), *self.output_shape(x.shape[1:])), x.dtype)
+        g = self._geometry(x.shape[1:])
+        self.ops.maxpool_nd_forward(x, y, g)
+
+        def backward(dy: Array) -> Array:
+            dx = self.workspace.passing("dx", x.shape, x.dtype)
+            self.ops.maxpool_nd_backward(dy.reshape(y.shape), x, y, dx, g)
+            return dx
+
+        return y, backward
+
+
 class AvgPool2D(_Pool2D):
     """Average-pooling of x (n, h, w, c) to y (n, oh, ow, c); padding is not counted.
 
@@ -151,8 +189,13 @@ AXES = {
 }
 
 
+def _to_3d(sizes: tuple[int, ...], fill: int) -> Any:
+    """Extend one size per axis to the three axes of a `ConvGeometry`."""
+    return (fill,) * (3 - len(sizes)) + sizes
+
+
 class _Conv(Layer, base=True):
-    """Base class of convolutions (im2col and matmul). See `Conv2D` for the arguments.
+    """Base class of convolutions. See `Conv2D` for the arguments.
 
     Attributes:
         relu_gradient_is_fused: Whether the backward pass of the next layer includes this layer's
@@ -198,19 +241,16 @@ class _Conv(Layer, base=True):
             )
         return sizes
 
-    def _pad_to_3d(self, value: tuple[int, ...], fill: int) -> Any:
-        return (fill,) * (3 - self.dimensions) + value
-
     def _geometry(self, shape: Shape) -> ConvGeometry:
         """Return the geometry of the convolution in the 3-D form that the general kernels take."""
         return ConvGeometry(
-            self._pad_to_3d(shape[:-1], 1),
+            _to_3d(shape[:-1], 1),
             shape[-1],
             self.channels,
-            self._pad_to_3d(self.kernel_size, 1),
-            self._pad_to_3d(self.strides, 1),
-            self._pad_to_3d(self.pads, 0),
-            self._pad_to_3d(self.dilation, 1),
+            _to_3d(self.kernel_size, 1),
+            _to_3d(self.strides, 1),
+            _to_3d(self.pads, 0),
+            _to_3d(self.dilation, 1),
             self.groups,
         )
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 
 from mpidl.backend import Array, accumulator
+from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving
 from mpidl.nn.specs import ParameterSpec
@@ -62,6 +63,15 @@ class BatchNorm(ShapePreserving):
         ]
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        return self._normalize(x, None, train=train)
+
+    def forward_activated(
+        self, x: Array, activation: Nonlinearity, *, train: bool
+    ) -> tuple[Array, Backward] | None:
+        can_fuse = self.ops.activates_in_norms and not self.has_relu
+        return self._normalize(x, activation, train=train) if can_fuse else None
+
+    def _normalize(self, x: Array, activation: Nonlinearity | None, *, train: bool) -> tuple[Array, Backward]:
         flat = x.reshape(1, math.prod(x.shape[:-1]), x.shape[-1])
         addend, relu = self.adds or (None, self.has_relu)
         norm = ChannelNorm(
@@ -75,6 +85,7 @@ class BatchNorm(ShapePreserving):
             momentum=0.0 if self.runtime.recomputing else self.momentum,
             eps=self.eps,
             addend=None if addend is None else addend.reshape(flat.shape),
+            activation=activation,
         )
         y = self.workspace.get("y", x.shape, x.dtype)
         self.ops.batch_norm_forward(norm, flat, y, train=train)
@@ -186,6 +197,15 @@ class GroupNorm(Layer):
         return [ParameterSpec("weight", (shape[-1],), "ones"), ParameterSpec("bias", (shape[-1],))]
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        return self._normalize(x, None)
+
+    def forward_activated(
+        self, x: Array, activation: Nonlinearity, *, train: bool
+    ) -> tuple[Array, Backward] | None:
+        can_fuse = self.ops.activates_in_norms and not self.has_relu
+        return self._normalize(x, activation) if can_fuse else None
+
+    def _normalize(self, x: Array, activation: Nonlinearity | None) -> tuple[Array, Backward]:
         flat = x.reshape(x.shape[0], math.prod(x.shape[1:-1]), x.shape[-1])
         ranks, total = self._division()
         norm = GroupNormPass(
@@ -197,6 +217,7 @@ class GroupNorm(Layer):
             total=total,
             relu=self.has_relu,
             eps=self.eps,
+            activation=activation,
         )
         y = self.workspace.get("y", x.shape, x.dtype)
         self.ops.group_norm_forward(norm, flat, y)

@@ -40,7 +40,7 @@ class _Recurrent(Layer, base=True):
     def activation_elements(self, shape: Shape) -> int:
         return shape[0] * self.units * (self.gates + 2)
 
-    def _input_gates(self, x: Array) -> Array:
+    def _input_gates(self, x: Array, bias: Array | None) -> Array:
         """Project the inputs of all time steps to (t, n, gates * units), with one matmul."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
@@ -49,7 +49,7 @@ class _Recurrent(Layer, base=True):
         self.ops.dense_forward(
             time_major.reshape(t * n, width),
             self.value("x.weight"),
-            self.value("x.bias") if self.bias else None,
+            bias,
             gates.reshape(t * n, self.gates * self.units),
             relu=False,
         )
@@ -65,7 +65,7 @@ class _Recurrent(Layer, base=True):
 
     def _state_gradients(self, dy: Array, steps: int) -> Array:
         """Return the gradient (t, n, units) that the hidden states get from the output."""
-        dy_steps = self.workspace.get("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
+        dy_steps = self.workspace.passing("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
         dy_steps[...] = dy.transpose(1, 0, 2) if self.sequences else 0
         if not self.sequences:
             dy_steps[-1] = dy
@@ -76,8 +76,6 @@ class _Recurrent(Layer, base=True):
         flat = dgates.reshape(-1, self.gates * self.units)
         states = h[:-1].reshape(len(flat), self.units)
         self.ops.matmul(states.T, flat, self.gradient("h.weight"))
-        if self.bias:
-            self.ops.column_sums(flat, self.gradient("h.bias"))
 
     def _input_gradient(self, dgates: Array, x: Array) -> Array | None:
         """Write the gradients of the input weights, and return the input gradient."""
@@ -92,7 +90,11 @@ class _Recurrent(Layer, base=True):
             self.gradient("x.bias") if self.bias else None,
             dx,
         )
-        return None if dx is None else dx.reshape(t, n, width).transpose(1, 0, 2).copy()
+        if dx is None:
+            return None
+        batch_major = self.workspace.passing("batch_major", x.shape, x.dtype)
+        batch_major[...] = dx.reshape(t, n, width).transpose(1, 0, 2)
+        return batch_major
 
 
 class LSTM(_Recurrent):
@@ -109,33 +111,26 @@ class LSTM(_Recurrent):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         n, t, _ = x.shape
-        ops, weight = self.ops, self.value("h.weight")
-        accum_dtype = accumulator(x.dtype)
-        gates = self._input_gates(x)
+        accum_dtype, bias = accumulator(x.dtype), None
+        if self.bias:  # both biases are added to the same gates
+            bias = self.workspace.get("bias", (self.gates * self.units,), accum_dtype)
+            self.ops.xp.add(self.value("x.bias"), self.value("h.bias"), out=bias)
+        gates = self._input_gates(x, bias)
         h = self.workspace.get("h", (t + 1, n, self.units), x.dtype)
         c = self.workspace.get("c", (t + 1, n, self.units), accum_dtype)
         h[0] = 0
         c[0] = 0
-        if self.bias:
-            rows = gates.reshape(t * n, gates.shape[-1])
-            ops.bias_act(rows, self.value("h.bias"), relu=False)
-        for step in range(t):
-            ops.matmul(h[step], weight, gates[step], accumulate=True)
-            ops.lstm_forward(gates[step], c[step], c[step + 1], h[step + 1])
+        self.ops.lstm_sequence(gates, self.value("h.weight"), h, c)
 
         def backward(dy: Array) -> Array | None:
-            dy_steps = self._state_gradients(dy, t)
             dc = self.workspace.get("dc", (n, self.units), accum_dtype)
-            dh = self.workspace.get("dh", (n, self.units), x.dtype)
-            dc[...] = 0
-            dh[...] = 0
-            w = self.value("h.weight")
-            for step in range(t - 1, -1, -1):
-                ops.add(dh, dy_steps[step], dh, relu=False)
-                ops.lstm_backward(gates[step], c[step], c[step + 1], dh, dc)
-                ops.matmul(gates[step], w.T, dh)
+            weight = self.value("h.weight")
+            self.ops.lstm_sequence_backward(gates, weight, c, self._state_gradients(dy, t), dc)
             self._state_weights(h, gates)
-            return self._input_gradient(gates, x)
+            dx = self._input_gradient(gates, x)
+            if self.bias:
+                self.gradient("h.bias")[...] = self.gradient("x.bias")
+            return dx
 
         return self._output(h), backward
 
@@ -156,26 +151,20 @@ class GRU(_Recurrent):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         n, t, _ = x.shape
-        ops, weight = self.ops, self.value("h.weight")
-        bias = self.value("h.bias") if self.bias else None
-        x_gates = self._input_gates(x)
+        x_bias, h_bias = (self.value(f"{side}.bias") if self.bias else None for side in "xh")
+        x_gates = self._input_gates(x, x_bias)
         h_gates = self.workspace.get("h_gates", x_gates.shape, x.dtype)
         h = self.workspace.get("h", (t + 1, n, self.units), x.dtype)
         h[0] = 0
-        for step in range(t):
-            ops.dense_forward(h[step], weight, bias, h_gates[step], relu=False)
-            ops.gru_forward(x_gates[step], h_gates[step], h[step], h[step + 1])
+        self.ops.gru_sequence(x_gates, h_gates, self.value("h.weight"), h_bias, h)
 
         def backward(dy: Array) -> Array | None:
-            dy_steps = self._state_gradients(dy, t)
-            dh = self.workspace.get("dh", (n, self.units), x.dtype)
-            dh[...] = 0
-            w = self.value("h.weight")
-            for step in range(t - 1, -1, -1):
-                ops.add(dh, dy_steps[step], dh, relu=False)
-                ops.gru_backward(x_gates[step], h_gates[step], h[step], dh)
-                ops.matmul(h_gates[step], w.T, dh, accumulate=True)
+            weight = self.value("h.weight")
+            self.ops.gru_sequence_backward(x_gates, h_gates, weight, h, self._state_gradients(dy, t))
             self._state_weights(h, h_gates)
+            if self.bias:
+                rows = h_gates.reshape(t * n, h_gates.shape[-1])
+                self.ops.column_sums(rows, self.gradient("h.bias"))
             return self._input_gradient(x_gates, x)
 
         return self._output(h), backward

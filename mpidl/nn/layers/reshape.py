@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
+from mpidl.backend.contract.basic import LinearMap
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Layer, Shape
 
@@ -39,7 +40,7 @@ class AlongAxis(Layer):
         self.axis = axis
         self.matrix = np.asarray(matrix, np.float64)
         self._runs = _runs(self.matrix)
-        self._on_device: Array | None = None
+        self._maps: dict[tuple[Any, bool], LinearMap] = {}
 
     def output_shape(self, shape: Shape) -> Shape:
         outputs, inputs = self.matrix.shape
@@ -52,16 +53,18 @@ class AlongAxis(Layer):
         before = math.prod(x.shape[: self.axis + 1])
         return x.reshape(before, x.shape[self.axis + 1], math.prod(x.shape[self.axis + 2 :]))
 
-    def _weights(self, dtype: Any) -> Array:
-        if self._on_device is None or self._on_device.dtype != dtype:
-            self._on_device = self.ops.to_device(self.matrix).astype(dtype)
-        return self._on_device
+    def _multiply(self, x: Array, out: Array, *, transposed: bool) -> None:
+        key = x.dtype, transposed
+        if key not in self._maps:
+            matrix = self.matrix.T if transposed else self.matrix
+            self._maps[key] = self.ops.prepare_linear_map(matrix, x.dtype)
+        self._maps[key](x, out)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y = self.workspace.get("y", (len(x), *self.output_shape(x.shape[1:])), x.dtype)
         source, target = self._stack(x), self._stack(y)
         if self._runs is None:
-            self.ops.matmul_each(self._weights(x.dtype), source, target)
+            self._multiply(source, target, transposed=False)
         else:
             if sum(to.stop - to.start for to, _, _ in self._runs) < len(self.matrix):
                 target[...] = 0
@@ -72,7 +75,7 @@ class AlongAxis(Layer):
             dx = self.workspace.passing("dx", x.shape, x.dtype)
             dtarget, dsource = self._stack(dy.reshape(y.shape)), self._stack(dx)
             if self._runs is None:
-                self.ops.matmul_each(self._weights(x.dtype).T, dtarget, dsource)
+                self._multiply(dtarget, dsource, transposed=True)
                 return dx
             dsource[...] = 0
             for to, origin, step in self._runs:

@@ -67,7 +67,7 @@ OPERATIONS: dict[str, Operation] = {
     "linear": unary.linear,
     "log_softmax": unary.softmax,
     "matmul": joins.product,
-    "max_pool2d": images.pool,
+    **dict.fromkeys(("max_pool1d", "max_pool2d", "max_pool3d"), images.pool),
     "mean": images.mean,
     "mul": joins.multiply,
     "narrow": axes.part,

@@ -16,6 +16,7 @@ from mpidl.nn.layers.conv import (
     ConvTranspose2D,
     GlobalAvgPool,
     MaxPool2D,
+    MaxPoolND,
 )
 from mpidl.nn.layers.norm import BatchNorm, GroupNorm
 from mpidl.nn.layers.reshape import AlongAxis, Reshape
@@ -124,18 +125,24 @@ def group_norm(x: TracedOperation) -> Counterpart:
 
 
 def pool(x: TracedOperation) -> Counterpart:
-    """Convert max_pool2d."""
+    """Convert max_pool1d, max_pool2d and max_pool3d."""
     after = x.call.shape
-    size, pad = _square_size(x, "kernel_size"), _square_size(x, "padding")
-    stride = _square_size(x, "stride") if x["stride"] else size
-    x.refuse_unless(_square_size(x, "dilation") == 1, "dilation has no counterpart")
+    axes = len(after) - 1
+    x.refuse_unless(x.call.op == f"max_pool{axes}d", "the input must have a channel axis")
+    sizes, pads = _sizes(x["kernel_size"], axes), _sizes(x["padding"], axes)
+    strides = _sizes(x["stride"], axes) if x["stride"] else sizes
+    x.refuse_unless(set(_sizes(x["dilation"], axes)) == {1}, "dilation has no counterpart")
     layers = x.arranged("self", last)
     for axis, (before, count) in enumerate(zip(x.shape("self")[1:], after[1:], strict=True)):
-        missing = (count - 1) * stride + size - 2 * pad - before
+        missing = (count - 1) * strides[axis] + sizes[axis] - 2 * pads[axis] - before
         if missing > 0:  # ceil_mode: repeating the last element does not change any maximum
             chosen = [*range(before), *[before - 1] * missing]
             layers.append(AlongAxis(axis, np.eye(before)[chosen]))
-    return Counterpart([*layers, MaxPool2D(size, stride=stride, pad=pad)], last(after))
+    if axes == 2 and all(first == second for first, second in (sizes, strides, pads)):
+        layers.append(MaxPool2D(sizes[0], stride=strides[0], pad=pads[0]))
+    else:
+        layers.append(MaxPoolND(sizes, strides, pads))
+    return Counterpart(layers, last(after))
 
 
 def average_pool(x: TracedOperation) -> Counterpart:

@@ -1,0 +1,89 @@
+/* Operations on vectors of REAL. Rows of any length are processed in whole vectors, of which the
+ * last is loaded and stored in part. */
+#if defined(__AVX2__)
+#include <immintrin.h>
+#endif
+#define LANES ((long)(VECTOR_BYTES / sizeof(REAL)))
+#define PANEL (TILE_VECTORS * LANES)
+#define PANELS(columns) CEIL_DIV(columns, PANEL)
+#define PADDED(columns) (CEIL_DIV(columns, LANES) * LANES)
+
+#if defined(__AVX2__) && VECTOR_BYTES == 32
+/* Return a mask whose first `count` lanes are set, for 0 <= count <= LANES. */
+ALWAYS_INLINE __m256i NAME(first_lanes)(long count) {
+    static const int32_t ramp[16] = {-1, -1, -1, -1, -1, -1, -1, -1};
+    return _mm256_loadu_si256((const __m256i *)(ramp + 8 - count * (REAL_BYTES / 4)));
+}
+#endif
+
+/* Load the first `count` >= 1 lanes, at most all of them. The other lanes are zero. */
+ALWAYS_INLINE VEC NAME(load)(const REAL *from, long count) {
+    if (count >= LANES) return *(const VEC *)from;
+#if VECTOR_BYTES == 64
+    return (VEC)_mm512_maskz_loadu_ps((__mmask16)((1u << count * (REAL_BYTES / 4)) - 1), from);
+#elif defined(__AVX2__)
+    return (VEC)_mm256_maskload_ps((const float *)from, NAME(first_lanes)(count));
+#else
+    VEC value = {0};
+#pragma GCC unroll 8
+    for (int lane = 0; lane < LANES - 1; lane++)
+        if (lane < count) value[lane] = from[lane];
+    return value;
+#endif
+}
+
+/* Store the first `count` >= 1 lanes, at most all of them. */
+ALWAYS_INLINE void NAME(store)(REAL *to, VEC value, long count) {
+    if (count >= LANES) {
+        *(VEC *)to = value;
+        return;
+    }
+#if VECTOR_BYTES == 64
+    _mm512_mask_storeu_ps(to, (__mmask16)((1u << count * (REAL_BYTES / 4)) - 1), (__m512)value);
+#elif defined(__AVX2__)
+    _mm256_maskstore_ps((float *)to, NAME(first_lanes)(count), (__m256)value);
+#else
+#pragma GCC unroll 8
+    for (int lane = 0; lane < LANES - 1; lane++)
+        if (lane < count) to[lane] = value[lane];
+#endif
+}
+
+/* Copy `count` elements. For the channels of one pixel, this is faster than a call of memcpy. */
+ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
+    for (long i = 0; i < count; i += LANES)
+        NAME(store)(to + i, NAME(load)(from + i, count - i), count - i);
+}
+
+/* Return `yes` in the lanes where `mask` is set, and `no` in the others. */
+ALWAYS_INLINE VEC NAME(select)(IVEC mask, VEC yes, VEC no) {
+    return (VEC)(((IVEC)yes & mask) | ((IVEC)no & ~mask));
+}
+
+/* Return max(x, 0). NaN is propagated, so that divergence is detected. */
+ALWAYS_INLINE VEC NAME(rectify)(VEC x) {
+    return (VEC)((IVEC)x & ~(IVEC)(x < (REAL)0));
+}
+
+/* Return the largest of `count` elements, ignoring NaN, or -infinity if there are none. */
+ALWAYS_INLINE REAL NAME(maximum)(const REAL *x, long count) {
+    REAL top = (REAL)-INFINITY;
+    long i = 0;
+    if (count >= 2 * LANES) {
+        VEC even = top + (VEC){0}, odd = even;
+        for (; i + 2 * LANES <= count; i += 2 * LANES) {
+            const VEC a = *(const VEC *)(x + i), b = *(const VEC *)(x + i + LANES);
+            even = NAME(select)((IVEC)(a > even), a, even);
+            odd = NAME(select)((IVEC)(b > odd), b, odd);
+        }
+        even = NAME(select)((IVEC)(odd > even), odd, even);
+        for (int lane = 0; lane < LANES; lane++) top = even[lane] > top ? even[lane] : top;
+    }
+    for (; i < count; i++) top = x[i] > top ? x[i] : top;
+    return top;
+}
+
+/* Return scratch memory for `count` elements, or NULL; see mpidl_scratch. */
+ALWAYS_INLINE REAL *NAME(scratch)(int slot, long count) {
+    return mpidl_scratch(slot, (size_t)(count + LANES) * sizeof(REAL));
+}

@@ -1,0 +1,77 @@
+"""The C kernels that have no NumPy twin, against the general path on generated shapes."""
+
+import numpy as np
+import pytest
+
+from mpidl.backend import kernels
+from mpidl.backend.contract.conv import ConvGeometry
+from mpidl.backend.host_memory import CACHE_LINE, HostPool
+from mpidl.backend.numpy_ops import NumpyOps
+from tests.unit.backend.drawn_operations import (
+    OPERATIONS,
+    check_operation,
+    draw_geometry,
+    run_operation,
+)
+
+pytestmark = pytest.mark.skipif(not kernels.supported_levels(), reason="needs the C kernels")
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_results_equal_those_of_the_general_path(name):
+    for seed in range(6):
+        check_operation(NumpyOps(), name, (np.float32, np.float64)[seed % 2], seed)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("level", ["v2", "v3", "v4"])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_every_instruction_set(name, level, monkeypatch):
+    monkeypatch.setenv("MPIDL_CPU_LEVEL", level)
+    if not kernels.supported_levels():
+        pytest.skip(f"this processor cannot run level {level}, or it was not built")
+    monkeypatch.setattr(kernels, "load_library", kernels.load_library.__wrapped__)
+    for seed in range(10, 22):
+        check_operation(NumpyOps(), name, (np.float32, np.float32, np.float64)[seed % 3], seed)
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_the_thread_count_changes_no_bit(name):
+    for seed in range(30, 35):
+        one, three = (run_operation(NumpyOps(count), name, np.float32, seed) for count in (1, 3))
+        assert all(np.array_equal(a, b) for a, b in zip(one, three, strict=True)), seed
+
+
+@pytest.mark.parametrize("channels", [(3, 20, 1), (40, 40, 1), (1, 1, 40), (4, 4, 9)])
+def test_the_output_of_a_sample_does_not_depend_on_its_batch(channels, rng):
+    ops = NumpyOps()
+    for _ in range(6):
+        g = draw_geometry(rng, *channels, strides=(1, 1, 1, 2))
+        x = rng.standard_normal((5, *g.size, g.in_channels), np.float32)
+        w = rng.standard_normal((*g.kernel, channels[0], g.out_channels), np.float32)
+        batch, alone = (np.empty((n, *g.out_size, g.out_channels), np.float32) for n in (5, 1))
+        ops.conv_forward(x, w, None, batch, g)
+        ops.conv_forward(x[3:4], w, None, alone, g)
+        np.testing.assert_array_equal(alone, batch[3:4])
+
+
+def test_nan_stays_in_its_group_and_sample():
+    g = ConvGeometry((1, 6, 6), 24, 24, (1, 3, 3), pad=(0, 1, 1), groups=8)
+    x, y = np.ones((2, 2, 6, 6, 24), np.float32)
+    x[1, 2, 2, 4] = np.nan
+    NumpyOps().conv_forward(x, np.ones((3, 3, 3, 24), np.float32), None, y, g, relu=True)
+    expected = np.zeros(y.shape, bool)
+    expected[1, 1:4, 1:4, 3:6] = True
+    np.testing.assert_array_equal(np.isnan(y), expected)
+
+
+def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
+    pool, shape = HostPool(), (300, 100)
+    first = pool.borrow(shape, np.float32)
+    address, view = first.ctypes.data, first.T[5:].view(np.int32)
+    assert address % CACHE_LINE == 0
+    del first
+    second = pool.borrow(shape, np.float32)
+    assert not np.shares_memory(second, view)
+    del view
+    assert pool.borrow((200, 100), np.float32).ctypes.data == address
