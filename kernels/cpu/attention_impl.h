@@ -15,7 +15,7 @@ ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL 
                                 long rows, long cols, long depth, int accumulate) {
     if (REAL_BYTES == 4 && mpidl_bfloat16)
         return NAME(gemm)(a, a_row, a_k, b, b_k, 1, c, c_row, 1, NULL, rows, cols, depth, 0, accumulate);
-    NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate);
+    NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate, NULL);
     return 0;
 }
 

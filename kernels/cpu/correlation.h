@@ -1,6 +1,7 @@
 /* The strided cross-correlation to which convolutions and their input gradients are reduced, and
  * its division into cache-sized blocks. A tap is one position of the kernel. */
 #pragma once
+#include "lookahead.h"
 
 /* Along one axis, output i reads the inputs origin + i * stride + t * dilation for t < taps. Inputs
  * outside [0, size) are zero. A pitch is the distance between neighbors in memory, in elements. */
@@ -51,6 +52,22 @@ static inline double unpadded_share(const correlation *p) {
 /* Return the number of inputs that `count` adjacent outputs span. */
 static inline long span_of(const correlation_axis *axis, long count) {
     return (count - 1) * axis->stride + (axis->taps - 1) * axis->dilation + 1;
+}
+
+/* Schedule the prefetch of x and y for the share [from, to) of the work. Both arrays are traversed
+ * from start to end, except that the work is done in tiles of `tile` outputs along each axis. */
+static inline lookahead expect_share(const correlation *p, const void *x, const void *y, long item_bytes,
+                                     const long tile[AXES], double from, double to) {
+    lookahead ahead = {.count = 0};
+    long x_lead = 0, y_lead = 0;
+    for (int a = 1; a < AXES; a++) {
+        x_lead += (p->axis[a].origin + span_of(&p->axis[a], tile[a]) - 1) * p->axis[a].x_pitch;
+        y_lead += (tile[a] - 1) * p->axis[a].y_pitch;
+    }
+    const correlation_axis *batch = p->axis;
+    look_ahead_share(&ahead, x, batch->size * batch->x_pitch * item_bytes, x_lead * item_bytes, from, to);
+    look_ahead_share(&ahead, y, batch->size * batch->y_pitch * item_bytes, y_lead * item_bytes, from, to);
+    return ahead;
 }
 
 /* The division of the outputs into boxes, called blocks. The inputs of a block are its window. */

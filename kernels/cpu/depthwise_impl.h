@@ -90,10 +90,16 @@ static void NAME(pack_lanes)(const correlation *p, const REAL *w, REAL *packed) 
     }
 }
 
+/* Schedule the prefetch of a block, which is about the same share of x and y as of the blocks. */
+static lookahead NAME(expect_block)(const correlation *p, const NAME(slabs) * s, const REAL *x, const REAL *y, long index) {
+    const double all = (double)s->blocks.blocks;
+    return expect_share(p, x, y, REAL_BYTES, (long[AXES]){1, 1, 1, 1}, index / all, (index + 1) / all);
+}
+
 /* Compute the vectors [first, first + count) of a block's outputs. */
 static void NAME(depthwise_block)(const correlation *p, const NAME(slabs) * s, const REAL *planes, const pixel_offsets *pixels,
                                   long outputs, const REAL *packed, const REAL *bias, int relu, REAL *y,
-                                  long first, long count) {
+                                  long first, long count, lookahead *ahead) {
     const long depth = s->depth, *taps = s->taps;
     for (long at = 0; at < outputs; at += PIXEL_ROWS, pixels += PIXEL_ROWS) {
         const REAL *row[PIXEL_ROWS];
@@ -104,6 +110,7 @@ static void NAME(depthwise_block)(const correlation *p, const NAME(slabs) * s, c
             const VEC start = bias ? NAME(load)(bias + channel, lanes) : (VEC){0};
             VEC acc[PIXEL_ROWS];
             UNROLLED(r, PIXEL_ROWS) acc[r] = start;
+            fetch_lines(ahead, 2 * PIXEL_ROWS);
             for (long k = 0; k < depth; k++) {
                 const VEC weight = *(const VEC *)(w + k * LANES);
                 const long tap = v * p->in * s->plane + taps[k];
@@ -131,13 +138,15 @@ int NAME(depthwise)(const correlation *p, const REAL *x, const REAL *w, const RE
         pixel_offsets *pixels;
         REAL *planes = NAME(allocate_planes)(p, &s, &pixels);
         if (!planes) failed = 1;
+        lookahead ahead = {.count = 0};
         if (planes) FOR_MINE(job, s.blocks.blocks * s.slabs) {
             const output_block box = find_block(p, &s.blocks, job / s.slabs);
             const long slab = job % s.slabs, first = slab * s.vectors / s.slabs,
                        count = (slab + 1) * s.vectors / s.slabs - first;
+            if (!slab) ahead = NAME(expect_block)(p, &s, x, y, job / s.slabs + 1);
             list_pixels(p, &box, s.pitch, pixels);
             NAME(load_planes)(p, &s, &box, x, first, count, planes);
-            NAME(depthwise_block)(p, &s, planes, pixels, box.outputs, packed, bias, relu, y, first, count);
+            NAME(depthwise_block)(p, &s, planes, pixels, box.outputs, packed, bias, relu, y, first, count, &ahead);
         }
     }
     return failed ? MPIDL_NO_MEMORY : 0;
@@ -147,11 +156,14 @@ int NAME(depthwise)(const correlation *p, const REAL *x, const REAL *w, const RE
 
 /* Add the products of `outputs` pixels to `rows` weight vectors of dw. */
 ALWAYS_INLINE void NAME(tap_tile)(const int rows, const REAL *planes, const long *taps, const pixel_offsets *pixels,
-                                  long outputs, const REAL *slopes, REAL *dw, long dw_row, long lanes) {
+                                  long outputs, const REAL *slopes, REAL *dw, long dw_row, long lanes, lookahead *ahead) {
     const REAL *row[PIXEL_ROWS];
     VEC acc[PIXEL_ROWS];
     UNROLLED(r, rows) row[r] = planes + taps[r], acc[r] = (VEC){0};
+    long step;
+    const char *next = take_lines(ahead, 2 * outputs, slopes, &step);
     for (long i = 0; i < outputs; i++) {
+        UNROLLED(line, 2) __builtin_prefetch(next, 0, 2), next += step;
         const VEC slope = *(const VEC *)(slopes + i * LANES);
         UNROLLED(r, rows) acc[r] += *(const VEC *)(row[r] + pixels[i].x) * slope;
     }
@@ -160,7 +172,7 @@ ALWAYS_INLINE void NAME(tap_tile)(const int rows, const REAL *planes, const long
 
 /* Add the contribution of a block to the vectors [first, first + count) of dw. */
 static void NAME(depthwise_sums)(const correlation *p, const NAME(slabs) * s, const REAL *planes, const pixel_offsets *pixels,
-                                 long outputs, const REAL *dy, REAL *dw, long first, long count) {
+                                 long outputs, const REAL *dy, REAL *dw, long first, long count, lookahead *ahead) {
     enum { BATCH = 95 }; /* pixels per partial sum; odd, like the size of a plane */
     REAL slopes[PLANES][BATCH * LANES] __attribute__((aligned(64)));
     const long channels = p->groups * p->out, tiles = CEIL_DIV(s->depth, PIXEL_ROWS), batches = CEIL_DIV(outputs, BATCH);
@@ -172,7 +184,7 @@ static void NAME(depthwise_sums)(const correlation *p, const NAME(slabs) * s, co
         for (long v = 0, c = first * LANES; v < count; v++, c += LANES)
             for (long t = 0; t < tiles; t++) {
                 const long k = t * s->depth / tiles;
-#define CALL(R) NAME(tap_tile)(R, planes + v * p->in * s->plane, s->taps + k, pixels + at, size, slopes[v], dw + k * channels + c, channels, channels - c)
+#define CALL(R) NAME(tap_tile)(R, planes + v * p->in * s->plane, s->taps + k, pixels + at, size, slopes[v], dw + k * channels + c, channels, channels - c, ahead)
                 FOR_ROWS(PIXEL_ROWS, (t + 1) * s->depth / tiles - k, CALL)
 #undef CALL
             }
@@ -192,11 +204,12 @@ int NAME(depthwise_weights)(const correlation *p, const REAL *x, const REAL *dy,
         if (!planes) failed = 1;
         for (long index = 0; planes && index < s.blocks.blocks; index++) {
             const output_block box = find_block(p, &s.blocks, index);
+            lookahead ahead = NAME(expect_block)(p, &s, x, dy, index + 1);
             list_pixels(p, &box, s.pitch, pixels);
             for (long first = low; first < high; first += most) {
                 const long count = MIN(most, high - first);
                 NAME(load_planes)(p, &s, &box, x, first, count, planes);
-                NAME(depthwise_sums)(p, &s, planes, pixels, box.outputs, dy, dw, first, count);
+                NAME(depthwise_sums)(p, &s, planes, pixels, box.outputs, dy, dw, first, count, &ahead);
             }
         }
     }

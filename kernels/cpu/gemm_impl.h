@@ -3,10 +3,10 @@
  * independent of the packing, the thread count and the number of rows: each element is summed over
  * k in ascending order, and long sums are split at fixed positions to limit rounding errors. */
 #include "transpose.h"
-#define DEPTH 256              /* a panel of B of this depth stays in the first-level cache */
-#define CHUNK (16 * TILE_ROWS) /* rows of A that stay in the second-level cache */
-#define WIDTH (64 * PANEL)     /* columns of B that are packed at once */
-#define FEW 8                  /* packing does not pay off for this few uses */
+#define DEPTH 256 /* a panel of B of this depth stays in the L1 cache */
+#define CHUNK (224 / TILE_ROWS * TILE_ROWS) /* the most rows of A that are packed at once */
+#define WIDTH (2048 / REAL_BYTES) /* columns of B that are packed at once; they stay in the L2 cache */
+#define FEW 8 /* packing does not pay off for this few uses */
 
 typedef struct {
     const REAL *a, *b, *bias;
@@ -100,6 +100,7 @@ typedef struct {
     const REAL *b, *bias;
     long a_row, a_k, b_k, c_row, cols, depth;
     int relu, accumulate;
+    lookahead *ahead; /* may be NULL */
 } NAME(panel);
 
 /* The microkernel: `rows` rows of C in registers. Strides that are constants save registers. */
@@ -112,7 +113,10 @@ ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME
         acc[r][v] = (VEC){0};
         if (v * VECTOR_BYTES % 64 == 0) __builtin_prefetch(c + r * c_row + v * LANES, 1);
     }
-    for (long k = p->depth; k > 0; k--, a += a_k, b += b_k) {
+    long step;
+    const char *next = take_lines(p->ahead, p->depth, a, &step);
+    for (long k = p->depth; k > 0; k--, a += a_k, b += b_k, next += step) {
+        __builtin_prefetch(next, 0, 2);
         VEC w[TILE_VECTORS];
         UNROLLED(v, vectors) w[v] = *(const VEC *)(b + v * LANES);
         UNROLLED(r, rows) UNROLLED(v, vectors) acc[r][v] += a[r * a_row] * w[v];
@@ -164,9 +168,9 @@ static void NAME(even_tiles)(const NAME(panel) * p, const REAL *a, REAL *c, long
 /* C (rows, cols) = A B, or C += A B, for operands in the cache: one thread and no packing. The rows
  * of B and C are contiguous, and those of B must be readable in whole vectors. */
 void NAME(panel_product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c,
-                         long c_row, long rows, long cols, long depth, int accumulate) {
+                         long c_row, long rows, long cols, long depth, int accumulate, lookahead *ahead) {
     for (long j = 0; j < cols; j += PANEL) {
-        const NAME(panel) p = {b + j, NULL, a_row, a_k, b_k, c_row, MIN(PANEL, cols - j), depth, 0, accumulate};
+        const NAME(panel) p = {b + j, NULL, a_row, a_k, b_k, c_row, MIN(PANEL, cols - j), depth, 0, accumulate, ahead};
         NAME(even_tiles)(&p, a, c + j, rows);
     }
 }
@@ -182,47 +186,80 @@ static void NAME(strided_tile)(const NAME(gemm_t) * g, NAME(panel) p, const REAL
         for (long q = 0; q < p.cols; q++) c[r * g->c_row + q * g->c_col] = tile[r * PANEL + q];
 }
 
-/* Compute the rows [i, i + rows) and columns [j0, j0 + width) for one block of k. An operand that is
- * used only a few times is read unpacked. B is packed if `packs_b`, and else by an earlier call. */
-static void NAME(gemm_chunk)(const NAME(gemm_t) * g, long i, long rows, long j0, long width, long k0,
-                             long depth, REAL *packed_a, REAL *packed_b, int packs_b) {
-    const int keep_a = width <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1);
-    const int keep_b = 2 * g->m <= FEW * TILE_ROWS && g->b_col == 1; /* its rows are strided */
-    const int last = k0 + depth == g->k;
-    const REAL *a = keep_a ? g->a + i * g->a_row + k0 * g->a_k : packed_a;
-    const long a_tile = keep_a ? g->a_row : depth; /* per row, from one tile to the next */
-    if (!keep_a) NAME(pack_a)(g, i, rows, k0, depth, packed_a);
-    for (long j = j0; j < j0 + width; j += PANEL, packed_b += PANEL * depth) {
-        const long cols = MIN(PANEL, j0 + width - j);
+/* A block of the product: rows [i, i + rows), columns [j, j + cols), and [k, k + depth) of the sum. */
+typedef struct {
+    long i, rows, j, cols, k, depth;
+} NAME(gemm_block);
+
+/* Compute one block. An operand that is used only a few times is read unpacked. B is packed if
+ * `packs_b`, and otherwise by an earlier call. */
+static void NAME(multiply_block)(const NAME(gemm_t) * g, NAME(gemm_block) x, REAL *packed_a, REAL *packed_b, int packs_b, lookahead *ahead) {
+    /* Lines that are a multiple of 2 KiB apart evict each other from the L1 cache. */
+    const int collides = MAX(g->a_row, g->a_k) * REAL_BYTES % 2048 == 0 && (g->a_k == 1 || x.cols > 2 * PANEL);
+    const int keep_a = x.cols <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1) && !collides;
+    const int keep_b = g->m <= 2 * TILE_ROWS && g->b_col == 1; /* its rows are strided */
+    const int last = x.k + x.depth == g->k;
+    const REAL *a = keep_a ? g->a + x.i * g->a_row + x.k * g->a_k : packed_a;
+    const long a_tile = keep_a ? g->a_row : x.depth; /* per row, from one tile to the next */
+    if (!keep_a) NAME(pack_a)(g, x.i, x.rows, x.k, x.depth, packed_a);
+    if (packs_b && !keep_b && g->b_col == 1) { /* in the order of memory, which prefetchers follow */
+        for (long k = 0; k < x.depth; k += NEAR)
+            for (long j = 0; j < x.cols; j += PANEL)
+                NAME(pack_panel)(g->b + (x.k + k) * g->b_k + x.j + j, g->b_k, 1, MIN(PANEL, x.cols - j), MIN(NEAR, x.depth - k), packed_b + j * x.depth + k * PANEL);
+        packs_b = 0;
+    }
+    for (long j = x.j; j < x.j + x.cols; j += PANEL, packed_b += PANEL * x.depth) {
+        const long cols = MIN(PANEL, x.j + x.cols - j);
         const int as_is = keep_b && cols % LANES == 0;
-        const REAL *b = g->b + k0 * g->b_k + j * g->b_col;
+        const REAL *b = g->b + x.k * g->b_k + j * g->b_col;
         const NAME(panel) p = {as_is ? b : packed_b, last && g->bias ? g->bias + j : NULL,
                                keep_a ? g->a_row : 1, keep_a ? g->a_k : TILE_ROWS, as_is ? g->b_k : PANEL,
-                               g->c_row, cols, depth, last && g->relu, k0 > 0 || g->accumulate};
-        REAL *c = g->c + i * g->c_row + j * g->c_col;
-        if (packs_b && !as_is) NAME(pack_panel)(b, g->b_k, g->b_col, cols, depth, packed_b);
+                               g->c_row, cols, x.depth, last && g->relu, x.k > 0 || g->accumulate, ahead};
+        REAL *c = g->c + x.i * g->c_row + j * g->c_col;
+        if (packs_b && !as_is) NAME(pack_panel)(b, g->b_k, g->b_col, cols, x.depth, packed_b);
         if (keep_a && g->c_col == 1) {
-            NAME(even_tiles)(&p, a, c, rows);
+            NAME(even_tiles)(&p, a, c, x.rows);
             continue;
         }
-        for (long t = 0; t < rows; t += TILE_ROWS)
+        for (long t = 0; t < x.rows; t += TILE_ROWS)
             if (g->c_col == 1)
-                NAME(any_tile)(&p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
+                NAME(any_tile)(&p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, x.rows - t));
             else
-                NAME(strided_tile)(g, p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
+                NAME(strided_tile)(g, p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, x.rows - t));
     }
 }
 
-/* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. */
+/* Schedule the prefetch of a submatrix that is contiguous along its rows or its columns. */
+static void NAME(expect)(lookahead *ahead, const REAL *first, long rows, long row, long cols, long col) {
+    if (col == 1) look_ahead(ahead, first, rows, row * REAL_BYTES, cols * REAL_BYTES);
+    else if (row == 1) look_ahead(ahead, first, cols, col * REAL_BYTES, rows * REAL_BYTES);
+}
+
+/* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. While one block is
+ * multiplied, the operands of the next are prefetched. */
 static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, long j1) {
     const long part_a = CHUNK * DEPTH + PANEL; /* plus the spill of pack_rows */
     REAL *packed = NAME(scratch)(SCRATCH_GEMM, part_a + PANELS(MIN(j1 - j0, WIDTH)) * PANEL * DEPTH);
     if (!packed) return MPIDL_NO_MEMORY;
-    for (long j = j0; j < j1; j += WIDTH)
-        for (long k0 = 0; k0 < g->k || k0 == 0; k0 += DEPTH)
-            for (long i = i0; i < i1; i += CHUNK)
-                NAME(gemm_chunk)(g, i, MIN(CHUNK, i1 - i), j, MIN(WIDTH, j1 - j), k0, MIN(DEPTH, g->k - k0),
-                                 packed, packed + part_a, i == i0);
+    const long chunk = g->a_row == 1 ? CHUNK : CHUNK / 2 / TILE_ROWS * TILE_ROWS;
+    NAME(gemm_block) x = {i0, MIN(chunk, i1 - i0), j0, MIN(WIDTH, j1 - j0), 0, MIN(DEPTH, g->k)};
+    while (x.rows > 0 && x.cols > 0) {
+        NAME(gemm_block) next = x;
+        if ((next.i += chunk) >= i1) next.i = i0, next.k += DEPTH;
+        if (next.k && next.k >= g->k) next.k = 0, next.j += WIDTH;
+        next.rows = MIN(chunk, i1 - next.i), next.cols = MIN(WIDTH, j1 - next.j), next.depth = MIN(DEPTH, g->k - next.k);
+        lookahead ahead;
+        ahead.count = ahead.current = 0;
+        if (next.cols > 0) {
+            NAME(expect)(&ahead, g->a + next.i * g->a_row + next.k * g->a_k, next.rows, g->a_row, next.depth, g->a_k);
+            if (next.i == i0)
+                NAME(expect)(&ahead, g->b + next.k * g->b_k + next.j * g->b_col, next.depth, g->b_k, next.cols, g->b_col);
+            if (next.i != x.i || next.j != x.j)
+                NAME(expect)(&ahead, g->c + next.i * g->c_row + next.j * g->c_col, next.rows, g->c_row, next.cols, g->c_col);
+        }
+        NAME(multiply_block)(g, x, packed, packed + part_a, x.i == i0, &ahead);
+        x = next;
+    }
     return 0;
 }
 

@@ -73,7 +73,6 @@ int NAME(row_norm_parameters)(const REAL *dy, const REAL *x, const REAL *mean, c
 
 /* --- segments --- */
 
-#define STRIP 8     /* rows that are read side by side, so that per-column values stay in registers */
 #define COLUMNS 512 /* the most columns of one job */
 
 /* A part of the columns of one segment. Its sums are computed by one thread. */
@@ -110,6 +109,7 @@ int NAME(segment_moments)(const REAL *x, REAL *mean, REAL *m2, long segments, lo
                 for (long c = 0; c < job.cols; c += LANES) {
                     VEC a = {0}, b = {0};
                     for (long r = r0; r < MIN(r0 + STRIP, first + count); r++) {
+                        FETCH_AHEAD(x + job.data + r * cols + c, cols);
                         const VEC d = NAME(load)(x + job.data + r * cols + c, job.cols - c) - *(VEC *)(shift + c);
                         a += d, b += d * d;
                     }
@@ -223,6 +223,8 @@ static int NAME(gated_dots)(REAL *dy, const REAL *x, const NAME(gate_t) gate, co
                 VEC a = zero, b = zero;
                 for (long r = first, at = job.data + r * cols + c; r < end; r++, at += cols) {
                     const VEC value = LOAD(x, at);
+                    FETCH_AHEAD(x + at, cols), FETCH_AHEAD(dy + at, cols);
+                    if (act.y) FETCH_AHEAD(act.y + at, cols);
                     VEC g = LOAD(dy, at);
                     if (act.y) g = (VEC)((IVEC)g & (IVEC)(LOAD(act.y, at) > zero));
                     if (act.scale) g = NAME(activate_gradient)(g, value * scale + shift, act.kind, act.ramp);

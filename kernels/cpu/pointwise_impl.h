@@ -42,7 +42,7 @@ int NAME(add)(const REAL *a, const REAL *b, REAL *y, long n, int relu) {
 
 /* sums[c] = sum over r of x[r, c]. */
 int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
-    enum { STRIP = 8, COLUMNS = 1024 }; /* rows that are read side by side, and columns of a job */
+    enum { COLUMNS = 1024 }; /* the most columns of one job */
     const long width = MIN(COLUMNS, PADDED(CEIL_DIV(MAX(cols, 1), mpidl_threads)));
     PARALLEL_FOR(rows * cols)
     for (long low = 0; low < cols; low += width) {
@@ -54,7 +54,10 @@ int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
             const long end = MIN(first + STRIP, rows);
             for (long c = 0; c < count; c += LANES) {
                 VEC sum = {0};
-                for (long r = first; r < end; r++) sum += NAME(load)(x + r * cols + low + c, count - c);
+                for (long r = first; r < end; r++) {
+ FETCH_AHEAD(x + r * cols + low + c, cols);
+ sum += NAME(load)(x + r * cols + low + c, count - c);
+}
                 *(VEC *)(part + c) += sum;
             }
             if (end % SUM_BLOCK == 0 || end == rows) NAME(carry)(part, total, count);

@@ -174,3 +174,23 @@ int NAME(maxpool_nd_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL
     }
     return 0;
 }
+
+/* y (n, c) = the means of x (n, pixels, c) over the pixels. */
+int NAME(pixel_mean)(const REAL *x, REAL *y, long n, long pixels, long c) {
+    for (long i = 0; i < n; i++) {
+        NAME(column_sums)(x + i * pixels * c, y + i * c, pixels, c);
+        for (long j = 0; j < c; j++) y[i * c + j] /= (REAL)pixels;
+    }
+    return 0;
+}
+
+/* dx (n, pixels, c) = the gradient of the input of pixel_mean. */
+int NAME(pixel_mean_back)(const REAL *dy, REAL *dx, long n, long pixels, long c) {
+    PARALLEL_FOR(n * pixels * c)
+    for (long i = 0; i < n; i++) {
+        REAL *first = dx + i * pixels * c;
+        for (long j = 0; pixels && j < c; j++) first[j] = dy[i * c + j] / (REAL)pixels;
+        for (long pixel = 1; pixel < pixels; pixel++) NAME(copy_row)(first + pixel * c, first, c);
+    }
+    return 0;
+}

@@ -113,7 +113,7 @@ static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, R
         const long j = (step % 2 ? panels - 1 - p : p) * PANEL;
         for (long k = 0; k < w->depth; k += DEPTH)
             NAME(panel_product)(a + k, w->depth, 1, w->panels + j * w->depth + k * PANEL, PANEL, c + j, w->cols, rows,
-                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1);
+                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, NULL);
     }
 }
 

@@ -55,6 +55,11 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
         NAME(store)(to + i, NAME(load)(from + i, count - i), count - i);
 }
 
+/* Sums over rows read STRIP rows side by side, so that they stay in registers. Hardware prefetchers
+ * do not follow that order, so each load also fetches the same column of a later row. */
+#define STRIP 8
+#define FETCH_AHEAD(address, cols) __builtin_prefetch((address) + STRIP * (cols) + 2048 / REAL_BYTES, 0, 2)
+
 /* Return `yes` in the lanes where `mask` is set, and `no` in the others. */
 ALWAYS_INLINE VEC NAME(select)(IVEC mask, VEC yes, VEC no) {
     return (VEC)(((IVEC)yes & mask) | ((IVEC)no & ~mask));

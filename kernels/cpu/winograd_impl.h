@@ -237,6 +237,14 @@ static long NAME(choose_block)(const NAME(tiling) * t, long least) {
     return CEIL_DIV(t->tiles, CEIL_DIV(t->tiles, MIN(most, MOST_TILES)));
 }
 
+/* Schedule the prefetch of the tiles [first, first + count). */
+static lookahead NAME(expect_tiles)(const NAME(tiling) * t, const REAL *x, const REAL *y, long first, long count) {
+    long tile[AXES];
+    for (int a = 0; a < AXES; a++) tile[a] = NAME(is_transformed)(t, a) ? 3 * t->p->axis[a].dilation + 1 : 1;
+    const double all = (double)t->tiles; /* a group would fetch the channels of all others too */
+    return expect_share(t->p, x, y, REAL_BYTES, tile, first / all, t->p->groups > 1 ? 0 : (first + count) / all);
+}
+
 static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
     const long out = t->p->out, panels = PANELS(out), block = NAME(choose_block)(t, TILE_ROWS), blocks = CEIL_DIV(t->tiles, block);
     const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), u_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
@@ -254,16 +262,20 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
                 TRANSFORM_WEIGHTS(i / t->chunks * PANEL, NAME(find_chunk)(t, i % t->chunks), weights + i * t->points * u_apart);
         }
         long listed = -1;
+        lookahead ahead;
         if (v && m) FOR_MINE(job, blocks * panels) {
             const long first = job / panels * block, count = MIN(block, t->tiles - first), column = job % panels * PANEL, cols = MIN(PANEL, out - column);
-            if (listed != first) NAME(list_tiles)(t, first, count, tiles);
+            if (listed != first) {
+ NAME(list_tiles)(t, first, count, tiles);
+ ahead = NAME(expect_tiles)(t, x, y, first + block, block);
+}
             for (long i = 0; i < t->chunks; i++) {
                 const NAME(chunk) chunk = NAME(find_chunk)(t, i);
                 REAL *u = weights + (reuses ? job % panels * t->chunks + i : THREAD) * t->points * u_apart, *inputs = v + i * t->points * v_apart;
                 if (listed != first) NAME(transform_inputs)(t, chunk, x, tiles, count, inputs, v_apart);
                 if (!reuses) TRANSFORM_WEIGHTS(column, chunk, u);
                 for (long point = 0; point < t->points; point++)
-                    NAME(panel_product)(inputs + point * v_apart, pitch, 1, u + point * u_apart, PANEL, m + point * m_apart, PANEL, count, PADDED(cols), chunk.depth, i > 0);
+                    NAME(panel_product)(inputs + point * v_apart, pitch, 1, u + point * u_apart, PANEL, m + point * m_apart, PANEL, count, PADDED(cols), chunk.depth, i > 0, &ahead);
             }
             listed = first;
             NAME(transform_outputs)(t, m, m_apart, tiles, count, bias ? bias + column : NULL, relu, y + column, cols);
@@ -327,6 +339,7 @@ static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, c
         if (!v || !m) failed = 1;
         for (long first = 0; v && m && first < t->tiles; first += block) {
             const long count = MIN(block, t->tiles - first);
+            lookahead ahead = NAME(expect_tiles)(t, x, dy, first + block, block);
             NAME(list_tiles)(t, first, count, tiles);
             for (long job = low / points; job * points < high; job++) {
                 const NAME(chunk) chunk = NAME(find_chunk)(t, job / panels);
@@ -335,7 +348,7 @@ static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, c
                 if (!done || !column) NAME(transform_inputs)(t, chunk, x, tiles, count, v, v_apart);
                 if (done < panels) NAME(transform_gradients)(t, dy + column, cols, tiles, count, slopes, m_apart);
                 for (long point = MAX(low - job * points, 0); point < MIN(high - job * points, points); point++)
-                    NAME(panel_product)(v + point * v_apart, 1, pitch, slopes + point * m_apart, PANEL, sums + point * s_apart, PANEL, chunk.depth, PADDED(cols), count, first > 0);
+                    NAME(panel_product)(v + point * v_apart, 1, pitch, slopes + point * m_apart, PANEL, sums + point * s_apart, PANEL, chunk.depth, PADDED(cols), count, first > 0, &ahead);
                 if (!keeps) NAME(finish_weights)(t, job, sums, dw);
             }
         }

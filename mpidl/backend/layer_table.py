@@ -143,13 +143,11 @@ CONVOLUTIONS: dict[str, Kernel] = {
         "pooling",
         "x:real(n*pixels*c) out:real(n*c) n:size pixels:size c:size",
         each("n", "c"),
-        (PLAIN, CUDA),
     ),
     "pixel_mean_back": Kernel(
         "pooling",
         "dy:real(n*c) out:real(n*pixels*c) n:size pixels:size c:size",
         packs("n", "pixels", "c"),
-        (PLAIN, CUDA),
     ),
 }
 
