@@ -69,3 +69,44 @@ ALWAYS_INLINE VEC NAME(ramp_gradient)(VEC dy, VEC x, NAME(ramp_t) f) {
     const VEC below = f.leak != 0 ? (VEC)(f.leak * dy) : (VEC){0};
     return NAME(select)((IVEC)(x > f.low), (VEC)((IVEC)dy & (IVEC)(x < f.high)), below);
 }
+
+#define FOR_LANES(result, expression)                      \
+    PRAGMA(omp simd) for (int lane = 0; lane < LANES; lane++) { \
+        const REAL v = in[lane];                           \
+        (result)[lane] = expression;                       \
+    }                                                      \
+    break
+
+/* Apply an activation function. ACT_RELU stands for the ramp `f`. */
+ALWAYS_INLINE VEC NAME(activate)(VEC z, int kind, NAME(ramp_t) f) {
+    if (kind == ACT_RELU) return NAME(ramp)(z, f);
+    REAL in[LANES], out[LANES];
+    *(VEC *)in = z;
+    switch (kind) {
+    case ACT_GELU: FOR_LANES(out, NAME(gelu)(v));
+    case ACT_GELU_TANH: FOR_LANES(out, NAME(gelu_tanh)(v));
+    case ACT_SILU: FOR_LANES(out, NAME(silu)(v));
+    case ACT_TANH: FOR_LANES(out, NAME(fast_tanh)(v));
+    case ACT_HARD_SIGMOID: FOR_LANES(out, NAME(hard_sigmoid)(v));
+    case ACT_HARD_SWISH: FOR_LANES(out, NAME(hard_swish)(v));
+    default: FOR_LANES(out, NAME(sigmoid)(v));
+    }
+    return *(VEC *)out;
+}
+
+/* Return the gradient of the input z of `activate`. */
+ALWAYS_INLINE VEC NAME(activate_gradient)(VEC dy, VEC z, int kind, NAME(ramp_t) f) {
+    if (kind == ACT_RELU) return NAME(ramp_gradient)(dy, z, f);
+    REAL in[LANES], out[LANES];
+    *(VEC *)in = z;
+    switch (kind) {
+    case ACT_GELU: FOR_LANES(out, NAME(gelu_slope)(v));
+    case ACT_GELU_TANH: FOR_LANES(out, NAME(gelu_tanh_slope)(v));
+    case ACT_SILU: FOR_LANES(out, NAME(silu_slope)(v));
+    case ACT_TANH: FOR_LANES(out, NAME(tanh_slope)(NAME(fast_tanh)(v)));
+    case ACT_HARD_SIGMOID: FOR_LANES(out, NAME(hard_sigmoid_slope)(NAME(hard_sigmoid)(v)));
+    case ACT_HARD_SWISH: FOR_LANES(out, NAME(hard_swish_slope)(v));
+    default: FOR_LANES(out, NAME(sigmoid_slope)(NAME(sigmoid)(v)));
+    }
+    return dy * *(VEC *)out;
+}

@@ -135,6 +135,11 @@ static inline output_block find_block(const correlation *p, const blocking *b, l
         for (long j = 0; j < (sizes)[1]; j++) \
             for (long k = 0; k < (sizes)[2]; k++)
 
+/* Return whether position i of a window along an axis is an input, as opposed to padding. */
+ALWAYS_INLINE int is_inside(const correlation *p, const output_block *box, int axis, long i) {
+    return (unsigned long)(box->start[axis] + i) < (unsigned long)p->axis[axis].size;
+}
+
 /* Find the inputs of line (i, j, k) of a window. Positions [*low, *high) of the line are inside the
  * input, and the result is the offset in x that position 0 would have. */
 static inline long find_line(const correlation *p, const output_block *box, long i, long j, long k,
@@ -143,47 +148,15 @@ static inline long find_line(const correlation *p, const output_block *box, long
     long offset = box->start[INNER] * p->axis[INNER].x_pitch;
     *low = MIN(MAX(-box->start[INNER], 0), box->span[INNER]);
     *high = MAX(MIN(p->axis[INNER].size - box->start[INNER], box->span[INNER]), *low);
-    for (int a = 0; a < INNER; a++) {
-        if (at[a] < 0 || at[a] >= p->axis[a].size) *high = *low;
-        offset += at[a] * p->axis[a].x_pitch;
-    }
+    if (!is_inside(p, box, 1, j) || !is_inside(p, box, 2, k)) *high = *low;
+    for (int a = 0; a < INNER; a++) offset += at[a] * p->axis[a].x_pitch;
     return offset;
 }
 
-/* The offsets of one output pixel: of its first tap in the window, and of its result in y. */
-typedef struct {
-    long x, y;
-} pixel_offsets;
-
-#define PIXEL_ROWS 12 /* the largest number of output pixels in a register tile */
-
-/* List the outputs of a block, for a window with these pitches. The last output is repeated
- * PIXEL_ROWS times, so that the last register tile can be computed in full. */
-static inline void list_pixels(const correlation *p, const output_block *box, const long pitch[AXES],
-                               pixel_offsets *list) {
-    const correlation_axis *axis = p->axis;
-    FOR_LINES(box->count) {
-        const long at[AXES] = {i, j, k, 0};
-        long x = 0, y = 0;
-        for (int a = 0; a < AXES; a++) {
-            x += at[a] * axis[a].stride * pitch[a];
-            y += (box->first[a] + at[a]) * axis[a].y_pitch;
-        }
-        for (long q = 0; q < box->count[INNER]; q++)
-            *list++ = (pixel_offsets){x + q * axis[INNER].stride * pitch[INNER],
-                                      y + q * axis[INNER].y_pitch};
-    }
-    for (int r = 0; r < PIXEL_ROWS; r++) list[r] = list[-1];
-}
-
-/* List the offset of each weight's input from the first tap, for weights in the order (tap, input
- * channel). */
-static inline void list_taps(const correlation *p, const long pitch[AXES], long channel_pitch,
-                             long *list) {
-    const long taps[INNER] = {p->axis[1].taps, p->axis[2].taps, p->axis[3].taps};
-    FOR_LINES(taps) {
-        const long tap = i * p->axis[1].dilation * pitch[1] + j * p->axis[2].dilation * pitch[2] +
-                         k * p->axis[3].dilation * pitch[3];
-        for (long c = 0; c < p->in; c++) *list++ = tap + c * channel_pitch;
-    }
+/* Return the offset in y of the first output of line (i, j, k) of a block. */
+static inline long output_line(const correlation *p, const output_block *box, long i, long j, long k) {
+    const long at[AXES] = {i, j, k, 0};
+    long offset = 0;
+    for (int a = 0; a < AXES; a++) offset += (box->first[a] + at[a]) * p->axis[a].y_pitch;
+    return offset;
 }

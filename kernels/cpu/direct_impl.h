@@ -2,6 +2,7 @@
  *
  * A register tile holds ROWS output pixels times one panel of output channels. Each row has its own
  * pointer, so a tile may span lines and samples. Taps that read only padding are skipped. */
+#include "pixel_lists.h"
 #define ROWS (VECTOR_BYTES == 64 ? PIXEL_ROWS : PIXEL_ROWS / 2)
 
 /* The inputs of one block and one group: either a part of x, or a zero-padded copy of it. */
@@ -262,7 +263,7 @@ int NAME(direct_weights)(const correlation *p, const REAL *x, const REAL *dy, RE
                 const long group = job / panels, column = job % panels * PANEL, channel = group * p->out + column;
                 if (job == low / depth || !column) {
                     NAME(load_window)(p, &b, index, x + group * p->in, &window);
-                    list_taps(p, window.pitch, 1, taps);
+                    list_taps(p, window.pitch, taps);
                 }
                 NAME(weight_panel)(p, &window, taps, MAX(low - job * depth, 0), MIN(high - job * depth, depth), skips,
                                    dy + channel, dw + channel, MIN(PANEL, p->out - column), index > 0);

@@ -84,6 +84,9 @@ void NAME(pack_panel)(const REAL *b, long b_k, long b_col, long cols, long depth
         for (long first = 0; first < PANEL; first += LANES)
             for (long k = 0; k < depth; k += LANES) {
                 VEC x[LANES];
+                if (first + LANES <= cols && k + LANES <= depth)
+                    UNROLLED(q, LANES) x[q] = *(const VEC *)(b + (first + q) * b_col + k);
+                else
                 UNROLLED(q, LANES) x[q] = first + q < cols ? NAME(load)(b + (first + q) * b_col + k, depth - k) : (VEC){0};
                 NAME(transpose)(x);
                 UNROLLED(q, LANES) if (k + q < depth) *(VEC *)(packed + (k + q) * PANEL + first) = x[q];

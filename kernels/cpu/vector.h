@@ -60,6 +60,21 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
 #define STRIP 8
 #define FETCH_AHEAD(address, cols) __builtin_prefetch((address) + STRIP * (cols) + 2048 / REAL_BYTES, 0, 2)
 
+/* Keep the compiler from reloading a vector for each of its uses. */
+#if defined(__AVX__)
+#define KEEP_IN_REGISTER(vector) __asm__("" : "+v"(vector))
+#else
+#define KEEP_IN_REGISTER(vector) (void)(vector)
+#endif
+
+/* Return the sum of all lanes, added in halves. */
+ALWAYS_INLINE REAL NAME(sum_lanes)(VEC x) {
+    IVEC lanes;
+    UNROLLED(lane, LANES) lanes[lane] = lane;
+    UNROLLED(level, 4) if (LANES >> level > 1) x += __builtin_shuffle(x, lanes ^ (MASK)(LANES >> level >> 1));
+    return x[0];
+}
+
 /* Return `yes` in the lanes where `mask` is set, and `no` in the others. */
 ALWAYS_INLINE VEC NAME(select)(IVEC mask, VEC yes, VEC no) {
     return (VEC)(((IVEC)yes & mask) | ((IVEC)no & ~mask));

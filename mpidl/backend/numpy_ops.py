@@ -20,18 +20,16 @@ from numpy.typing import DTypeLike
 from mpidl import environment
 from mpidl.backend import kernels
 from mpidl.backend.array import Array, HostArray
-from mpidl.backend.contract.basic import LinearMap, Nonlinearity
 from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
+from mpidl.backend.fast_paths import FastPaths
 from mpidl.backend.host_memory import HostPool, allocate_aligned
-from mpidl.backend.ops import Ops
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from mpidl.messages import MessageText, SettingName
 
 FEW_CHANNELS = 32  # with fewer channels, im2col costs more than the matmul
-SPARSE = 0.25  # a matrix with at most this share of nonzero entries is multiplied as a sparse one
 
 
 @dataclass(frozen=True)
@@ -161,7 +159,7 @@ _C_NUMBERS = {
 _settings: tuple[int, bool, int] = 0, True, 0
 
 
-class NumpyOps(Ops):
+class NumpyOps(FastPaths):
     """CPU backend.
 
     Args:
@@ -174,14 +172,12 @@ class NumpyOps(Ops):
     xp: Any = np
     factor_types = (BFLOAT16,)
     records = True
-    adds_in_norms = True
-    matrix_modes = 128
 
     def __init__(self, threads: int | None = 1, *, use_c: bool = True) -> None:
         loaded = kernels.load_library() if use_c else None
         self.level = loaded[1] if loaded else "none"
         self._library = loaded[0] if loaded else None
-        self.activates_in_norms = loaded is not None
+        self.has_c_kernels = self.activates_in_norms = loaded is not None
         self._column_memory = self.workspace()
         self._pool = HostPool()
         self._bfloat16: ProductWay | None = None
@@ -196,6 +192,7 @@ class NumpyOps(Ops):
         way = find_way(self._library)
         ops = copy(self)
         ops._bfloat16, ops._column_memory = way, ops.workspace()
+        ops.rounds_operands = True
         if self._settings is not None:
             ops._settings = *self._settings[:2], way.code
         return ops
@@ -239,7 +236,6 @@ class NumpyOps(Ops):
         return True
 
     def _run_in_c(self, name: str, *args: Any) -> bool:
-        """Run a kernel that exists only in C. Return False if the caller has to compute without."""
         return self._run(name, KERNELS[name].dtype_of(args), args)
 
     def include(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -335,118 +331,9 @@ class NumpyOps(Ops):
         else:
             self.include(_multiply_plainly, a, b, out, bias, relu, accumulate)
 
-    def matmul_each(
-        self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
-    ) -> None:
-        count, rows, cols = out.shape
-        k = a.shape[-1]
-        fits = a.shape in ((rows, k), (count, rows, k)) and b.shape in ((k, cols), (count, k, cols))
-        if fits and a.dtype == b.dtype == out.dtype:
-            operands = (part for x in (a, b, out) for part in (x, *_stack_strides(x)))
-            sign = -1 if subtract else int(accumulate)
-            if self._run_in_c("gemm_each", *operands, count, rows, cols, k, sign):
-                return
-        super().matmul_each(a, b, out, accumulate=accumulate, subtract=subtract)
-
-    def prepare_linear_map(self, matrix: HostArray, dtype: DTypeLike) -> LinearMap:
-        rows, columns = map(np.ascontiguousarray, np.nonzero(matrix))
-        if self._library is None or len(rows) > SPARSE * matrix.size:
-            return super().prepare_linear_map(matrix, dtype)
-        starts = np.searchsorted(rows, np.arange(len(matrix) + 1))
-        sparse = starts, columns, matrix[rows, columns].astype(dtype)
-        count, size = matrix.shape
-        return lambda x, out: self.launch(
-            "sparse_along", x, out, *sparse, len(x), size, count, x.shape[2]
-        )
-
-    def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
-        is_flat = all(x.flags.c_contiguous and x.shape == out.shape and x.dtype == out.dtype for x in (a, b, out))
-        if not (is_flat and self._run_in_c("add", a, b, out, out.size, int(relu))):
-            super().add(a, b, out, relu=relu)
-
-    def ramp_forward(self, x: Array, out: Array, ramp: Nonlinearity) -> None:
-        if not self._run_in_c("ramp_forward", x, out, x.size, *ramp.arguments[1:]):
-            super().ramp_forward(x, out, ramp)
-
-    def ramp_backward(self, dy: Array, x: Array, ramp: Nonlinearity) -> None:
-        if not self._run_in_c("ramp_backward", dy, x, dy, x.size, *ramp.arguments[1:]):
-            super().ramp_backward(dy, x, ramp)
-
     def _is_direct(self, g: ConvGeometry) -> bool:
-        """Return whether to use the convolution kernels in C instead of im2col and a matmul."""
         columns = self._bfloat16 is not None and self._bfloat16.by_columns
         return not (columns and min(g.in_channels, g.out_channels) >= FEW_CHANNELS * g.groups)
-
-    def _convolve(self, name: str, g: ConvGeometry, arrays: tuple[Any, ...], *rest: int) -> bool:
-        """Run a convolution kernel in C. Return False if im2col is to be used."""
-        return self._is_direct(g) and self._run_in_c(name, *arrays, g.record(len(arrays[0])), *rest)
-
-    def conv_forward(
-        self,
-        x: Array,
-        w: Array,
-        b: Array | None,
-        out: Array,
-        g: ConvGeometry,
-        *,
-        relu: bool = False,
-    ) -> None:
-        if g.is_product:
-            self.matmul(_flat(x), _flat(w), _flat(out), b, relu=relu)
-        elif not self._convolve("convolve", g, (x, w, b, out), int(relu)):
-            super().conv_forward(x, w, b, out, g, relu=relu)
-
-    def conv_backward_input(self, dy: Array, w: Array, out: Array, g: ConvGeometry) -> None:
-        if g.is_product:
-            self.matmul(_flat(dy), _flat(w).T, _flat(out))
-        elif not self._convolve("convolve_input_gradient", g, (dy, w, out)):
-            super().conv_backward_input(dy, w, out, g)
-
-    def conv_backward_weights(
-        self, x: Array, dy: Array, dw: Array, db: Array | None, g: ConvGeometry
-    ) -> None:
-        if g.is_product:
-            self.matmul(_flat(x).T, _flat(dy), _flat(dw))
-            if db is not None:
-                self.column_sums(_flat(dy), db)
-        elif not self._convolve("convolve_weight_gradient", g, (x, dy, dw, db)):
-            super().conv_backward_weights(x, dy, dw, db, g)
-
-    def maxpool_nd_forward(self, x: Array, out: Array, g: ConvGeometry) -> None:
-        if not self._run_in_c("maxpool_nd_forward", x, out, g.record(len(x))):
-            super().maxpool_nd_forward(x, out, g)
-
-    def maxpool_nd_backward(
-        self, dy: Array, x: Array, y: Array, out: Array, g: ConvGeometry
-    ) -> None:
-        if not self._run_in_c("maxpool_nd_backward", dy, x, y, out, g.record(len(x))):
-            super().maxpool_nd_backward(dy, x, y, out, g)
-
-    def _run_sequence(self, name: str, h: Array, *arrays: Array | None) -> bool:
-        """Run a recurrent kernel with the states `h`, unless matmuls are rounded to bfloat16."""
-        return self._bfloat16 is None and self._run_in_c(name, *arrays, len(h) - 1, *h.shape)
-
-    def lstm_sequence(self, gates: Array, w: Array, h: Array, c: Array) -> None:
-        if not self._run_sequence("lstm_sequence", h, gates, w, h, c):
-            super().lstm_sequence(gates, w, h, c)
-
-    def lstm_sequence_backward(
-        self, gates: Array, w: Array, c: Array, dh: Array, dc: Array
-    ) -> None:
-        if not self._run_sequence("lstm_sequence_backward", c, gates, w, c, dh, dc):
-            super().lstm_sequence_backward(gates, w, c, dh, dc)
-
-    def gru_sequence(
-        self, x_gates: Array, h_gates: Array, w: Array, bias: Array | None, h: Array
-    ) -> None:
-        if not self._run_sequence("gru_sequence", h, x_gates, h_gates, w, bias, h):
-            super().gru_sequence(x_gates, h_gates, w, bias, h)
-
-    def gru_sequence_backward(
-        self, x_gates: Array, h_gates: Array, w: Array, h: Array, dh: Array
-    ) -> None:
-        if not self._run_sequence("gru_sequence_backward", h, x_gates, h_gates, w, h, dh):
-            super().gru_sequence_backward(x_gates, h_gates, w, h, dh)
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
         if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(table):
@@ -509,13 +396,3 @@ def _multiply_rounded(a: Array, b: Array, *rest: Any) -> None:
 def _c_type(argument: Argument) -> Any:
     """Return the ctypes type of a kernel argument."""
     return _C_NUMBERS.get(argument.kind, ctypes.c_void_p)
-
-
-def _stack_strides(x: Array) -> list[int]:
-    """Return the three strides, in elements, of a stack of matrices or of one broadcast matrix."""
-    return [0] * (3 - x.ndim) + [stride // x.itemsize for stride in x.strides]
-
-
-def _flat(x: Array) -> Array:
-    """Reshape to (rows, channels)."""
-    return x.reshape(-1, x.shape[-1])

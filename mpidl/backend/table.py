@@ -300,6 +300,22 @@ KERNELS: dict[str, Kernel] = {
         None,
         (C,),
     ),
+    "norm_vectors": Kernel(
+        "norm",
+        "mean:real(parts*cols) m2:real(parts*cols) weight:real(cols) bias:real(cols) "
+        "running_mean:real?(cols) running_var:real?(cols) vectors:real(4*parts*cols) parts:size "
+        "rows:size cols:size groups:size eps:double momentum:double",
+        None,
+        (C,),
+    ),
+    "norm_slopes": Kernel(
+        "norm",
+        "sum_dy:real(parts*cols) sum_dyx:real(parts*cols) weight:real(cols) "
+        "vectors:real(4*parts*cols) dweight:real(cols) dbias:real(cols) parts:size rows:size "
+        "cols:size groups:size",
+        None,
+        (C,),
+    ),
     "segment_dx": Kernel(
         "norm",
         f"dy:{_SEGMENTS} x:{_SEGMENTS} a:{_STATISTIC} b:{_STATISTIC} c:{_STATISTIC} "

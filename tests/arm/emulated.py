@@ -51,6 +51,7 @@ class EmulatedOps(NumpyOps):
         super().__init__(threads=None, use_c=False)
         library, program = cross_compile(folder)
         self.calls = 0
+        self.has_c_kernels = self.activates_in_norms = True
         self._shared = np.memmap(folder / "shared", np.uint8, "w+", shape=SHARED_BYTES)
         self._process = subprocess.Popen(
             [EMULATOR, "-L", SYSROOT, program, library, folder / "shared"],

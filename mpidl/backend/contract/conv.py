@@ -239,11 +239,11 @@ class ConvOps(DenseOps):
 
     def pixel_mean(self, x: Array, out: Array) -> None:
         """Compute out (n, c) = means of x (n, pixels, c) over the pixels."""
-        x.mean(axis=1, out=out)
+        self.launch("pixel_mean", x, out, *x.shape)
 
     def pixel_mean_back(self, dy: Array, out: Array) -> None:
         """Compute out (n, pixels, c) = gradient of the input of `pixel_mean`."""
-        out[...] = (dy / out.shape[1])[:, None]
+        self.launch("pixel_mean_back", dy, out, *out.shape)
 
     def _parts(self, n: int, g: ConvGeometry, dtype: Any) -> Iterator[tuple[int, int, int, slice]]:
         """Split a batch into im2col chunks. Yield (start, stop, group, output channels)."""

@@ -184,12 +184,6 @@ class DeviceConvOps(ConvOps):
         if parts is not None:
             self.column_sums(parts, dw.reshape(-1))
 
-    def pixel_mean(self, x: Array, out: Array) -> None:
-        self.launch("pixel_mean", x, out, *x.shape)
-
-    def pixel_mean_back(self, dy: Array, out: Array) -> None:
-        self.launch("pixel_mean_back", dy, out, *out.shape)
-
     def _tile_grouped(
         self, g: ConvGeometry, direction: Direction, *arrays: Any
     ) -> GroupedTiling | None:

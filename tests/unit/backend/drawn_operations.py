@@ -8,7 +8,7 @@ import numpy as np
 
 from mpidl.backend.contract.basic import ACTIVATIONS, Nonlinearity
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.contract.normalization import ChannelNorm
+from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.backend.numpy_ops import NumpyOps
 
 GUARD = 64  # elements of NaN on both sides of every array
@@ -121,7 +121,7 @@ def activated_norm(ops, normal, rng):
     """Run batch norm and an activation, fused if the backend can, and a ramp and a sum."""
     ramp = pick(rng, Nonlinearity(low=-0.5, high=0.75), Nonlinearity(leak=0.25))
     function = pick(rng, ramp, Nonlinearity(pick(rng, *ACTIVATIONS)))
-    rows, cols = pick(rng, 9, 70, 600), pick(rng, 1, 7, 32, 50, 520)
+    rows, cols = pick(rng, 9, 70, 601), pick(rng, 1, 7, 32, 50, 520)
     x, z, y, dy, ramped, dramp = (normal(1, rows, cols) for _ in range(6))
     weight, bias, mean, variance, *gradients = (normal(cols) for _ in range(6))
     norm = ChannelNorm(weight, bias, mean, variance, ops.workspace().get, None, False, 0.1, 1e-5)
@@ -141,11 +141,21 @@ def activated_norm(ops, normal, rng):
     return y, dy, *gradients, mean, variance, ramped, dramp
 
 
+def group_norm(ops, normal, rng):
+    n, rows, groups, width = (pick(rng, *options) for options in ((1, 3), (4, 49, 333), (1, 4), (1, 5, 24)))
+    x, y, dy = (normal(n, rows, groups * width) for _ in range(3))
+    weight, bias, *gradients = (normal(groups * width) for _ in range(4))
+    norm = GroupNormPass(weight, bias, groups, ops.workspace().get, 1, None, pick(rng, False, True), 1e-5)
+    ops.group_norm_forward(norm, x, y)
+    ops.group_norm_backward(norm, dy, x, y, tuple(gradients), to_input=True)
+    return y, dy, *gradients
+
+
 OPERATIONS = {
     function.__name__: function
     for function in (
         *(dense_convolution, unstrided_convolution, deep_convolution, narrow_groups, max_pool),
-        *(recurrent, long_attention, stacked_products, activated_norm),
+        *(recurrent, long_attention, stacked_products, activated_norm, group_norm),
     )
 }
 
