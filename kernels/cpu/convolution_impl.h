@@ -54,27 +54,37 @@ static long NAME(transpose_axis)(const correlation_axis *axis, long phase, corre
     return last;
 }
 
-/* Overwrite dx with the gradient of the input: one correlation for each phase of the strides. */
-int NAME(convolve_input_gradient)(const REAL *dy, const REAL *w, REAL *dx, const conv_geometry *g) {
-    const correlation p = NAME(forward_correlation)(g);
-    const long strides[INNER] = {g->sd, g->sh, g->sw};
-    for (int pass = 0, is_cleared = 0; pass < 2; pass++)
+/* Compute the gradient of the input with one correlation for each phase of the strides. */
+static int NAME(correlate_phases)(const correlation *p, const REAL *dy, const REAL *w, REAL *dx) {
+    const long strides[INNER] = {p->axis[1].stride, p->axis[2].stride, p->axis[3].stride};
+    /* No tap reaches some phases. Clearing dx also loads it into the cache faster than the phases would. */
+    if (strides[0] * strides[1] * strides[2] > 1) memset(dx, 0, (size_t)(p->axis[0].size * p->axis[0].x_pitch) * sizeof(REAL));
         FOR_LINES(strides) {
             const long phase[AXES] = {0, i, j, k};
-            correlation back = {.groups = p.groups, .in = p.out, .out = p.in, .w_in = p.w_out,
-                                .w_out = p.w_in, .w_group = p.w_group};
+            correlation back = {.groups = p->groups, .in = p->out, .out = p->in, .w_in = p->w_out,
+                                .w_out = p->w_in, .w_group = p->w_group};
             long w_first = 0, dx_first = 0;
             for (int a = 0; a < AXES; a++) {
-                w_first += NAME(transpose_axis)(&p.axis[a], phase[a], &back.axis[a]) * p.axis[a].w_pitch;
-                dx_first += phase[a] * p.axis[a].x_pitch;
+                w_first += NAME(transpose_axis)(&p->axis[a], phase[a], &back.axis[a]) * p->axis[a].w_pitch;
+                dx_first += phase[a] * p->axis[a].x_pitch;
             }
-            /* The first pass clears dx if the stride skips some inputs. */
-            if (!count_taps(&back) && !is_cleared++)
-                memset(dx, 0, (size_t)(g->n * p.axis[0].x_pitch) * sizeof(REAL));
-            if (pass && count_taps(&back) &&
-                NAME(correlate)(&back, dy, w + w_first, NULL, dx + dx_first, 0))
+            if (count_taps(&back) && NAME(correlate)(&back, dy, w + w_first, NULL, dx + dx_first, 0))
                 return MPIDL_NO_MEMORY;
         }
+    return 0;
+}
+
+/* Overwrite dx with the gradient of the input. Phases write interleaved pixels, so a few samples at a
+ * time stay in the cache between them. That is not done if it would often repack large weights. */
+int NAME(convolve_input_gradient)(const REAL *dy, const REAL *w, REAL *dx, const conv_geometry *g) {
+    correlation p = NAME(forward_correlation)(g);
+    correlation_axis *batch = p.axis;
+    const long elements = MAX((256 << 10) / REAL_BYTES * mpidl_threads, 8 * count_taps(&p) * g->c * g->outputs);
+    const long step = g->sd * g->sh * g->sw > 1 ? CEIL_DIV(elements, MAX(batch->x_pitch, 1)) : g->n;
+    for (long first = 0; first < g->n; first += step) {
+        batch->size = batch->count = MIN(step, g->n - first);
+        if (NAME(correlate_phases)(&p, dy + first * batch->y_pitch, w, dx + first * batch->x_pitch)) return MPIDL_NO_MEMORY;
+    }
     return 0;
 }
 

@@ -66,7 +66,8 @@ static inline lookahead expect_share(const correlation *p, const void *x, const 
     }
     const correlation_axis *batch = p->axis;
     look_ahead_share(&ahead, x, batch->size * batch->x_pitch * item_bytes, x_lead * item_bytes, from, to);
-    look_ahead_share(&ahead, y, batch->size * batch->y_pitch * item_bytes, y_lead * item_bytes, from, to);
+    if (p->axis[INNER].y_pitch == p->groups * p->out) /* else most of y belongs to other phases */
+        look_ahead_share(&ahead, y, batch->size * batch->y_pitch * item_bytes, y_lead * item_bytes, from, to);
     return ahead;
 }
 
@@ -103,6 +104,12 @@ static inline blocking choose_blocks(const correlation *p, long pixel_bytes, lon
         if (cut < 0 || b.pixels * pixel_bytes <= WINDOW_BYTES || b.outputs < 2 * least) return b;
         b.extent[cut] = CEIL_DIV(b.extent[cut], 2);
     }
+}
+
+/* Schedule the prefetch of a block, which is about the same share of x and y as of the blocks. */
+static inline lookahead expect_block(const correlation *p, const blocking *b, const void *x, const void *y, long item_bytes, long index) {
+    const double all = (double)b->blocks;
+    return expect_share(p, x, y, item_bytes, (long[AXES]){1, 1, 1, 1}, index / all, (index + 1) / all);
 }
 
 /* One block: the first output and the number of outputs along each axis. */

@@ -1,10 +1,8 @@
 /* Depthwise correlation, and grouped correlation whose groups are narrower than a vector.
  *
- * The lanes of a vector are adjacent output channels, which belong to several groups. A block's
- * window is copied into planes: for each vector of outputs and each j < in, a plane holds input j of
- * every lane's group. Each weight vector is then one element-wise multiply-add per output pixel. A
- * slab is the range of vectors whose planes are in the cache together. */
-#define PLANES 12 /* planes per slab, unless one vector needs more */
+ * The lanes of a vector are adjacent output channels, which belong to several groups. For one such
+ * vector at a time, a block's window is copied into planes: plane j < in holds input j of every
+ * lane's group. Each weight vector is then one element-wise multiply-add per output pixel. */
 #define RUN 8 /* adjacent outputs of a line that are computed together */
 
 /* Return the input channel at which the group of an output channel starts. */
@@ -20,17 +18,17 @@ int NAME(depthwise_is_faster)(const correlation *p) {
 
 typedef struct {
     blocking blocks;
-    long vectors, slabs; /* of all output channels */
-    long plane;          /* elements from one plane to the next */
-    long depth;          /* weights per output */
-    long pitch[AXES];    /* of a plane, in elements */
-} NAME(slabs);
+    long vectors;     /* of all output channels */
+    long depth;       /* weights per output */
+    long plane;       /* elements from one plane to the next */
+    long pitch[AXES]; /* within a plane */
+} NAME(planes_t);
 
-/* Lines are extended to whole runs, with zeros as the additional inputs. */
-static NAME(slabs) NAME(choose_slabs)(const correlation *p) {
-    NAME(slabs) s = {.vectors = CEIL_DIV(p->groups * p->out, LANES), .depth = count_taps(p) * p->in};
-    s.slabs = CEIL_DIV(s.vectors, MAX(PLANES / p->in, 1));
-    s.blocks = choose_blocks(p, CEIL_DIV(s.vectors, s.slabs) * p->in * VECTOR_BYTES, 48);
+/* Choose blocks whose inputs stay in the L2 cache, and whose planes stay in the L1 cache if there is
+ * only one. Lines are extended to whole runs, with zeros as the additional inputs. */
+static NAME(planes_t) NAME(choose_planes)(const correlation *p) {
+    NAME(planes_t) s = {.vectors = CEIL_DIV(p->groups * p->out, LANES), .depth = count_taps(p) * p->in};
+    s.blocks = choose_blocks(p, MAX(s.vectors, MAX(p->in, 8)) * VECTOR_BYTES, 96);
     long pixels = 1;
     for (int a = INNER; a >= 0; a--) {
         s.pitch[a] = pixels * LANES;
@@ -40,39 +38,30 @@ static NAME(slabs) NAME(choose_slabs)(const correlation *p) {
     return s;
 }
 
-/* Copy the window of a block into the planes of the vectors [first, first + count). Lines that
+/* Copy the window of a block into the planes for the output channels from `first` on. Lines that
  * consist of padding are left out, and are never read. */
-static void NAME(load_planes)(const correlation *p, const NAME(slabs) * s, const output_block *box, const REAL *x,
-                              long first, long count, REAL *planes) {
-    const long channels = p->groups * p->in, source = p->axis[INNER].x_pitch, plane = s->plane, in = p->in;
-    long start[PLANES], low, high;
-    IVEC lanes[PLANES];
-    for (long v = 0; v < count; v++) {
-        start[v] = NAME(group_start)(p, (first + v) * LANES);
-        for (long lane = 0; lane < LANES && in * p->out > 1; lane++)
-            lanes[v][lane] = (MASK)(NAME(group_start)(p, (first + v) * LANES + lane) - start[v]);
-    }
+static void NAME(load_planes)(const correlation *p, const NAME(planes_t) * s, const output_block *box, const REAL *x,
+                              long first, REAL *planes) {
+    const long start = NAME(group_start)(p, first), rest = p->groups * p->in - start, in = p->in;
+    const long source = p->axis[INNER].x_pitch, plane = s->plane, length = s->pitch[2] / LANES;
+    long low, high;
+    IVEC lanes = {0};
+    for (long lane = 0; lane < LANES && in * p->out > 1; lane++) lanes[lane] = (MASK)(NAME(group_start)(p, first + lane) - start);
+    const int spans_two = rest > LANES && lanes[LANES - 1] + in > LANES;
     FOR_LINES(box->span) {
-        const long line = find_line(p, box, i, j, k, &low, &high);
         if (!is_inside(p, box, 1, j) || !is_inside(p, box, 2, k)) continue;
-        REAL *to = planes + i * s->pitch[0] + j * s->pitch[1] + k * s->pitch[2];
-        for (long q = 0; q < s->pitch[2] / LANES; q++, to += LANES) {
-            if (q < low || q >= high) {
-                for (long v = 0; v < count * in; v++) *(VEC *)(to + v * plane) = (VEC){0};
-                continue;
-            }
+        const long line = start + find_line(p, box, i, j, k, &low, &high);
+        VEC *to = (VEC *)(planes + i * s->pitch[0] + j * s->pitch[1] + k * s->pitch[2]);
+        for (long c = 0; c < in; c++)
+            for (long q = low ? 0 : high; q < length; q = q + 1 == low ? high : q + 1) to[c * plane / LANES + q] = (VEC){0};
+        if (in * p->out == 1) {
+            for (long q = low; q < high; q++) to[q] = NAME(load)(x + line + q * source, rest);
+            continue;
+        }
+        for (long q = low; q < high; q++) {
             const REAL *from = x + line + q * source;
-            for (long v = 0; v < count; v++) {
-                const long rest = channels - start[v];
-                const VEC a = NAME(load)(from + start[v], rest);
-                if (in * p->out == 1) {
-                    *(VEC *)(to + v * plane) = a;
-                    continue;
-                }
-                const VEC b = rest > LANES ? NAME(load)(from + start[v] + LANES, rest - LANES) : a;
-                for (long c = 0; c < in; c++)
-                    *(VEC *)(to + (v * in + c) * plane) = __builtin_shuffle(a, b, lanes[v] + (MASK)c);
-            }
+            const VEC a = NAME(load)(from, rest), b = spans_two ? NAME(load)(from + LANES, rest - LANES) : a;
+            for (long c = 0; c < in; c++) *(VEC *)((REAL *)(to + q) + c * plane) = __builtin_shuffle(a, b, lanes + (MASK)c);
         }
     }
 }
@@ -95,80 +84,91 @@ static void NAME(pack_lanes)(const correlation *p, const REAL *w, REAL *packed) 
     }
 }
 
-/* Schedule the prefetch of a block, which is about the same share of x and y as of the blocks. */
-static lookahead NAME(expect_block)(const correlation *p, const NAME(slabs) * s, const REAL *x, const REAL *y, long index) {
-    const double all = (double)s->blocks.blocks;
-    return expect_share(p, x, y, REAL_BYTES, (long[AXES]){1, 1, 1, 1}, index / all, (index + 1) / all);
-}
+/* Expand CALL(width, stride) to cover the taps of a line from `tap` on, in pieces of a constant
+ * width. A piece loads each input once for all of its taps. A stride of 0 is not constant. */
+// clang-format off
+#define FOR_PIECES(axis, CALL)                                                           \
+    for (long tap = 0, stride = (axis)->stride; tap < (axis)->taps;) {                   \
+        const long rest = stride <= 2 && (axis)->dilation == 1 ? (axis)->taps - tap : 1; \
+        if (stride == 1 && rest >= 7) { CALL(7, 1); tap += 7; }                          \
+        else if (stride == 1 && rest >= 5) { CALL(5, 1); tap += 5; }                     \
+        else if (stride == 1 && rest >= 3) { CALL(3, 1); tap += 3; }                     \
+        else if (stride == 1 && rest == 2) { CALL(2, 1); tap += 2; }                     \
+        else if (rest >= 3) { CALL(3, 2); tap += 3; }                                    \
+        else { CALL(1, 0); tap += 1; }                                                   \
+    }
+// clang-format on
 
-/* Expand CALL(width) to cover the taps of a line from `tap` on, in pieces of a constant width. With
- * adjacent inputs, a piece loads each input once for all of its taps. */
-#define FOR_PIECES(axis, CALL)                                        \
-    for (long tap = 0, slides = (axis)->stride == 1 && (axis)->dilation == 1; tap < (axis)->taps;) { \
-        const long rest = slides ? (axis)->taps - tap : 1;            \
-        if (rest >= 7) { CALL(7); tap += 7; }                         \
-        else if (rest >= 5) { CALL(5); tap += 5; }                    \
-        else if (rest >= 3) { CALL(3); tap += 3; }                    \
-        else { CALL(1); tap += 1; }                                   \
+/* Run BODY for every tap t of a piece and every output r of a run, with their input as `value`.
+ * `step` is the pitch of the inputs of adjacent outputs. */
+#define FOR_INPUTS(width, stride, inputs, step, BODY)                              \
+    PRAGMA(GCC unroll 32) for (int q = 0; q < (RUN - 1) * MAX(stride, 1) + width; q++) { \
+        VEC value = *(const VEC *)(inputs + q * (stride ? LANES : step));          \
+        if (stride) KEEP_IN_REGISTER(value);                                       \
+        UNROLLED(t, width) {                                                       \
+            const int r = (q - t) / MAX(stride, 1);                                \
+            if (q >= t && r < RUN && r * MAX(stride, 1) == q - t) BODY;            \
+        }                                                                          \
     }
 
-/* Add the products of `width` taps to a run of outputs. `step` is the pitch of the outputs' inputs. */
-ALWAYS_INLINE void NAME(add_taps)(const int width, VEC acc[RUN], const REAL *inputs, long step, const REAL *w, long w_pitch) {
+/* Add the products of `width` taps to a run of outputs. */
+ALWAYS_INLINE void NAME(add_taps)(const int width, const int stride, VEC acc[RUN], const REAL *inputs, long step, const REAL *w, long w_pitch) {
     VEC weights[7];
     UNROLLED(t, width) weights[t] = *(const VEC *)(w + t * w_pitch);
-    UNROLLED(q, RUN + width - 1) {
-        VEC value = *(const VEC *)(inputs + q * (width > 1 ? LANES : step));
-        if (width > 1) KEEP_IN_REGISTER(value);
-        UNROLLED(t, width) if (q - t >= 0 && q - t < RUN) acc[q - t] += value * weights[t];
-    }
+    FOR_INPUTS(width, stride, inputs, step, acc[r] += value * weights[t])
 }
 
+/* One line of a plane, and the taps that it is multiplied by. */
+typedef struct {
+    const REAL *inputs, *weights;
+} NAME(line_t);
+
 /* Compute `lanes` channels of a block's outputs from their planes and packed weights. */
-static void NAME(depthwise_vector)(const correlation *p, const NAME(slabs) * s, const output_block *box, const REAL *planes,
-                                   const REAL *w, VEC bias, int relu, REAL *y, long lanes, lookahead *ahead) {
-    const correlation_axis *axis = p->axis, *inner = axis + INNER;
-    const long step = inner->stride * LANES, w_pitch = p->in * LANES, y_pitch = inner->y_pitch;
+static void NAME(depthwise_vector)(const correlation *p, const NAME(planes_t) * s, const output_block *box, const REAL *planes,
+                                   const REAL *w, VEC bias, int relu, REAL *y, long lanes, NAME(line_t) * lines, lookahead *ahead) {
+    const correlation_axis *axis = p->axis, inner = axis[INNER];
+    const long step = inner.stride * LANES, in = p->in, w_pitch = in * LANES, plane = s->plane, length = box->count[INNER];
     FOR_LINES(box->count) {
-        REAL *line = y + output_line(p, box, i, j, k);
-        for (long q = 0; q < box->count[INNER]; q += RUN) {
+        REAL *to = y + output_line(p, box, i, j, k);
+        long count = 0;
+        for (long a = 0, z = j * axis[1].stride; a < axis[1].taps; a++, z += axis[1].dilation)
+            for (long b = 0, row = k * axis[2].stride; b < axis[2].taps; b++, row += axis[2].dilation)
+                for (long c = 0; c < in && is_inside(p, box, 1, z) && is_inside(p, box, 2, row); c++)
+                    lines[count++] = (NAME(line_t)){planes + c * plane + i * s->pitch[0] + z * s->pitch[1] + row * s->pitch[2],
+                                                    w + (a * axis[2].taps + b) * inner.taps * w_pitch + c * LANES};
+        fetch_lines(ahead, length * (1 + inner.stride * axis[2].stride));
+        for (long first = 0; first < length; first += RUN) {
             VEC acc[RUN];
             UNROLLED(r, RUN) acc[r] = bias;
-            fetch_lines(ahead, 2 * RUN);
-            for (long a = 0, z = j * axis[1].stride; a < axis[1].taps; a++, z += axis[1].dilation)
-                for (long b = 0, row = k * axis[2].stride; b < axis[2].taps; b++, row += axis[2].dilation) {
-                    if (!is_inside(p, box, 1, z) || !is_inside(p, box, 2, row)) continue;
-                    const REAL *inputs = planes + i * s->pitch[0] + z * s->pitch[1] + row * s->pitch[2] + q * step;
-                    const REAL *taps = w + (a * axis[2].taps + b) * inner->taps * w_pitch;
-#define CALL(width) for (long c = 0; c < p->in; c++) NAME(add_taps)(width, acc, inputs + c * s->plane + tap * inner->dilation * LANES, step, taps + tap * w_pitch + c * LANES, w_pitch)
-                    FOR_PIECES(inner, CALL)
+#define CALL(width, stride) for (const NAME(line_t) *line = lines; line < lines + count; line++) NAME(add_taps)(width, stride, acc, line->inputs + first * step + tap * inner.dilation * LANES, step, line->weights + tap * w_pitch, w_pitch)
+            FOR_PIECES(&inner, CALL)
 #undef CALL
-                }
-            const long count = box->count[INNER] - q;
-            UNROLLED(r, RUN) if (r < count) NAME(store)(line + (q + r) * y_pitch, relu ? NAME(rectify)(acc[r]) : acc[r], lanes);
+            if (relu) UNROLLED(r, RUN) acc[r] = NAME(rectify)(acc[r]);
+            UNROLLED(r, RUN) if (first + r < length) NAME(store)(to, acc[r], lanes), to += inner.y_pitch;
         }
     }
 }
 
 int NAME(depthwise)(const correlation *p, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
-    const NAME(slabs) s = NAME(choose_slabs)(p);
+    const NAME(planes_t) s = NAME(choose_planes)(p);
     REAL *packed = NAME(scratch)(SCRATCH_WEIGHTS, s.vectors * s.depth * LANES);
     if (!packed) return MPIDL_NO_MEMORY;
     NAME(pack_lanes)(p, w, packed);
     int failed = 0;
     PARALLEL {
-        REAL *planes = NAME(scratch)(SCRATCH_INPUT, CEIL_DIV(s.vectors, s.slabs) * p->in * s.plane);
+        REAL *planes = NAME(scratch)(SCRATCH_INPUT, p->in * s.plane);
+        NAME(line_t) *lines = mpidl_scratch(SCRATCH_OTHER, (size_t)s.depth * sizeof *lines);
         lookahead ahead = {.count = 0};
-        if (!planes) failed = 1;
-        if (planes) FOR_MINE(job, s.blocks.blocks * s.slabs) {
-            const output_block box = find_block(p, &s.blocks, job / s.slabs);
-            const long slab = job % s.slabs, first = slab * s.vectors / s.slabs, count = (slab + 1) * s.vectors / s.slabs - first;
-            if (!slab) ahead = NAME(expect_block)(p, &s, x, y, job / s.slabs + 1);
-            NAME(load_planes)(p, &s, &box, x, first, count, planes);
-            for (long v = 0, c = first * LANES; v < count; v++, c += LANES) {
-                const long lanes = p->groups * p->out - c;
-                NAME(depthwise_vector)(p, &s, &box, planes + v * p->in * s.plane, packed + c * s.depth,
-                                       bias ? NAME(load)(bias + c, lanes) : (VEC){0}, relu, y + c, lanes, &ahead);
+        output_block box = {.outputs = 0};
+        if (!planes || !lines) failed = 1;
+        if (planes && lines) FOR_MINE(job, s.blocks.blocks * s.vectors) {
+            const long c = job % s.vectors * LANES, lanes = p->groups * p->out - c;
+            if (!c || !box.outputs) {
+                box = find_block(p, &s.blocks, job / s.vectors);
+                ahead = expect_block(p, &s.blocks, x, y, REAL_BYTES, job / s.vectors + 1);
             }
+            NAME(load_planes)(p, &s, &box, x, c, planes);
+            NAME(depthwise_vector)(p, &s, &box, planes, packed + c * s.depth, bias ? NAME(load)(bias + c, lanes) : (VEC){0}, relu, y + c, lanes, lines, &ahead);
         }
     }
     return failed ? MPIDL_NO_MEMORY : 0;
@@ -178,9 +178,9 @@ int NAME(depthwise)(const correlation *p, const REAL *x, const REAL *w, const RE
 
 /* Add a block's contribution to `width` taps of one line of the kernel, which reads the window from
  * depth z and row `row` on. `slopes` holds the lines of dy, extended with zeros to whole runs. */
-ALWAYS_INLINE void NAME(sum_taps)(const int width, const correlation *p, const NAME(slabs) * s, const output_block *box, const REAL *plane,
+ALWAYS_INLINE void NAME(sum_taps)(const int width, const int stride, const correlation *p, const NAME(planes_t) * s, const output_block *box, const REAL *plane,
                                   long z, long row, const REAL *slopes, REAL *dw, long lanes, lookahead *ahead) {
-    const int copies = width == 1 ? 4 : width == 3 ? 2 : 1; /* of each sum, to hide the latency of additions */
+    const int copies = 7 / width; /* of each sum, to hide the latency of additions */
     const long step = p->axis[INNER].stride * LANES, runs = CEIL_DIV(box->count[INNER], RUN);
     VEC acc[7];
     UNROLLED(t, width * copies) acc[t] = (VEC){0};
@@ -195,11 +195,7 @@ ALWAYS_INLINE void NAME(sum_taps)(const int width, const correlation *p, const N
             VEC slope[RUN];
             UNROLLED(line, 6) __builtin_prefetch(next, 0, 2), next += pitch;
             UNROLLED(r, RUN) slope[r] = *(const VEC *)(from + r * LANES);
-            UNROLLED(q, RUN + width - 1) {
-                VEC value = *(const VEC *)(inputs + q * (width > 1 ? LANES : step));
-                if (width > 1) KEEP_IN_REGISTER(value);
-                UNROLLED(t, width) if (q - t >= 0 && q - t < RUN) acc[t * copies + q % copies] += value * slope[q - t];
-            }
+            FOR_INPUTS(width, stride, inputs, step, acc[t * copies + r % copies] += value * slope[r])
         }
     }
     UNROLLED(t, width) {
@@ -211,7 +207,7 @@ ALWAYS_INLINE void NAME(sum_taps)(const int width, const correlation *p, const N
 }
 
 /* Add a block's contribution to `lanes` channels of dw. */
-static void NAME(depthwise_sums)(const correlation *p, const NAME(slabs) * s, const output_block *box, const REAL *planes,
+static void NAME(depthwise_sums)(const correlation *p, const NAME(planes_t) * s, const output_block *box, const REAL *planes,
                                  const REAL *dy, REAL *slopes, REAL *dw, long lanes, lookahead *ahead) {
     const correlation_axis *axis = p->axis, *inner = axis + INNER;
     REAL *to = slopes;
@@ -223,7 +219,7 @@ static void NAME(depthwise_sums)(const correlation *p, const NAME(slabs) * s, co
     const long kernel_lines[INNER] = {p->in, axis[1].taps, axis[2].taps};
     FOR_LINES(kernel_lines) {
         REAL *taps = dw + i * p->w_in + j * axis[1].w_pitch + k * axis[2].w_pitch;
-#define CALL(width) NAME(sum_taps)(width, p, s, box, planes + i * s->plane + tap * inner->dilation * LANES, j * axis[1].dilation, k * axis[2].dilation, slopes, taps + tap * inner->w_pitch, lanes, ahead)
+#define CALL(width, stride) NAME(sum_taps)(width, stride, p, s, box, planes + i * s->plane + tap * inner->dilation * LANES, j * axis[1].dilation, k * axis[2].dilation, slopes, taps + tap * inner->w_pitch, lanes, ahead)
         FOR_PIECES(inner, CALL)
 #undef CALL
     }
@@ -231,22 +227,19 @@ static void NAME(depthwise_sums)(const correlation *p, const NAME(slabs) * s, co
 
 /* Each thread owns a range of the vectors of dw, and sums over all blocks in order. */
 int NAME(depthwise_weights)(const correlation *p, const REAL *x, const REAL *dy, REAL *dw) {
-    const NAME(slabs) s = NAME(choose_slabs)(p);
-    const long most = CEIL_DIV(s.vectors, s.slabs);
+    const NAME(planes_t) s = NAME(choose_planes)(p);
     int failed = 0;
     memset(dw, 0, (size_t)(s.depth * p->groups * p->out) * sizeof(REAL));
     PARALLEL {
-        REAL *planes = NAME(scratch)(SCRATCH_INPUT, (most * p->in + 1) * s.plane);
+        REAL *planes = NAME(scratch)(SCRATCH_INPUT, (p->in + 1) * s.plane);
         const long low = s.vectors * THREAD / THREADS, high = s.vectors * (THREAD + 1) / THREADS;
         if (!planes) failed = 1;
         for (long index = 0; planes && index < s.blocks.blocks; index++) {
             const output_block box = find_block(p, &s.blocks, index);
-            lookahead ahead = NAME(expect_block)(p, &s, x, dy, index + 1);
-            for (long first = low; first < high; first += most) {
-                const long count = MIN(most, high - first);
-                NAME(load_planes)(p, &s, &box, x, first, count, planes);
-                for (long v = 0, c = first * LANES; v < count; v++, c += LANES)
-                    NAME(depthwise_sums)(p, &s, &box, planes + v * p->in * s.plane, dy + c, planes + most * p->in * s.plane, dw + c, p->groups * p->out - c, &ahead);
+            lookahead ahead = expect_block(p, &s.blocks, x, dy, REAL_BYTES, index + 1);
+            for (long c = low * LANES; c < high * LANES; c += LANES) {
+                NAME(load_planes)(p, &s, &box, x, c, planes);
+                NAME(depthwise_sums)(p, &s, &box, planes, dy + c, planes + p->in * s.plane, dw + c, p->groups * p->out - c, &ahead);
             }
         }
     }

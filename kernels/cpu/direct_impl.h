@@ -12,6 +12,7 @@ typedef struct {
     long pitch[AXES];
     pixel_offsets *pixels;
     REAL *copy;
+    lookahead *ahead; /* of the next block */
 } NAME(window);
 
 /* Return the pitch of copied pixels. At multiples of 1 KiB, a tile's rows would evict each other
@@ -85,6 +86,7 @@ ALWAYS_INLINE void NAME(direct_tile)(const int rows, const int vectors, const co
     const correlation_axis *axis = p->axis;
     const REAL *row[PIXEL_ROWS];
     VEC acc[PIXEL_ROWS][TILE_VECTORS];
+    fetch_lines(window->ahead, 2 * rows + 4);
     UNROLLED(r, rows) row[r] = window->data + pixels[r].x;
     UNROLLED(v, vectors) {
         const VEC start = bias ? NAME(load)(bias + v * LANES, cols - v * LANES) : (VEC){0};
@@ -135,7 +137,8 @@ int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL 
     REAL *packed = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? all : mpidl_threads) * size);
     int failed = !packed;
     if (packed) PARALLEL {
-        NAME(window) window;
+        lookahead ahead = {.count = 0};
+        NAME(window) window = {.ahead = &ahead};
         const int has_memory = NAME(allocate_window)(p, &b, &window);
         if (!has_memory) failed = 1;
         if (reuses) {
@@ -147,6 +150,7 @@ int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL 
             const long group = job % all / panels, column = job % panels * PANEL, channel = group * p->out + column;
             REAL *panel = packed + (reuses ? job % all : THREAD) * size;
             if (loaded != job / panels) NAME(load_window)(p, &b, job / all, x + group * p->in, &window);
+            if (job % all == 0) ahead = expect_block(p, &b, x, y, REAL_BYTES, job / all + 1);
             loaded = job / panels;
             if (!reuses) NAME(pack_weights)(p, w, group, column, panel);
             NAME(direct_panel)(p, &window, panel, bias ? bias + channel : NULL, relu, y + channel,
@@ -164,14 +168,17 @@ int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL 
  * the window offset of each row. Offsets that are known to be `adjacent` need no registers. */
 ALWAYS_INLINE void NAME(weight_tile)(const int rows, const int vectors, const int adjacent, const REAL *window,
                                      const long *taps, const pixel_offsets *pixels, long outputs,
-                                     const REAL *dy, REAL *dw, long dw_row, long count, long cols, int accumulate) {
+                                     const REAL *dy, REAL *dw, long dw_row, long count, long cols, int accumulate, lookahead *ahead) {
     const REAL *row[PIXEL_ROWS];
     VEC acc[PIXEL_ROWS][TILE_VECTORS];
     UNROLLED(r, rows) {
         row[r] = window + (adjacent ? taps[0] + r : taps[MIN(r, count - 1)]);
         UNROLLED(v, vectors) acc[r][v] = (VEC){0};
     }
+    long step;
+    const char *next = take_lines(ahead, 2 * outputs, dy, &step);
     for (const pixel_offsets *pixel = pixels; pixel < pixels + outputs; pixel++) {
+        UNROLLED(line, 2) __builtin_prefetch(next, 0, 2), next += step;
         VEC slopes[TILE_VECTORS];
         UNROLLED(v, vectors) slopes[v] = *(const VEC *)(dy + pixel->y + v * LANES);
         UNROLLED(r, rows) UNROLLED(v, vectors) acc[r][v] += row[r][pixel->x] * slopes[v];
@@ -184,11 +191,11 @@ ALWAYS_INLINE void NAME(weight_tile)(const int rows, const int vectors, const in
 }
 
 /* Update the rows [low, high) of one panel of dw. */
-static void NAME(weight_rows)(const REAL *window, const long *taps, long low, long high,
+static void NAME(weight_rows)(const NAME(window) * window, const long *taps, long low, long high,
                               const pixel_offsets *pixels, long outputs, const REAL *dy, REAL *dw,
                               long dw_row, long cols, int accumulate) {
 #define TILE(rows, vectors, adjacent) \
-    NAME(weight_tile)(rows, vectors, adjacent, window, taps + k, pixels, outputs, dy, dw + k * dw_row, dw_row, count, cols, accumulate)
+    NAME(weight_tile)(rows, vectors, adjacent, window->data, taps + k, pixels, outputs, dy, dw + k * dw_row, dw_row, count, cols, accumulate, window->ahead)
     for (long k = low, count; k < high; k += count) {
         const long rest = high - k, most = cols > LANES ? ROWS : PIXEL_ROWS, small = most * 2 / 3;
         count = rest <= most ? rest : rest <= 2 * small ? small : most;
@@ -207,7 +214,7 @@ static void NAME(weight_rows)(const REAL *window, const long *taps, long low, lo
 }
 
 /* List those of the block's outputs [first, first + count) for which a tap reads an input instead of
- * padding, and return their number. With tap -1, list all. Offsets y refer to a packed panel of dy. */
+ * padding, and return their number. Offsets y refer to a packed panel of dy. */
 static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * window, long first, long count,
                                  long tap, pixel_offsets *list) {
     long at[AXES], start[AXES], listed = 0;
@@ -217,11 +224,11 @@ static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * wind
         taps /= p->axis[a].taps;
     }
     for (long i = 0; i < count; i++) {
-        int is_inside = 1;
+        int reads_input = 1;
         for (int a = 1; a < AXES; a++)
-            is_inside &= (unsigned long)(start[a] + at[a] * p->axis[a].stride) < (unsigned long)p->axis[a].size;
+            reads_input &= (unsigned long)(start[a] + at[a] * p->axis[a].stride) < (unsigned long)p->axis[a].size;
         list[listed] = (pixel_offsets){window->pixels[first + i].x, i * PANEL};
-        listed += is_inside || tap < 0;
+        listed += reads_input;
         for (int a = INNER; a > 0 && ++at[a] == window->box.count[a]; a--) at[a] = 0;
     }
     return listed;
@@ -235,13 +242,15 @@ static void NAME(weight_panel)(const correlation *p, const NAME(window) * window
     const long outputs = window->box.outputs, batches = CEIL_DIV(outputs, BATCH);
     for (long batch = 0; batch < batches; batch++) {
         const long first = batch * outputs / batches, count = (batch + 1) * outputs / batches - first;
-        for (long i = 0; i < count; i++)
-            for (long c = 0; c < cols; c += LANES)
-                *(VEC *)(slopes + i * PANEL + c) = NAME(load)(dy + window->pixels[first + i].y + c, cols - c);
+        for (long i = 0; i < count; i++) {
+            const pixel_offsets pixel = window->pixels[first + i];
+            list[i] = (pixel_offsets){pixel.x, i * PANEL};
+            UNROLLED(v, TILE_VECTORS) if (v * LANES < cols) *(VEC *)(slopes + i * PANEL + v * LANES) = NAME(load)(dy + pixel.y + v * LANES, cols - v * LANES);
+        }
         for (long k = low, end; k < high; k = end) {
             end = skips ? MIN(high, (k / p->in + 1) * p->in) : high;
-            const long listed = NAME(outputs_of_tap)(p, window, first, count, skips ? k / p->in : -1, list);
-            NAME(weight_rows)(window->data, taps, k, end, list, listed, slopes, dw, p->w_in, cols, accumulate || batch);
+            const long listed = skips ? NAME(outputs_of_tap)(p, window, first, count, k / p->in, list) : count;
+            NAME(weight_rows)(window, taps, k, end, list, listed, slopes, dw, p->w_in, cols, accumulate || batch);
         }
     }
 }
@@ -253,7 +262,8 @@ int NAME(direct_weights)(const correlation *p, const REAL *x, const REAL *dy, RE
     const int skips = unpadded_share(p) < 0.9 && p->in >= 4 * ROWS;
     int failed = 0;
     PARALLEL {
-        NAME(window) window;
+        lookahead ahead = {.count = 0};
+        NAME(window) window = {.ahead = &ahead};
         long *taps = mpidl_scratch(SCRATCH_WEIGHTS, (size_t)depth * sizeof(long));
         const long low = rows * THREAD / THREADS, high = rows * (THREAD + 1) / THREADS;
         const int has_memory = NAME(allocate_window)(p, &b, &window) && taps;
@@ -261,6 +271,7 @@ int NAME(direct_weights)(const correlation *p, const REAL *x, const REAL *dy, RE
         for (long index = 0; has_memory && index < b.blocks; index++)
             for (long job = low / depth; job * depth < high; job++) {
                 const long group = job / panels, column = job % panels * PANEL, channel = group * p->out + column;
+                if (job == low / depth) ahead = expect_block(p, &b, x, dy, REAL_BYTES, index + 1);
                 if (job == low / depth || !column) {
                     NAME(load_window)(p, &b, index, x + group * p->in, &window);
                     list_taps(p, window.pitch, taps);

@@ -12,7 +12,7 @@
 /* Pitch between points. One extra cache line keeps the values of a tile, which would otherwise be
  * whole pages apart, from evicting each other. */
 #define APART(elements) ((elements) + 64 / REAL_BYTES)
-#define MOST_TILES (8 * 14) /* per block */
+#define MOST_TILES 112 /* per block */
 
 typedef struct {
     const correlation *p;
@@ -232,8 +232,8 @@ static void NAME(transform_outputs)(const NAME(tiling) * t, const REAL *m, long 
  * every block reads, do not stay there themselves. Blocks have nearly equal sizes. */
 static long NAME(choose_block)(const NAME(tiling) * t, long least) {
     const long bytes = t->points * t->chunks * t->depth * REAL_BYTES, weights = bytes * t->p->out;
-    long most = (256 << 10) / (bytes + t->points * PANEL * REAL_BYTES) / TILE_ROWS * TILE_ROWS;
-    most = MAX(most, weights > 2 << 20 ? MOST_TILES : weights > 320 << 10 ? 42 : least);
+    long most = (128 << 10) / (bytes + t->points * PANEL * REAL_BYTES) / TILE_ROWS * TILE_ROWS;
+    most = MAX(most, weights > 4 << 20 ? MOST_TILES : weights > 320 << 10 ? 42 : least);
     return CEIL_DIV(t->tiles, CEIL_DIV(t->tiles, MIN(most, MOST_TILES)));
 }
 
