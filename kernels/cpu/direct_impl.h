@@ -59,11 +59,9 @@ typedef struct {
 /* Find the taps of the block's outputs `first` to `last`. */
 static NAME(tap_range) NAME(find_taps)(const correlation *p, const output_block *box, long first, long last) {
     NAME(tap_range) range;
-    const int skips = box->is_padded && p->in * count_taps(p) >= 128; /* else not worth the divisions */
     for (int a = INNER; a > 0; a--) {
         const correlation_axis *axis = &p->axis[a];
         range.low[a] = 0, range.high[a] = axis->taps;
-        if (!skips) continue;
         const long count = box->count[a];
         const int wraps = first / count != last / count;
         const long least = box->start[a] + (wraps ? 0 : first % count) * axis->stride,
@@ -81,7 +79,9 @@ ALWAYS_INLINE void NAME(direct_tile)(const int rows, const int vectors, const co
                                      const NAME(window) * window, long first, const REAL *panel,
                                      const REAL *bias, int relu, REAL *y, long cols) {
     const long count = MIN(rows, window->box.outputs - first), *pitch = window->pitch;
-    const NAME(tap_range) taps = NAME(find_taps)(p, &window->box, first, first + count - 1);
+    NAME(tap_range) taps = {{0}, {1, p->axis[1].taps, p->axis[2].taps, p->axis[3].taps}};
+    if (window->box.is_padded && p->in * count_taps(p) >= 128) /* else not worth the divisions */
+        taps = NAME(find_taps)(p, &window->box, first, first + count - 1);
     const pixel_offsets *pixels = window->pixels + first;
     const correlation_axis *axis = p->axis;
     const REAL *row[PIXEL_ROWS];
@@ -197,17 +197,17 @@ static void NAME(weight_rows)(const NAME(window) * window, const long *taps, lon
 #define TILE(rows, vectors, adjacent) \
     NAME(weight_tile)(rows, vectors, adjacent, window->data, taps + k, pixels, outputs, dy, dw + k * dw_row, dw_row, count, cols, accumulate, window->ahead)
     for (long k = low, count; k < high; k += count) {
-        const long rest = high - k, most = cols > LANES ? ROWS : PIXEL_ROWS, small = most * 2 / 3;
+        const long rest = high - k, most = cols > LANES ? ROWS : PIXEL_ROWS, small = most * 3 / 4;
         count = rest <= most ? rest : rest <= 2 * small ? small : most;
         const int adjacent = taps[k + count - 1] - taps[k] == count - 1;
         if (cols <= LANES) {
             if (adjacent && count == PIXEL_ROWS) TILE(PIXEL_ROWS, 1, 1);
             else if (count > small) TILE(PIXEL_ROWS, 1, 0);
-            else TILE(PIXEL_ROWS * 2 / 3, 1, 0);
+            else TILE(PIXEL_ROWS * 3 / 4, 1, 0);
         } else {
             if (adjacent && count == ROWS) TILE(ROWS, 2, 1);
             else if (count > small) TILE(ROWS, 2, 0);
-            else TILE(ROWS * 2 / 3, 2, 0);
+            else TILE(ROWS * 3 / 4, 2, 0);
         }
     }
 #undef TILE

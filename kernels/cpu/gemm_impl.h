@@ -232,12 +232,6 @@ static void NAME(multiply_block)(const NAME(gemm_t) * g, NAME(gemm_block) x, REA
     }
 }
 
-/* Schedule the prefetch of a submatrix that is contiguous along its rows or its columns. */
-static void NAME(expect)(lookahead *ahead, const REAL *first, long rows, long row, long cols, long col) {
-    if (col == 1) look_ahead(ahead, first, rows, row * REAL_BYTES, cols * REAL_BYTES);
-    else if (row == 1) look_ahead(ahead, first, cols, col * REAL_BYTES, rows * REAL_BYTES);
-}
-
 /* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. While one block is
  * multiplied, the operands of the next are prefetched. */
 static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, long j1) {
@@ -254,11 +248,11 @@ static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, lo
         lookahead ahead;
         ahead.count = ahead.current = 0;
         if (next.cols > 0) {
-            NAME(expect)(&ahead, g->a + next.i * g->a_row + next.k * g->a_k, next.rows, g->a_row, next.depth, g->a_k);
+            NAME(expect_matrix)(&ahead, g->a + next.i * g->a_row + next.k * g->a_k, next.rows, g->a_row, next.depth, g->a_k);
             if (next.i == i0)
-                NAME(expect)(&ahead, g->b + next.k * g->b_k + next.j * g->b_col, next.depth, g->b_k, next.cols, g->b_col);
+                NAME(expect_matrix)(&ahead, g->b + next.k * g->b_k + next.j * g->b_col, next.depth, g->b_k, next.cols, g->b_col);
             if (next.i != x.i || next.j != x.j)
-                NAME(expect)(&ahead, g->c + next.i * g->c_row + next.j * g->c_col, next.rows, g->c_row, next.cols, g->c_col);
+                NAME(expect_matrix)(&ahead, g->c + next.i * g->c_row + next.j * g->c_col, next.rows, g->c_row, next.cols, g->c_col);
         }
         NAME(multiply_block)(g, x, packed, packed + part_a, x.i == i0, &ahead);
         x = next;

@@ -105,15 +105,19 @@ static NAME(packed_weights) NAME(pack_recurrent)(const REAL *w, long hidden, lon
     return (NAME(packed_weights)){panels, depth, cols};
 }
 
-/* c (rows, cols) += a (rows, depth) w. Odd time steps start with the panels that are still cached. */
-static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, REAL *c, long rows, long step) {
+/* c (rows, cols) += a (rows, depth) w. Odd time steps start with the panels that are still cached.
+ * Meanwhile, the `count` gates from `coming` on, which are needed next, are prefetched. */
+static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, REAL *c, long rows, long step, const REAL *coming, long count) {
     enum { DEPTH = 256 };
-    const long panels = PANELS(w->cols);
+    const long panels = PANELS(w->cols), size = PANEL * w->depth;
     for (long p = 0; p < panels; p++) {
-        const long j = (step % 2 ? panels - 1 - p : p) * PANEL;
+        const long panel = step % 2 ? panels - 1 - p : p, j = panel * PANEL;
+        lookahead ahead = {.count = 0};
+        look_ahead_share(&ahead, coming, count * REAL_BYTES, 0, (double)p / panels, (double)(p + 1) / panels);
+        if (p + 1 < panels) look_ahead(&ahead, w->panels + (step % 2 ? panel - 1 : panel + 1) * size, 1, 0, size * REAL_BYTES);
         for (long k = 0; k < w->depth; k += DEPTH)
-            NAME(panel_product)(a + k, w->depth, 1, w->panels + j * w->depth + k * PANEL, PANEL, c + j, w->cols, rows,
-                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, NULL);
+            NAME(panel_product)(a + k, w->depth, 1, w->panels + panel * size + k * PANEL, PANEL, c + j, w->cols, rows,
+                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, &ahead);
     }
 }
 
@@ -130,7 +134,7 @@ int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps
     (void)states;
     FOR_MY_SAMPLES(first, count)
         for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
-            NAME(add_recurrent)(&packed, h + at, gates + 4 * at, count, step);
+            NAME(add_recurrent)(&packed, h + at, gates + 4 * at, count, step, gates + 4 * (at + next), step + 1 < steps ? 4 * count * hidden : 0);
             NAME(lstm_forward)(gates + 4 * at, c + at, c + at + next, h + at + next, count, hidden);
         }
     return 0;
@@ -147,7 +151,7 @@ int NAME(lstm_sequence_backward)(REAL *gates, const REAL *w, const REAL *c, REAL
     FOR_MY_SAMPLES(first, count)
         for (long step = steps - 1, at = step * next + first * hidden; step >= 0; step--, at -= next) {
             NAME(lstm_backward)(gates + 4 * at, c + at, c + at + next, dh + at, dc + first * hidden, count, hidden);
-            if (step) NAME(add_recurrent)(&packed, gates + 4 * at, dh + at - next, count, step);
+            if (step) NAME(add_recurrent)(&packed, gates + 4 * at, dh + at - next, count, step, gates + 4 * (at - next), 4 * count * hidden);
         }
     return 0;
 }
@@ -163,7 +167,7 @@ int NAME(gru_sequence)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *
         for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
             for (long r = 0; r < count; r++)
                 for (long j = 0; j < 3 * hidden; j++) h_gates[3 * (at + r * hidden) + j] = bias ? bias[j] : 0;
-            NAME(add_recurrent)(&packed, h + at, h_gates + 3 * at, count, step);
+            NAME(add_recurrent)(&packed, h + at, h_gates + 3 * at, count, step, x_gates + 3 * at, 3 * count * hidden);
             NAME(gru_forward)(x_gates + 3 * at, h_gates + 3 * at, h + at, h + at + next, count, hidden);
         }
     return 0;
@@ -181,7 +185,7 @@ int NAME(gru_sequence_backward)(REAL *x_gates, REAL *h_gates, const REAL *w, con
             NAME(gru_backward)(x_gates + 3 * at, h_gates + 3 * at, h + at, dh + at, count, hidden);
             if (!step) break;
             for (long i = at; i < at + count * hidden; i++) dh[i - next] += dh[i];
-            NAME(add_recurrent)(&packed, h_gates + 3 * at, dh + at - next, count, step);
+            NAME(add_recurrent)(&packed, h_gates + 3 * at, dh + at - next, count, step, x_gates + 3 * (at - next), 3 * count * hidden);
         }
     return 0;
 }

@@ -1,5 +1,6 @@
 /* Operations on vectors of REAL. Rows of any length are processed in whole vectors, of which the
  * last is loaded and stored in part. */
+#include "lookahead.h"
 #if defined(__AVX2__)
 #include <immintrin.h>
 #endif
@@ -106,4 +107,10 @@ ALWAYS_INLINE REAL NAME(maximum)(const REAL *x, long count) {
 /* Return scratch memory for `count` elements, or NULL; see mpidl_scratch. */
 ALWAYS_INLINE REAL *NAME(scratch)(int slot, long count) {
     return mpidl_scratch(slot, (size_t)(count + LANES) * sizeof(REAL));
+}
+
+/* Schedule the prefetch of a submatrix that is contiguous along its rows or its columns. */
+static inline void NAME(expect_matrix)(lookahead *ahead, const REAL *first, long rows, long row, long cols, long col) {
+    if (col == 1) look_ahead(ahead, first, rows, row * REAL_BYTES, cols * REAL_BYTES);
+    else if (row == 1) look_ahead(ahead, first, cols, col * REAL_BYTES, rows * REAL_BYTES);
 }

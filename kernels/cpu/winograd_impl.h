@@ -245,6 +245,19 @@ static lookahead NAME(expect_tiles)(const NAME(tiling) * t, const REAL *x, const
     return expect_share(t->p, x, y, REAL_BYTES, tile, first / all, t->p->groups > 1 ? 0 : (first + count) / all);
 }
 
+/* Prefetch the weights of one chunk and panel, one tap at a time while the points are multiplied. If
+ * there are few tiles, reading the weights would otherwise take longer than the multiplication. */
+static void NAME(expect_weights)(const NAME(tiling) * t, long index, long column, const REAL *w, long point, lookahead *ahead) {
+    const correlation *p = t->p;
+    const long every = t->row_axis ? 4 : 2, y = point / every / 3, x = point / every % 3;
+    if (point % every || column >= p->out) return;
+    const NAME(chunk) chunk = NAME(find_chunk)(t, index);
+    const NAME(square) s = NAME(find_weights)(t, chunk.segment);
+    ahead->count = ahead->current = 0;
+    if (HAS(s, y, x))
+        NAME(expect_matrix)(ahead, w + AT(s, y, x) + chunk.channel * p->w_in + column * p->w_out, chunk.channels, p->w_in, MIN(PANEL, p->out - column), p->w_out);
+}
+
 static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
     const long out = t->p->out, panels = PANELS(out), block = NAME(choose_block)(t, TILE_ROWS), blocks = CEIL_DIV(t->tiles, block);
     const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), u_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
@@ -274,8 +287,10 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
                 REAL *u = weights + (reuses ? job % panels * t->chunks + i : THREAD) * t->points * u_apart, *inputs = v + i * t->points * v_apart;
                 if (listed != first) NAME(transform_inputs)(t, chunk, x, tiles, count, inputs, v_apart);
                 if (!reuses) TRANSFORM_WEIGHTS(column, chunk, u);
-                for (long point = 0; point < t->points; point++)
+                for (long point = 0; point < t->points; point++) {
+                    if (!reuses) NAME(expect_weights)(t, (i + 1) % t->chunks, column + (i + 1) / t->chunks * PANEL, w, point, &ahead);
                     NAME(panel_product)(inputs + point * v_apart, pitch, 1, u + point * u_apart, PANEL, m + point * m_apart, PANEL, count, PADDED(cols), chunk.depth, i > 0, &ahead);
+}
             }
             listed = first;
             NAME(transform_outputs)(t, m, m_apart, tiles, count, bias ? bias + column : NULL, relu, y + column, cols);
@@ -347,8 +362,10 @@ static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, c
                 REAL *sums = all + (keeps ? job : THREAD) * points * s_apart, *slopes = m + job % panels * points * m_apart;
                 if (!done || !column) NAME(transform_inputs)(t, chunk, x, tiles, count, v, v_apart);
                 if (done < panels) NAME(transform_gradients)(t, dy + column, cols, tiles, count, slopes, m_apart);
-                for (long point = MAX(low - job * points, 0); point < MIN(high - job * points, points); point++)
+                for (long point = MAX(low - job * points, 0); point < MIN(high - job * points, points); point++) {
+                    if (!keeps) NAME(expect_weights)(t, job / panels, column, dw, point, &ahead);
                     NAME(panel_product)(v + point * v_apart, 1, pitch, slopes + point * m_apart, PANEL, sums + point * s_apart, PANEL, chunk.depth, PADDED(cols), count, first > 0, &ahead);
+}
                 if (!keeps) NAME(finish_weights)(t, job, sums, dw);
             }
         }

@@ -78,7 +78,10 @@ class FastPaths(Ops):
         )
 
     def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
-        is_flat = all(x.flags.c_contiguous and x.shape == out.shape and x.dtype == out.dtype for x in (a, b, out))
+        is_flat = all(
+            x.flags.c_contiguous and x.shape == out.shape and x.dtype == out.dtype
+            for x in (a, b, out)
+        )
         if not (is_flat and self._run_in_c("add", a, b, out, out.size, int(relu))):
             super().add(a, b, out, relu=relu)
 
@@ -192,7 +195,14 @@ class FastPaths(Ops):
             super().batch_norm_backward(norm, dy, x, out, gradients, to_input=to_input, dx=dx)
 
     def group_norm_backward(
-        self, norm: GroupNormPass, dy: Array, x: Array, out: Array, gradients: Pair, *, to_input: bool
+        self,
+        norm: GroupNormPass,
+        dy: Array,
+        x: Array,
+        out: Array,
+        gradients: Pair,
+        *,
+        to_input: bool,
     ) -> None:
         if isinstance(norm.kept, _SavedNorm):
             self._normalize_back(norm, dy, x, out, gradients, dy if to_input else None)

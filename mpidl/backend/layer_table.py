@@ -105,7 +105,9 @@ CONVOLUTIONS: dict[str, Kernel] = {
         None,
         (C,),
     ),
-    "maxpool_nd_forward": Kernel("pooling", f"x:{_IMAGE} out:{_PIXELS} g:conv_geometry", None, (C,)),
+    "maxpool_nd_forward": Kernel(
+        "pooling", f"x:{_IMAGE} out:{_PIXELS} g:conv_geometry", None, (C,)
+    ),
     "maxpool_nd_backward": Kernel(
         "pooling", f"dy:{_PIXELS} x:{_IMAGE} y:{_PIXELS} out:{_IMAGE} g:conv_geometry", None, (C,)
     ),

@@ -128,7 +128,10 @@ class NormOps(Launcher):
         center: Array,
     ) -> Pair:
         """Pass dy through the activation in place, and return the sums of `segment_dots`."""
-        sums = norm.space("sum_dy", center.shape, center.dtype), norm.space("sum_dyx", center.shape, center.dtype)
+        sums = (
+            norm.space("sum_dy", center.shape, center.dtype),
+            norm.space("sum_dyx", center.shape, center.dtype),
+        )
         if (activation := self._activation(norm)) is None:
             self.segment_dots(dy, x, out if norm.relu else None, center, *sums)
         else:

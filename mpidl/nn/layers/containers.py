@@ -14,7 +14,15 @@ import numpy as np
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import DataError, ShapeError
-from mpidl.nn.layer import Backward, Layer, Runtime, Shape, ShapePreserving, number_layers, run_layers
+from mpidl.nn.layer import (
+    Backward,
+    Layer,
+    Runtime,
+    Shape,
+    ShapePreserving,
+    number_layers,
+    run_layers,
+)
 from mpidl.nn.layers.activation import Activation, ReLU, run_ramp
 from mpidl.nn.layers.constant import Affine
 from mpidl.nn.layers.conv import Conv2D, MaxPool2D

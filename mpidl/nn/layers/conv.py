@@ -106,7 +106,9 @@ class MaxPoolND(Layer):
         self.kernel, self.stride, self.pad = kernel, stride, pad
 
     def _geometry(self, shape: Shape) -> ConvGeometry:
-        size, kernel, stride = (_to_3d(sizes, 1) for sizes in (shape[:-1], self.kernel, self.stride))
+        size, kernel, stride = (
+            _to_3d(sizes, 1) for sizes in (shape[:-1], self.kernel, self.stride)
+        )
         return ConvGeometry(size, shape[-1], shape[-1], kernel, stride, _to_3d(self.pad, 0))
 
     def output_shape(self, shape: Shape) -> Shape:

@@ -71,7 +71,9 @@ class BatchNorm(ShapePreserving):
         can_fuse = self.ops.activates_in_norms and not self.has_relu
         return self._normalize(x, activation, train=train) if can_fuse else None
 
-    def _normalize(self, x: Array, activation: Nonlinearity | None, *, train: bool) -> tuple[Array, Backward]:
+    def _normalize(
+        self, x: Array, activation: Nonlinearity | None, *, train: bool
+    ) -> tuple[Array, Backward]:
         flat = x.reshape(1, math.prod(x.shape[:-1]), x.shape[-1])
         addend, relu = self.adds or (None, self.has_relu)
         norm = ChannelNorm(

@@ -160,7 +160,9 @@ class GRU(_Recurrent):
 
         def backward(dy: Array) -> Array | None:
             weight = self.value("h.weight")
-            self.ops.gru_sequence_backward(x_gates, h_gates, weight, h, self._state_gradients(dy, t))
+            self.ops.gru_sequence_backward(
+                x_gates, h_gates, weight, h, self._state_gradients(dy, t)
+            )
             self._state_weights(h, h_gates)
             if self.bias:
                 rows = h_gates.reshape(t * n, h_gates.shape[-1])

@@ -23,14 +23,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import mpidl  # noqa: F401  (MPI before anything else)
-
 import numpy as np
 import torch
 from family_models import FAMILIES, Family
 from torch._dynamo.exc import BackendCompilerFailed
 from torch.nn import functional as F
 
+import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.backend import create_ops
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model, MSELoss, from_torch
@@ -106,7 +105,11 @@ class Contest:
                 return F.cross_entropy(module(x).flatten(0, -2), y.flatten())
             return F.mse_loss(module(x), y)
 
-        forward = torch.compile(compute_loss, dynamic=False) if "compile" in configuration else compute_loss
+        forward = (
+            torch.compile(compute_loss, dynamic=False)
+            if "compile" in configuration
+            else compute_loss
+        )
 
         def step() -> float:
             optimizer.zero_grad()

@@ -24,7 +24,9 @@ class Moved(nn.Sequential):
         return super().forward(x.permute(0, 2, 3, 1)).permute(0, 3, 1, 2)
 
 
-def conv_norm(inputs: int, outputs: int, kernel: int, stride: int = 1, groups: int = 1) -> nn.Module:
+def conv_norm(
+    inputs: int, outputs: int, kernel: int, stride: int = 1, groups: int = 1
+) -> nn.Module:
     conv = nn.Conv2d(inputs, outputs, kernel, stride, kernel // 2, groups=groups, bias=False)
     return nn.Sequential(conv, nn.BatchNorm2d(outputs))
 
@@ -183,7 +185,9 @@ FAMILIES = {
     "bottleneck": Family(lambda: bottlenecks(128, 1), (8, 108, 108, 3)),
     "resnext": Family(lambda: bottlenecks(256, 32), (8, 108, 108, 3)),
     "narrow_mlp": Family(narrow_mlp, (8192, 2), False),
-    "unet": Family(lambda: nn.Sequential(UNetLevel(3, 32, 1), nn.Conv2d(32, 3, 1)), (4, 64, 64, 3), False),
+    "unet": Family(
+        lambda: nn.Sequential(UNetLevel(3, 32, 1), nn.Conv2d(32, 3, 1)), (4, 64, 64, 3), False
+    ),
     "convnext": Family(convnext, (4, 224, 224, 3)),
     "fno": Family("fno", (8, 64, 64, 3), False),
     "gpt": Family(GPT, (2, 256)),

@@ -73,7 +73,12 @@ def draw_norm(draw: random.Random) -> Case | None:
     images, groups = (n, size, size, channels), math.gcd(channels, draw.choice((1, 8, 32)))
     cases = (
         Case("batch norm", layers.BatchNorm(), nn.BatchNorm2d(channels), images),
-        Case(f"group norm, {groups} groups", layers.GroupNorm(groups), nn.GroupNorm(groups, channels), images),
+        Case(
+            f"group norm, {groups} groups",
+            layers.GroupNorm(groups),
+            nn.GroupNorm(groups, channels),
+            images,
+        ),
         Case("layer norm", layers.LayerNorm(), nn.LayerNorm(channels), (n, size**2, channels)),
     )
     return draw.choice(cases)
@@ -121,7 +126,13 @@ def compare(case: Case, seconds: float) -> dict[str, object]:
     times = measure(passes, seconds, 3)
     ours, theirs = times.pop("mpidl"), min(times.values())
     batch = " x ".join(map(str, case.batch))
-    return {"layer": case.name, "input": batch, "mpidl, ms": ours, "PyTorch, ms": theirs, "time ratio": ours / theirs}
+    return {
+        "layer": case.name,
+        "input": batch,
+        "mpidl, ms": ours,
+        "PyTorch, ms": theirs,
+        "time ratio": ours / theirs,
+    }
 
 
 def main() -> None:

@@ -27,7 +27,9 @@ def draw_geometry(rng, inputs, outputs, groups, *, strides=(1, 1, 1, 2, 3)):
         span = dilation * (kernel - 1) + 1
         pad = pick(rng, 0, span // 2, span // 2, span)
         size = max(1, span - 2 * pad) + int(rng.integers((0, 400, 24, 8)[axes]))
-        columns.append((size, kernel, stride, pad, dilation) if axis >= 3 - axes else (1, 1, 1, 0, 1))
+        columns.append(
+            (size, kernel, stride, pad, dilation) if axis >= 3 - axes else (1, 1, 1, 0, 1)
+        )
     size, *window = zip(*columns, strict=True)
     return ConvGeometry(size, inputs * groups, outputs * groups, *window, groups)
 
@@ -63,7 +65,9 @@ def deep_convolution(ops, normal, rng):
 
 
 def narrow_groups(ops, normal, rng):
-    inputs, outputs = pick(rng, (1, 1), (1, 1), (1, 2), (2, 1), (2, 2), (3, 3), (4, 4), (8, 8), (5, 2))
+    inputs, outputs = pick(
+        rng, (1, 1), (1, 1), (1, 2), (2, 1), (2, 2), (3, 3), (4, 4), (8, 8), (5, 2)
+    )
     groups = pick(rng, 2, 7, 16, 33, 200 // inputs // outputs)
     return convolve(ops, normal, rng, draw_geometry(rng, inputs, outputs, groups))
 
@@ -96,7 +100,11 @@ def recurrent(ops, normal, rng):
 
 
 def long_attention(ops, normal, rng):
-    queries, dim, causal = pick(rng, 1, 33, 150, 300), pick(rng, 3, 16, 40, 64), pick(rng, False, True)
+    queries, dim, causal = (
+        pick(rng, 1, 33, 150, 300),
+        pick(rng, 3, 16, 40, 64),
+        pick(rng, False, True),
+    )
     keys = queries + pick(rng, 0, 0, 1, 130)
     q, out, dout, dq = (normal(1, queries, 2, dim) for _ in range(4))
     k, v, dk, dv = (normal(1, keys, 2, dim) for _ in range(4))
@@ -112,7 +120,10 @@ def stacked_products(ops, normal, rng):
     b = pick(rng, normal(k, n), normal(k, count, n).transpose(1, 0, 2))
     out = pick(rng, normal(count, m, n), normal(m, n, count).transpose(2, 0, 1))
     ops.matmul_each(a, b, out, **pick(rng, {}, {"accumulate": True}, {"subtract": True}))
-    matrix, mapped = rng.integers(1, 5, (m, k)) * (rng.random((m, k)) < 0.1) / 4, normal(count, m, n)
+    matrix, mapped = (
+        rng.integers(1, 5, (m, k)) * (rng.random((m, k)) < 0.1) / 4,
+        normal(count, m, n),
+    )
     ops.prepare_linear_map(matrix, out.dtype)(normal(count, k, n), mapped)
     return out, mapped
 
@@ -142,10 +153,14 @@ def activated_norm(ops, normal, rng):
 
 
 def group_norm(ops, normal, rng):
-    n, rows, groups, width = (pick(rng, *options) for options in ((1, 3), (4, 49, 333), (1, 4), (1, 5, 24)))
+    n, rows, groups, width = (
+        pick(rng, *options) for options in ((1, 3), (4, 49, 333), (1, 4), (1, 5, 24))
+    )
     x, y, dy = (normal(n, rows, groups * width) for _ in range(3))
     weight, bias, *gradients = (normal(groups * width) for _ in range(4))
-    norm = GroupNormPass(weight, bias, groups, ops.workspace().get, 1, None, pick(rng, False, True), 1e-5)
+    norm = GroupNormPass(
+        weight, bias, groups, ops.workspace().get, 1, None, pick(rng, False, True), 1e-5
+    )
     ops.group_norm_forward(norm, x, y)
     ops.group_norm_backward(norm, dy, x, y, tuple(gradients), to_input=True)
     return y, dy, *gradients
