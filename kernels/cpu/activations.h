@@ -42,8 +42,8 @@ ALWAYS_INLINE REAL NAME(hard_swish_slope)(REAL v) {
     return v <= -3 ? 0 : v >= 3 ? 1 : v * (REAL)(1.0 / 3) + (REAL)0.5;
 }
 ALWAYS_INLINE REAL NAME(gelu_slope)(REAL v) {
-    const REAL u = v * INV_SQRT2, a = u < 0 ? -u : u; /* the same exponential as in fast_erf */
-    return (REAL)0.5 * (1 + NAME(fast_erf)(u)) + v * INV_SQRT_2PI * NAME(fast_exp)(-a * a);
+    return (REAL)0.5 * (1 + NAME(fast_erf)(v * INV_SQRT2)) +
+           v * INV_SQRT_2PI * NAME(fast_exp)((REAL)-0.5 * v * v);
 }
 ALWAYS_INLINE REAL NAME(gelu_tanh_slope)(REAL v) {
     const REAL t = NAME(fast_tanh)(SQRT_2_PI * (v + CUBIC * v * v * v));

@@ -13,6 +13,7 @@ typedef struct {
     REAL *c;
     long a_row, a_k, b_k, b_col, c_row, c_col, m, n, k;
     int relu, accumulate;
+    long a_next, b_next, c_next; /* offsets of the next operands in a stack, to prefetch; or 0 */
 } NAME(gemm_t);
 
 #define GROUPS ((TILE_ROWS + LANES - 1) / LANES) /* vectors that hold a column of a tile */
@@ -254,25 +255,21 @@ static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, lo
             if (next.i != x.i || next.j != x.j)
                 NAME(expect_matrix)(&ahead, g->c + next.i * g->c_row + next.j * g->c_col, next.rows, g->c_row, next.cols, g->c_col);
         }
+        if (next.cols <= 0 && g->c_next) {
+            if (g->a_next) NAME(expect_matrix)(&ahead, g->a + g->a_next, MIN(chunk, g->m), g->a_row, MIN(DEPTH, g->k), g->a_k);
+            if (g->b_next) NAME(expect_matrix)(&ahead, g->b + g->b_next, MIN(DEPTH, g->k), g->b_k, MIN(WIDTH, g->n), g->b_col);
+            NAME(expect_matrix)(&ahead, g->c + g->c_next, MIN(chunk, g->m), g->c_row, MIN(WIDTH, g->n), g->c_col);
+        }
         NAME(multiply_block)(g, x, packed, packed + part_a, x.i == i0, &ahead);
         x = next;
     }
     return 0;
 }
 
-/* C (m, n) = act(A (m, k) B (k, n) + bias (n)), or C += with accumulate. All strides in elements,
- * any; bias may be NULL. */
-int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, long b_col,
-                     REAL *c, long c_row, long c_col, const REAL *bias, long m, long n, long k,
-                     int relu, int accumulate) {
-    const int turn = c_col != 1 && c_row == 1 &&
-                     !bias; /* rows of C should be contiguous: compute its transpose */
-    const NAME(gemm_t) g =
-        turn ? (NAME(gemm_t)){b,     a,     bias, c, b_col, b_k,  a_k,       a_row,
-                              c_col, c_row, n,    m, k,     relu, accumulate}
-             : (NAME(gemm_t)){a,     b,     bias, c, a_row, a_k,  b_k,       b_col,
-                              c_row, c_col, m,    n, k,     relu, accumulate};
-    if (mpidl_threads == 1 || m * n * k < 1 << 19 || IN_PARALLEL) return NAME(gemm_part)(&g, 0, g.m, 0, g.n);
+static int NAME(run_gemm)(NAME(gemm_t) g) {
+    if (g.c_col != 1 && g.c_row == 1 && !g.bias) /* the rows of C should be contiguous: transpose it */
+        g = (NAME(gemm_t)){g.b, g.a, NULL, g.c, g.b_col, g.b_k, g.a_k, g.a_row, g.c_col, g.c_row, g.n, g.m, g.k, g.relu, g.accumulate, g.b_next, g.a_next, g.c_next};
+    if (mpidl_threads == 1 || g.m * g.n * g.k < 1 << 19 || IN_PARALLEL) return NAME(gemm_part)(&g, 0, g.m, 0, g.n);
     int failed = 0;
     PARALLEL { /* each thread takes a part of the longer side of C */
         const long panels = PANELS(g.n), me = THREAD, all = THREADS;
@@ -283,19 +280,31 @@ int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_
     return failed;
 }
 
+/* C (m, n) = act(A (m, k) B (k, n) + bias (n)), or C += with accumulate. All strides in elements,
+ * any; bias may be NULL. */
+int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, long b_col,
+                     REAL *c, long c_row, long c_col, const REAL *bias, long m, long n, long k,
+                     int relu, int accumulate) {
+    return NAME(run_gemm)((NAME(gemm_t)){a, b, bias, c, a_row, a_k, b_k, b_col, c_row, c_col, m, n, k, relu, accumulate});
+}
+
+static void NAME(negate)(const NAME(gemm_t) * g) {
+    for (long r = 0; r < g->m; r++)
+        for (long q = 0; q < g->n; q++) g->c[r * g->c_row + q * g->c_col] *= -1;
+}
+
 /* C[i] = A[i] B[i] for i < count, never rounded to bfloat16. With `sign` 1 or -1, add the product
  * to C or subtract it. */
 int NAME(gemm_each)(const REAL *a, long a_next, long a_row, long a_k, const REAL *b, long b_next, long b_k, long b_col,
                     REAL *c, long c_next, long c_row, long c_col, long count, long m, long n, long k, int sign) {
     int failed = 0;
     PARALLEL_FOR(count < mpidl_threads ? 0 : count * m * n * k / 16)
-    for (long i = 0; i < count; i++)
-        for (int pass = 0; pass < 2; pass++) { /* C - A B = -(-C + A B) */
-            for (long r = 0; sign < 0 && r < m; r++)
-                for (long q = 0; q < n; q++) c[i * c_next + r * c_row + q * c_col] *= -1;
-            if (!pass && NAME(gemm_exact)(a + i * a_next, a_row, a_k, b + i * b_next, b_k, b_col, c + i * c_next, c_row, c_col, NULL, m, n, k, 0, sign != 0))
-                failed = MPIDL_NO_MEMORY;
-        }
+    for (long i = 0; i < count; i++) {
+        const NAME(gemm_t) g = {a + i * a_next, b + i * b_next, NULL, c + i * c_next, a_row, a_k, b_k, b_col, c_row, c_col, m, n, k, 0, sign != 0, a_next, b_next, i + 1 < count ? c_next : 0};
+        if (sign < 0) NAME(negate)(&g); /* C - A B = -(-C + A B) */
+        if (NAME(run_gemm)(g)) failed = MPIDL_NO_MEMORY;
+        if (sign < 0) NAME(negate)(&g);
+    }
     return failed;
 }
 

@@ -1,5 +1,5 @@
 /* Vectorizable exp, log, tanh, erf and sine, and blocked summation. float uses polynomials
- * (relative error below 3e-7; for erf, absolute error 2e-7), and double uses the C library.
+ * and rational functions (relative error below 5e-7), and double uses the C library.
  * Included by the *_impl.h files that need them. */
 
 /* Sums over many rows are accumulated in blocks. A single float accumulator drops late terms: the
@@ -31,27 +31,32 @@ ALWAYS_INLINE REAL NAME(fast_exp)(REAL given) {
     return (REAL)((p * r * r + r + 1.0f) * power.f);
 }
 
-ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
-    if (sizeof(REAL) == 8) return (REAL)tanh((double)x);
-    const REAL a = x < 0 ? -x : x, small = x * x;
-    const REAL e = NAME(fast_exp)(-2 * a), large = (1 - e) / (1 + e);
-    /* near 0, a series avoids cancellation */
-    const REAL near = x * (1 + small * ((REAL)-0.333333333 +
-                                        small * ((REAL)0.133333333 - small * (REAL)0.0539682540)));
-    const REAL signed_large = x < 0 ? -large : large;
-    return a < (REAL)0.2 ? near : signed_large;
+/* Return x P(x^2) / Q(x^2), for an odd function that is 1 in float from `end` on. The coefficients
+ * minimize the largest relative error on [0, end], and start with the constant ones. */
+ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, const float *p, const float *q) {
+    float x = (float)given;
+    x = x < -end ? -end : x; /* keeps a NaN */
+    x = x > end ? end : x;
+    const float square = x * x;
+    float above = p[terms - 1], below = q[terms - 1];
+    UNROLLED(i, terms - 1) above = above * square + p[terms - 2 - i], below = below * square + q[terms - 2 - i];
+    /* Rounding errors must not leave [-1, 1], nor keep the function from reaching its limits. */
+    const float y = x * above / below;
+    return fabsf(y) > 0.9999997f ? copysignf(1, y) : y;
 }
 
-/* Abramowitz and Stegun (1964), 7.1.26 for float. */
+ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
+    if (sizeof(REAL) == 8) return (REAL)tanh((double)x);
+    static const float p[] = {1, 0.133810269f, 3.49558962e-3f, 2.06091055e-5f, 1.33546907e-8f};
+    static const float q[] = {1, 0.467143425f, 2.5876988e-2f, 3.2856372e-4f, 7.77657089e-7f};
+    return NAME(saturating)(x, 9, 5, p, q);
+}
+
 ALWAYS_INLINE REAL NAME(fast_erf)(REAL x) {
     if (sizeof(REAL) == 8) return (REAL)erf((double)x);
-    const REAL a = x < 0 ? -x : x, t = 1 / (1 + (REAL)0.3275911 * a);
-    const REAL p =
-        t * ((REAL)0.254829592 +
-             t * ((REAL)-0.284496736 +
-                  t * ((REAL)1.421413741 + t * ((REAL)-1.453152027 + t * (REAL)1.061405429))));
-    const REAL y = 1 - p * NAME(fast_exp)(-a * a);
-    return x < 0 ? -y : y;
+    static const float p[] = {1.12837915f, 0.190406984f, 5.27487966e-2f, 3.76564052e-3f, 2.8488349e-4f, 2.05008636e-6f};
+    static const float q[] = {1, 0.502076537f, 0.11410933f, 1.49692636e-2f, 1.16254166e-3f, 3.80917455e-5f};
+    return NAME(saturating)(x, 3.92f, 6, p, q);
 }
 
 /* Logarithm of a normal number; Cephes' logf (Moshier, 1984) for float. */

@@ -169,7 +169,7 @@ def compare(name: str, threads: int, seconds: float) -> dict[str, Any]:
 
 
 def print_step_memory(name: str, contender: str) -> None:
-    """Print the peak resident memory, in MiB, of three steps. Conversion and compilation precede."""
+    """Print the peak resident memory, in MiB, of three steps after the first."""
     contest = Contest(FAMILIES[name], 1)
     step = contest.mpidl_step() if contender == "mpidl" else contest.torch_step(contender)
     del contest.module

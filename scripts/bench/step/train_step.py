@@ -7,6 +7,9 @@ as slow as its slowest rank; medians over rounds. One thread a rank for both. A 
 backward, gradient exchange and update. Peak memory is that of a process which takes a few steps of
 one of them alone, so that neither carries the other's libraries.
 
+DDP uses the fused optimizer, gradients that are views of its buckets, and malloc set to keep freed
+memory. It is tried with and without channels_last and torch.compile, and the fastest counts.
+
 With --kept the model stays the PyTorch module that DDP trains, and mpidl does the rest; with
 --converted `mpidl.nn.from_torch` makes our layers of that module.
 """
@@ -116,7 +119,7 @@ def our_stepper(context: Context, model: Model, lr: float) -> Step:
     return step
 
 
-def torch_stepper(context: Context, model: Model, lr: float) -> Step:
+def torch_stepper(context: Context, model: Model, lr: float, configuration: str = "eager") -> Step:
     """One training step of PyTorch DDP with gloo, from the same initial parameters."""
     import torch
     import torch.distributed as dist
@@ -124,18 +127,24 @@ def torch_stepper(context: Context, model: Model, lr: float) -> Step:
     from torch_models import twin
 
     torch.set_num_threads(1)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = context.bcast_object(probe.getsockname()[1], int)
-    dist.init_process_group(
-        "gloo", init_method=f"tcp://127.0.0.1:{port}", rank=context.rank, world_size=context.size
-    )
-    network = DistributedDataParallel(twin(model))
-    optimizer = torch.optim.SGD(network.parameters(), lr, MOMENTUM)
+    if not dist.is_initialized():
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            address = f"tcp://127.0.0.1:{context.bcast_object(probe.getsockname()[1], int)}"
+        dist.init_process_group(
+            "gloo", init_method=address, rank=context.rank, world_size=context.size
+        )
+    is_last = "channels_last" in configuration
+    module = twin(model).to(memory_format=torch.channels_last) if is_last else twin(model)
+    network = DistributedDataParallel(module, gradient_as_bucket_view=True)
+    optimizer = torch.optim.SGD(network.parameters(), lr, MOMENTUM, fused=True)
+    if "compile" in configuration:
+        network = torch.compile(network, dynamic=False)
     criterion = torch.nn.CrossEntropyLoss()
 
     def step(x: Any, y: Any) -> float:
-        inputs = torch.from_numpy(x.transpose(0, 3, 1, 2).copy() if x.ndim == 4 else x)
+        inputs = torch.from_numpy(x.transpose(0, 3, 1, 2) if x.ndim == 4 else x)
+        inputs = inputs if is_last else inputs.contiguous()
         optimizer.zero_grad()
         logits = network(inputs)
         loss = criterion(logits.reshape(-1, logits.shape[-1]), torch.from_numpy(y).reshape(-1))
@@ -144,6 +153,20 @@ def torch_stepper(context: Context, model: Model, lr: float) -> Step:
         return float(loss.detach())
 
     return step
+
+
+def choose_configuration(context: Context, model: Model, batches: list[Any]) -> str:
+    """Time DDP in each of its configurations, and return the fastest."""
+    from mpidl.nn.torch.memory import keep_memory
+
+    keep_memory()
+    layouts = ("", ", channels_last") if len(model.input_shape) == 3 else ("",)
+    names = [mode + layout for mode in ("eager", "compile") for layout in layouts]
+    steps = {name: torch_stepper(context, model, 1e-5, name) for name in names}
+    for step in steps.values():  # compiles
+        step(*batches[0])
+    times = measure_times(steps, batches, context, 2, 2)
+    return min(names, key=lambda name: statistics.median(times[name]))
 
 
 def make_batches(name: str, batch: int, rank: int) -> list[tuple[Any, Any]]:
@@ -284,7 +307,7 @@ def measure_times(
     times: dict[str, list[float]] = {name: [] for name in contenders}
     started = time.perf_counter()
     while (
-        len(times["ours"]) < 5
+        min(map(len, times.values())) < 5
         or context.bcast_object(time.perf_counter() - started, float) < seconds
     ):
         for name, step in contenders.items():
@@ -313,6 +336,7 @@ def summarize(result: dict[str, Any]) -> dict[str, object]:
         "samples per rank": result["batch"],
         "mpidl, ms": result["ours_ms"],
         "PyTorch DDP, ms": result["peer_ms"],
+        "fastest DDP configuration": result["peer_configuration"],
         "speedup": result["ratio"],
         "fraction of sgemm": result["roofline_fraction"],
         "peak MiB": result["peak_mib"],
@@ -331,7 +355,8 @@ def main() -> None:
     memory = measure_memory(args, batch, context)
     batches = make_batches(args.model, batch, context.rank)
     model, lr = build(args.model, context), MODELS[args.model][4]
-    peer = torch_stepper(context, model, lr)  # before ours, which changes the parameters
+    configuration = "eager" if args.quick else choose_configuration(context, model, batches)
+    peer = torch_stepper(context, model, lr, configuration)  # before ours changes the parameters
     if args.way != "layers":
         model = build_ours(args.model, context, args.way)
     contenders = {"ours": our_stepper(context, model, lr), "peer": peer}
@@ -347,6 +372,7 @@ def main() -> None:
         "backend": model.ops.describe(),
         "ours_ms": ours,
         "peer_ms": statistics.median(times["peer"]),
+        "peer_configuration": configuration,
         "ratio": statistics.median(ratios),
         "rounds": len(ratios),
         "roofline_fraction": roofline_ms(model, batch) / ours,
