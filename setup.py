@@ -7,6 +7,7 @@ CC names the compiler. The installation fails if no library can be built, unless
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import platform
@@ -43,6 +44,9 @@ X86_LEVELS = {
 LEVELS = (X86_LEVELS if platform.machine() in ("x86_64", "AMD64") else {}) | {"generic": [[]]}
 # A compiler without OpenMP still gives kernels, for one thread.
 THREADS = (["-fopenmp", "-Wl,--wrap=GOMP_parallel"], [])
+# When tuning for AMD, GCC splits the multiply-adds of some tiles. A row of a matmul would then be
+# rounded differently depending on the number of rows.
+ALWAYS_FUSED = "--param=avoid-fma-max-bits=0"
 FLAGS = [
     "-std=gnu11",
     "-O3",
@@ -74,7 +78,11 @@ def build_library(target: Path, flags: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         # Fail at once if the compiler or the linker rejects a flag.
         Path(folder, "trial.c").write_text("int trial(void) { return 0; }\n")
-        run(*COMPILER, *flags, "-shared", f"{folder}/trial.c", "-o", f"{folder}/trial.so")
+        trial = "-shared", f"{folder}/trial.c", "-o", f"{folder}/trial.so"
+        run(*COMPILER, *flags, *trial)
+        with contextlib.suppress(subprocess.CalledProcessError):  # unknown before GCC 8
+            run(*COMPILER, "-Werror", ALWAYS_FUSED, *trial)
+            flags = [*flags, ALWAYS_FUSED]
 
         def compile_one(job: tuple[str, list[str], str]) -> str:
             source, defines, name = job

@@ -1,13 +1,16 @@
-/* Correlation by Winograd's minimal filtering F(4, 3) along one or two axes of stride 1 (Lavin and
- * Gray, 2016). A tile of 4x4 outputs takes 36 instead of 144 multiplications per pair of channels,
- * and a tile of 4 outputs takes 6 instead of 12. Inputs and weights are transformed, multiplied in
- * one matmul for each of these 36 or 6 points, and transformed back.
+/* Correlation by Winograd's minimal filtering F(4x4, 3x3) over height and width, for stride 1 (Lavin
+ * and Gray, 2016). A tile of 4x4 outputs takes 36 instead of 144 multiplications per pair of channels.
+ * Inputs and weights are transformed, multiplied in one matmul for each of these 36 points, and
+ * transformed back. Rounding errors couple all pixels of a tile. The depth and 1-D signals are never
+ * transformed, so that causal convolutions over time stay exactly causal.
  *
- * The kernel is cut into segments of 3 taps along a transformed axis and 1 tap along any other. The
+ * The kernel is cut into segments of 1 x 3 x 3 taps. The
  * matmuls sum over segments and input channels, in chunks. With a dilation d, the outputs of a tile
  * are d apart. Tiles are numbered across all samples and processed in blocks. The output of a tile
  * does not depend on its block or thread, and weight gradients are summed in tile order. */
 #include "winograd_lines.h"
+#define POINTS 36
+#define IS_TRANSFORMED(a) ((a) >= 2)
 #define CHUNK (8192 / (PANEL * REAL_BYTES)) /* the weights of a point and chunk stay in L1 */
 /* Pitch between points. One extra cache line keeps the values of a tile, which would otherwise be
  * whole pages apart, from evicting each other. */
@@ -16,22 +19,16 @@
 
 typedef struct {
     const correlation *p;
-    int row_axis, column_axis; /* the transformed axes; row_axis is 0 if there is only one */
-    long points;
     long tiles_along[AXES], tiles, segments_along[AXES], segments;
     long joined, parts, chunks; /* segments per chunk, and chunks per segment: one of them is 1 */
     long depth;                 /* of the deepest chunk */
 } NAME(tiling);
 
-ALWAYS_INLINE int NAME(is_transformed)(const NAME(tiling) * t, int a) {
-    return a && (a == t->row_axis || a == t->column_axis);
-}
-
-static NAME(tiling) NAME(make_tiling)(const correlation *p, int row_axis, int column_axis) {
-    NAME(tiling) t = {p, row_axis, column_axis, row_axis ? 36 : 6, .tiles = 1, .segments = 1};
+static NAME(tiling) NAME(make_tiling)(const correlation *p) {
+    NAME(tiling) t = {p, .tiles = 1, .segments = 1};
     for (int a = 0; a < AXES; a++) {
         const correlation_axis *axis = &p->axis[a];
-        const int cut = NAME(is_transformed)(&t, a);
+        const int cut = IS_TRANSFORMED(a);
         t.tiles *= t.tiles_along[a] = cut ? axis->dilation * CEIL_DIV(axis->count, 4 * axis->dilation) : axis->count;
         t.segments *= t.segments_along[a] = cut ? CEIL_DIV(axis->taps, 3) : axis->taps;
     }
@@ -41,34 +38,16 @@ static NAME(tiling) NAME(make_tiling)(const correlation *p, int row_axis, int co
     return t;
 }
 
-/* Estimate the time for one sample and group, in vector multiply-adds. The weights are transformed
- * once per batch, which is assumed to have 8 samples. */
-static double NAME(estimate_time)(const NAME(tiling) * t) {
-    const double inputs = CEIL_DIV(t->p->in, LANES), outputs = CEIL_DIV(t->p->out, LANES);
-    const double products = (double)(t->segments * t->p->in) * outputs, tiles = (double)t->tiles / (double)t->tiles_along[0];
-    const double transforms = (t->row_axis ? 5 : 4) * (t->segments * inputs + outputs);
-    return tiles * (t->points * (1.1 * products + transforms) + 60 * t->segments + 60) + t->points * products * 3 / 8;
-}
-
-/* Return the fastest tiling, with `points` 0 if the direct algorithm is about as fast. */
-static NAME(tiling) NAME(choose_tiling)(const correlation *p) {
-    NAME(tiling) best = {p};
-    const long pixels = p->axis[1].count * p->axis[2].count * p->axis[3].count;
-    double least = 0.9 * (double)pixels * unpadded_share(p) * (double)(count_taps(p) * p->in * CEIL_DIV(p->out, LANES));
-#define FITS(a) (p->axis[a].stride == 1 && p->axis[a].taps > 1)
-    for (int column = INNER; column > 0; column--)
-        for (int row = column - 1; row >= 0 && FITS(column); row--) {
-            if (row && !FITS(row)) continue;
-            const NAME(tiling) t = NAME(make_tiling)(p, row, column);
-            const double time = NAME(estimate_time)(&t);
-            if (time < least) best = t, least = time;
-        }
-#undef FITS
-    return best;
-}
-
+/* Compare estimates of the time for one sample and group, in vector multiply-adds. The weights are
+ * transformed once per batch, which is assumed to have 8 samples. */
 int NAME(winograd_is_faster)(const correlation *p) {
-    return mpidl_winograd && NAME(choose_tiling)(p).points;
+    if (!mpidl_winograd || p->axis[2].stride > 1 || p->axis[3].stride > 1 || p->axis[2].taps < 2 || p->axis[3].taps < 2) return 0;
+    const NAME(tiling) t = NAME(make_tiling)(p);
+    const double inputs = CEIL_DIV(p->in, LANES), outputs = CEIL_DIV(p->out, LANES);
+    const double products = t.segments * p->in * outputs, transforms = 5 * (t.segments * inputs + outputs);
+    const double tiles = t.tiles / t.tiles_along[0], pixels = p->axis[1].count * p->axis[2].count * p->axis[3].count;
+    const double time = tiles * (POINTS * (1.1 * products + transforms) + 60 * (t.segments + 1)) + POINTS * products * 3 / 8;
+    return time < 0.9 * pixels * unpadded_share(p) * count_taps(p) * p->in * outputs;
 }
 
 /* The first output of a tile along each axis. */
@@ -82,7 +61,7 @@ static void NAME(list_tiles)(const NAME(tiling) * t, long first, long count, NAM
     for (long i = 0; i < count; i++) {
         for (int a = 0; a < AXES; a++) {
             const long gap = t->p->axis[a].dilation;
-            list[i].at[a] = !NAME(is_transformed)(t, a) ? index[a] : gap == 1 ? 4 * index[a] : index[a] % gap + index[a] / gap * 4 * gap;
+            list[i].at[a] = !IS_TRANSFORMED(a) ? index[a] : gap == 1 ? 4 * index[a] : index[a] % gap + index[a] / gap * 4 * gap;
         }
         for (int a = INNER; a >= 0 && ++index[a] == t->tiles_along[a]; a--) index[a] = 0;
     }
@@ -102,7 +81,7 @@ static NAME(chunk) NAME(find_chunk)(const NAME(tiling) * t, long index) {
 /* Find the first tap of a segment along each axis. */
 static void NAME(find_segment)(const NAME(tiling) * t, long segment, long tap[AXES]) {
     for (int a = INNER; a >= 0; segment /= t->segments_along[a--])
-        tap[a] = segment % t->segments_along[a] * (NAME(is_transformed)(t, a) ? 3 : 1);
+        tap[a] = segment % t->segments_along[a] * (IS_TRANSFORMED(a) ? 3 : 1);
 }
 
 /* A square of pixels or taps in memory. The bits of `rows` and `columns` mark those that exist. */
@@ -116,17 +95,17 @@ typedef struct {
 
 /* Extend a square by one axis: along a transformed axis, it covers `length` positions that are `gap`
  * apart from `first` on. Positions outside [0, size) do not exist. */
-ALWAYS_INLINE void NAME(add_axis)(const NAME(tiling) * t, NAME(square) * s, int a, long first, long gap,
+ALWAYS_INLINE void NAME(add_axis)(NAME(square) * s, int a, long first, long gap,
                                   const int length, long size, long pitch) {
     s->offset += first * pitch;
-    if (!NAME(is_transformed)(t, a)) {
+    if (!IS_TRANSFORMED(a)) {
         if (first < 0 || first >= size) s->rows = 0;
         return;
     }
     unsigned bits = (1u << length) - 1;
     if (first < 0 || first + (length - 1) * gap >= size)
         UNROLLED(i, length) bits &= ~((unsigned)((unsigned long)(first + i * gap) >= (unsigned long)size) << i);
-    if (a == t->row_axis)
+    if (a == 2)
         s->rows &= bits, s->row_pitch = gap * pitch;
     else
         s->columns = bits, s->column_pitch = gap * pitch;
@@ -136,7 +115,7 @@ ALWAYS_INLINE NAME(square) NAME(find_outputs)(const NAME(tiling) * t, const NAME
     NAME(square) s = {.rows = 15};
     UNROLLED(a, AXES) {
         const correlation_axis *axis = &t->p->axis[a];
-        NAME(add_axis)(t, &s, a, tile->at[a], axis->dilation, 4, axis->count, axis->y_pitch);
+        NAME(add_axis)(&s, a, tile->at[a], axis->dilation, 4, axis->count, axis->y_pitch);
     }
     return s;
 }
@@ -145,13 +124,9 @@ static NAME(square) NAME(find_weights)(const NAME(tiling) * t, long segment) {
     NAME(square) s = {.rows = 7};
     long tap[AXES];
     NAME(find_segment)(t, segment, tap);
-    for (int a = 0; a < AXES; a++) NAME(add_axis)(t, &s, a, tap[a], 1, 3, t->p->axis[a].taps, t->p->axis[a].w_pitch);
+    for (int a = 0; a < AXES; a++) NAME(add_axis)(&s, a, tap[a], 1, 3, t->p->axis[a].taps, t->p->axis[a].w_pitch);
     return s;
 }
-
-/* Expand CALL(is_square) with a constant argument. */
-#define FOR_AXES(t, CALL) \
-    if ((t)->row_axis) CALL(1); else CALL(0)
 
 /* Pitch of the tiles in V. Joined segments are stored in whole vectors, which may spill over. */
 ALWAYS_INLINE long NAME(input_pitch)(const NAME(tiling) * t) {
@@ -170,22 +145,15 @@ static void NAME(transform_inputs)(const NAME(tiling) * t, NAME(chunk) chunk, co
             UNROLLED(a, AXES) {
                 const correlation_axis *axis = &t->p->axis[a];
                 const long first = axis->origin + tiles[i].at[a] * axis->stride + tap[a] * axis->dilation;
-                NAME(add_axis)(t, &s, a, first, axis->dilation, 6, axis->size, axis->x_pitch);
+                NAME(add_axis)(&s, a, first, axis->dilation, 6, axis->size, axis->x_pitch);
             }
             REAL *to = v + i * pitch + segment * chunk.channels;
             for (long c = 0; c < chunk.channels; c += LANES) {
                 const long lanes = chunk.channels - c;
 #define WRITE *(VEC *)(to + (y * 6 + x) * apart + c) = value
-#define WHOLE(is_square) TRANSFORM(input_line, 6, 6, is_square, *(const VEC *)(images + AT(s, y, x) + c), WRITE)
-#define PART(is_square) TRANSFORM(input_line, 6, 6, is_square, HAS(s, y, x) ? NAME(load)(images + AT(s, y, x) + c, lanes) : (VEC){0}, WRITE)
-                if ((s.rows & s.columns) == 63 && lanes >= LANES) {
-                    FOR_AXES(t, WHOLE);
-                } else {
-                    FOR_AXES(t, PART);
-                }
+                if ((s.rows & s.columns) == 63 && lanes >= LANES) TRANSFORM(input_line, 6, 6, *(const VEC *)(images + AT(s, y, x) + c), WRITE);
+else TRANSFORM(input_line, 6, 6, HAS(s, y, x) ? NAME(load)(images + AT(s, y, x) + c, lanes) : (VEC){0}, WRITE);
 #undef WRITE
-#undef WHOLE
-#undef PART
             }
         }
     }
@@ -199,15 +167,13 @@ static void NAME(transform_weights)(const NAME(tiling) * t, NAME(chunk) chunk, c
         for (long c = 0; c < chunk.channels; c += LANES) {
             const long count = MIN(LANES, chunk.channels - c);
             REAL taps[3][3][LANES * PANEL] __attribute__((aligned(64)));
-            for (int y = 0; y < (t->row_axis ? 3 : 1); y++)
+            for (int y = 0; y < 3; y++)
                 for (int x = 0; x < 3; x++) /* no columns give zeros */
                     NAME(pack_panel)(w + AT(s, y, x) + (chunk.channel + c) * t->p->w_in, t->p->w_in, t->p->w_out,
                                      HAS(s, y, x) ? cols : 0, count, taps[y][x]);
             REAL *to = u + (segment * chunk.channels + c) * PANEL;
             for (long i = 0; i < count * PANEL; i += cols > LANES ? LANES : PANEL) {
-#define CALL(is_square) TRANSFORM(weight_line, 3, 6, is_square, *(const VEC *)(taps[y][x] + i), *(VEC *)(to + (y * 6 + x) * apart + i) = value)
-                FOR_AXES(t, CALL);
-#undef CALL
+TRANSFORM(weight_line, 3, 6, *(const VEC *)(taps[y][x] + i), *(VEC *)(to + (y * 6 + x) * apart + i) = value);
             }
         }
     }
@@ -220,10 +186,7 @@ static void NAME(transform_outputs)(const NAME(tiling) * t, const REAL *m, long 
         const NAME(square) s = NAME(find_outputs)(t, tiles + i);
         for (long c = 0; c < cols; c += LANES) {
             const VEC b = bias ? NAME(load)(bias + c, cols - c) : (VEC){0};
-#define CALL(is_square) TRANSFORM(output_line, 6, 4, is_square, *(const VEC *)(m + (y * 6 + x) * apart + c), \
-    if (HAS(s, y, x)) NAME(store)(images + AT(s, y, x) + c, relu ? NAME(rectify)(value + b) : (VEC)(value + b), cols - c))
-            FOR_AXES(t, CALL);
-#undef CALL
+TRANSFORM(output_line, 6, 4, *(const VEC *)(m + (y * 6 + x) * apart + c),      if (HAS(s, y, x)) NAME(store)(images + AT(s, y, x) + c, relu ? NAME(rectify)(value + b) : (VEC)(value + b), cols - c));
         }
     }
 }
@@ -231,8 +194,8 @@ static void NAME(transform_outputs)(const NAME(tiling) * t, const REAL *m, long 
 /* Return the tiles per block: few enough to stay in the L2 cache, but more if the weights, which
  * every block reads, do not stay there themselves. Blocks have nearly equal sizes. */
 static long NAME(choose_block)(const NAME(tiling) * t, long least) {
-    const long bytes = t->points * t->chunks * t->depth * REAL_BYTES, weights = bytes * t->p->out;
-    long most = (128 << 10) / (bytes + t->points * PANEL * REAL_BYTES) / TILE_ROWS * TILE_ROWS;
+    const long bytes = POINTS * t->chunks * t->depth * REAL_BYTES, weights = bytes * t->p->out;
+    long most = (128 << 10) / (bytes + POINTS * PANEL * REAL_BYTES) / TILE_ROWS * TILE_ROWS;
     most = MAX(most, weights > 4 << 20 ? MOST_TILES : weights > 320 << 10 ? 42 : least);
     return CEIL_DIV(t->tiles, CEIL_DIV(t->tiles, MIN(most, MOST_TILES)));
 }
@@ -240,7 +203,7 @@ static long NAME(choose_block)(const NAME(tiling) * t, long least) {
 /* Schedule the prefetch of the tiles [first, first + count). */
 static lookahead NAME(expect_tiles)(const NAME(tiling) * t, const REAL *x, const REAL *y, long first, long count) {
     long tile[AXES];
-    for (int a = 0; a < AXES; a++) tile[a] = NAME(is_transformed)(t, a) ? 3 * t->p->axis[a].dilation + 1 : 1;
+    for (int a = 0; a < AXES; a++) tile[a] = IS_TRANSFORMED(a) ? 3 * t->p->axis[a].dilation + 1 : 1;
     const double all = (double)t->tiles; /* a group would fetch the channels of all others too */
     return expect_share(t->p, x, y, REAL_BYTES, tile, first / all, t->p->groups > 1 ? 0 : (first + count) / all);
 }
@@ -249,8 +212,8 @@ static lookahead NAME(expect_tiles)(const NAME(tiling) * t, const REAL *x, const
  * there are few tiles, reading the weights would otherwise take longer than the multiplication. */
 static void NAME(expect_weights)(const NAME(tiling) * t, long index, long column, const REAL *w, long point, lookahead *ahead) {
     const correlation *p = t->p;
-    const long every = t->row_axis ? 4 : 2, y = point / every / 3, x = point / every % 3;
-    if (point % every || column >= p->out) return;
+    const long y = point / 12, x = point / 4 % 3;
+    if (point % 4 || column >= p->out) return;
     const NAME(chunk) chunk = NAME(find_chunk)(t, index);
     const NAME(square) s = NAME(find_weights)(t, chunk.segment);
     ahead->count = ahead->current = 0;
@@ -263,16 +226,16 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
     const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), u_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
     /* Weights that are used once are transformed right before their use, to stay in the cache. */
     const int reuses = blocks > 1;
-    REAL *weights = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? panels * t->chunks : mpidl_threads) * t->points * u_apart);
+    REAL *weights = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? panels * t->chunks : mpidl_threads) * POINTS * u_apart);
     int failed = !weights;
 #define TRANSFORM_WEIGHTS(column, chunk, u) NAME(transform_weights)(t, chunk, w + (column) * t->p->w_out, MIN(PANEL, out - (column)), u)
     if (weights) PARALLEL {
-        REAL *v = NAME(scratch)(SCRATCH_INPUT, t->chunks * t->points * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, t->points * m_apart);
+        REAL *v = NAME(scratch)(SCRATCH_INPUT, t->chunks * POINTS * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, POINTS * m_apart);
         NAME(tile) tiles[MOST_TILES];
         if (!v || !m) failed = 1;
         if (reuses) {
             SHARED_FOR for (long i = 0; i < panels * t->chunks; i++)
-                TRANSFORM_WEIGHTS(i / t->chunks * PANEL, NAME(find_chunk)(t, i % t->chunks), weights + i * t->points * u_apart);
+                TRANSFORM_WEIGHTS(i / t->chunks * PANEL, NAME(find_chunk)(t, i % t->chunks), weights + i * POINTS * u_apart);
         }
         long listed = -1;
         lookahead ahead;
@@ -284,10 +247,10 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
 }
             for (long i = 0; i < t->chunks; i++) {
                 const NAME(chunk) chunk = NAME(find_chunk)(t, i);
-                REAL *u = weights + (reuses ? job % panels * t->chunks + i : THREAD) * t->points * u_apart, *inputs = v + i * t->points * v_apart;
+                REAL *u = weights + (reuses ? job % panels * t->chunks + i : THREAD) * POINTS * u_apart, *inputs = v + i * POINTS * v_apart;
                 if (listed != first) NAME(transform_inputs)(t, chunk, x, tiles, count, inputs, v_apart);
                 if (!reuses) TRANSFORM_WEIGHTS(column, chunk, u);
-                for (long point = 0; point < t->points; point++) {
+                for (long point = 0; point < POINTS; point++) {
                     if (!reuses) NAME(expect_weights)(t, (i + 1) % t->chunks, column + (i + 1) / t->chunks * PANEL, w, point, &ahead);
                     NAME(panel_product)(inputs + point * v_apart, pitch, 1, u + point * u_apart, PANEL, m + point * m_apart, PANEL, count, PADDED(cols), chunk.depth, i > 0, &ahead);
 }
@@ -301,7 +264,7 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
 }
 
 int NAME(winograd)(const correlation *p, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
-    const NAME(tiling) t = NAME(choose_tiling)(p);
+    const NAME(tiling) t = NAME(make_tiling)(p);
     for (long g = 0; g < p->groups; g++)
         if (NAME(winograd_group)(&t, x + g * p->in, w + g * p->w_group, bias ? bias + g * p->out : NULL, y + g * p->out, relu))
             return MPIDL_NO_MEMORY;
@@ -316,9 +279,7 @@ static void NAME(transform_gradients)(const NAME(tiling) * t, const REAL *dy, lo
     for (long i = 0; i < count; i++, m += PANEL) {
         const NAME(square) s = NAME(find_outputs)(t, tiles + i);
         for (long c = 0; c < cols; c += LANES) {
-#define CALL(is_square) TRANSFORM(gradient_line, 4, 6, is_square, HAS(s, y, x) ? NAME(load)(dy + AT(s, y, x) + c, cols - c) : (VEC){0}, *(VEC *)(m + (y * 6 + x) * apart + c) = value)
-            FOR_AXES(t, CALL);
-#undef CALL
+TRANSFORM(gradient_line, 4, 6, HAS(s, y, x) ? NAME(load)(dy + AT(s, y, x) + c, cols - c) : (VEC){0}, *(VEC *)(m + (y * 6 + x) * apart + c) = value);
         }
     }
 }
@@ -332,37 +293,35 @@ static void NAME(finish_weights)(const NAME(tiling) * t, long job, const REAL *s
         for (long k = 0; k < chunk.channels; k++, sums += PANEL)
             for (long c = 0; c < cols; c += LANES) {
                 REAL *to = dw + (chunk.channel + k) * t->p->w_in + column + c;
-#define CALL(is_square) TRANSFORM(weight_gradient_line, 6, 3, is_square, *(const VEC *)(sums + (y * 6 + x) * apart + c), if (HAS(s, y, x)) NAME(store)(to + AT(s, y, x), value, cols - c))
-                FOR_AXES(t, CALL);
-#undef CALL
+TRANSFORM(weight_gradient_line, 6, 3, *(const VEC *)(sums + (y * 6 + x) * apart + c), if (HAS(s, y, x)) NAME(store)(to + AT(s, y, x), value, cols - c));
             }
     }
 }
 
 /* A job is one chunk and one panel of dw. Each thread owns a range of the jobs' points. */
 static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, const REAL *dy, REAL *dw) {
-    const long out = t->p->out, panels = PANELS(out), jobs = t->chunks * panels, points = t->points, block = NAME(choose_block)(t, 42);
+    const long out = t->p->out, panels = PANELS(out), jobs = t->chunks * panels, block = NAME(choose_block)(t, 42);
     const long pitch = NAME(input_pitch)(t), v_apart = APART(block * pitch), s_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
     /* With a single block, each job is finished at once, while its sums are in the cache. */
     const int keeps = block < t->tiles;
-    REAL *all = NAME(scratch)(SCRATCH_WEIGHTS, (keeps ? jobs : mpidl_threads) * points * s_apart);
+    REAL *all = NAME(scratch)(SCRATCH_WEIGHTS, (keeps ? jobs : mpidl_threads) * POINTS * s_apart);
     int failed = !all;
     if (all) PARALLEL {
-        REAL *v = NAME(scratch)(SCRATCH_INPUT, points * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, panels * points * m_apart);
+        REAL *v = NAME(scratch)(SCRATCH_INPUT, POINTS * v_apart), *m = NAME(scratch)(SCRATCH_OUTPUT, panels * POINTS * m_apart);
         NAME(tile) tiles[MOST_TILES];
-        const long unit = keeps ? 1 : points, low = jobs * points / unit * THREAD / THREADS * unit, high = jobs * points / unit * (THREAD + 1) / THREADS * unit;
+        const long unit = keeps ? 1 : POINTS, low = jobs * POINTS / unit * THREAD / THREADS * unit, high = jobs * POINTS / unit * (THREAD + 1) / THREADS * unit;
         if (!v || !m) failed = 1;
         for (long first = 0; v && m && first < t->tiles; first += block) {
             const long count = MIN(block, t->tiles - first);
             lookahead ahead = NAME(expect_tiles)(t, x, dy, first + block, block);
             NAME(list_tiles)(t, first, count, tiles);
-            for (long job = low / points; job * points < high; job++) {
+            for (long job = low / POINTS; job * POINTS < high; job++) {
                 const NAME(chunk) chunk = NAME(find_chunk)(t, job / panels);
-                const long column = job % panels * PANEL, cols = MIN(PANEL, out - column), done = job - low / points;
-                REAL *sums = all + (keeps ? job : THREAD) * points * s_apart, *slopes = m + job % panels * points * m_apart;
+                const long column = job % panels * PANEL, cols = MIN(PANEL, out - column), done = job - low / POINTS;
+                REAL *sums = all + (keeps ? job : THREAD) * POINTS * s_apart, *slopes = m + job % panels * POINTS * m_apart;
                 if (!done || !column) NAME(transform_inputs)(t, chunk, x, tiles, count, v, v_apart);
                 if (done < panels) NAME(transform_gradients)(t, dy + column, cols, tiles, count, slopes, m_apart);
-                for (long point = MAX(low - job * points, 0); point < MIN(high - job * points, points); point++) {
+                for (long point = MAX(low - job * POINTS, 0); point < MIN(high - job * POINTS, POINTS); point++) {
                     if (!keeps) NAME(expect_weights)(t, job / panels, column, dw, point, &ahead);
                     NAME(panel_product)(v + point * v_apart, 1, pitch, slopes + point * m_apart, PANEL, sums + point * s_apart, PANEL, chunk.depth, PADDED(cols), count, first > 0, &ahead);
 }
@@ -371,13 +330,13 @@ static int NAME(winograd_group_weights)(const NAME(tiling) * t, const REAL *x, c
         }
     }
     if (failed || !keeps) return failed;
-    PARALLEL_FOR(jobs * points * s_apart)
-    for (long job = 0; job < jobs; job++) NAME(finish_weights)(t, job, all + job * points * s_apart, dw);
+    PARALLEL_FOR(jobs * POINTS * s_apart)
+    for (long job = 0; job < jobs; job++) NAME(finish_weights)(t, job, all + job * POINTS * s_apart, dw);
     return 0;
 }
 
 int NAME(winograd_weights)(const correlation *p, const REAL *x, const REAL *dy, REAL *dw) {
-    const NAME(tiling) t = NAME(choose_tiling)(p);
+    const NAME(tiling) t = NAME(make_tiling)(p);
     for (long g = 0; g < p->groups; g++)
         if (NAME(winograd_group_weights)(&t, x + g * p->in, dy + g * p->out, dw + g * p->w_group))
             return MPIDL_NO_MEMORY;

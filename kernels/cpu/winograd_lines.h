@@ -54,22 +54,21 @@ ALWAYS_INLINE void NAME(weight_gradient_line)(const VEC s[6], VEC w[3]) {
     w[2] = (REAL)(1 / 6.0) * (r - p) + s[5];
 }
 
-/* Apply `line`, from `in` to `out` values, to the rows of a square, and first to its columns if
- * `is_square`. Otherwise there is one row. READ and WRITE use the row y and the column x. */
-#define TRANSFORM(line, in, out, is_square, READ, WRITE)      \
-    do {                                                      \
-        VEC half[out][in], source[in], result[out];           \
-        UNROLLED(x, in) {                                     \
-            UNROLLED(y, is_square ? in : 1) source[y] = READ; \
-            if (is_square) NAME(line)(source, result);        \
-            else result[0] = source[0];                       \
-            UNROLLED(y, is_square ? out : 1) half[y][x] = result[y]; \
-        }                                                     \
-        UNROLLED(y, is_square ? out : 1) {                    \
-            NAME(line)(half[y], result);                      \
-            UNROLLED(x, out) {                                \
-                const VEC value = result[x];                  \
-                WRITE;                                        \
-            }                                                 \
-        }                                                     \
+/* Apply `line`, from `in` to `out` values, to the columns of a square and then to its rows. READ and
+ * WRITE refer to the row y and the column x, and WRITE to the result `value`. */
+#define TRANSFORM(line, in, out, READ, WRITE)      \
+    do {                                           \
+        VEC half[out][in], source[in], result[out]; \
+        UNROLLED(x, in) {                          \
+            UNROLLED(y, in) source[y] = READ;      \
+            NAME(line)(source, result);            \
+            UNROLLED(y, out) half[y][x] = result[y]; \
+        }                                          \
+        UNROLLED(y, out) {                         \
+            NAME(line)(half[y], result);           \
+            UNROLLED(x, out) {                     \
+                const VEC value = result[x];       \
+                WRITE;                             \
+            }                                      \
+        }                                          \
     } while (0)

@@ -57,10 +57,16 @@ def unstrided_convolution(ops, normal, rng):
     return convolve(ops, normal, rng, g)
 
 
+def stem_convolution(ops, normal, rng):
+    g = draw_geometry(rng, pick(rng, 1, 2, 3, 4), pick(rng, 5, 40), 1, strides=(2, 3, 4, 7))
+    return convolve(ops, normal, rng, g)
+
+
 def deep_convolution(ops, normal, rng):
     size, stride = (1, *rng.integers(1, 12, 2).tolist()), pick(rng, 1, 2)
     channels = (pick(rng, 130, 256, 300) for _ in range(2))
-    g = ConvGeometry(size, *channels, (1, 3, 3), (1, stride, stride), (0, 1, 1))
+    gap = pick(rng, 1, 1, 6)  # some taps may read only padding
+    g = ConvGeometry(size, *channels, (1, 3, 3), (1, stride, stride), (0, gap, gap), (1, gap, gap))
     return convolve(ops, normal, rng, g)
 
 
@@ -170,7 +176,7 @@ OPERATIONS = {
     function.__name__: function
     for function in (
         *(dense_convolution, unstrided_convolution, deep_convolution, narrow_groups, max_pool),
-        *(recurrent, long_attention, stacked_products, activated_norm, group_norm),
+        *(recurrent, long_attention, stacked_products, activated_norm, group_norm, stem_convolution),
     )
 }
 

@@ -65,6 +65,18 @@ def test_nan_stays_in_its_group_and_sample():
     np.testing.assert_array_equal(np.isnan(y), expected)
 
 
+@pytest.mark.parametrize("size", [(1, 1, 258), (40, 12, 12)])
+def test_later_time_steps_change_no_bit_of_earlier_outputs(size, rng):
+    kernel, time = (1, 1, 3) if size[0] == 1 else (3, 3, 3), 3 if size[0] == 1 else 1
+    g = ConvGeometry(size, 64, 64, kernel)
+    x, w = (rng.standard_normal(s, np.float32) for s in ((1, *size, 64), (*kernel, 64, 64)))
+    before, after = np.empty((2, 1, *g.out_size, 64), np.float32)
+    NumpyOps().conv_forward(x, w, None, before, g)
+    x.swapaxes(0, time)[20:] = np.nan
+    NumpyOps().conv_forward(x, w, None, after, g)
+    np.testing.assert_array_equal(*(y.swapaxes(0, time)[:18] for y in (before, after)))
+
+
 def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
     pool, shape = HostPool(), (300, 100)
     first = pool.borrow(shape, np.float32)
