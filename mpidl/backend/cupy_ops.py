@@ -50,7 +50,7 @@ def half_types(capability: tuple[int, int]) -> tuple[np.dtype[Any], ...]:
 
 @cache
 def load_cufft() -> None:
-    """Load the cuFFT wheel for CUDA 12 if PyTorch has installed the libraries of CUDA 13 too.
+    """Load CUDA 12's cuFFT from its wheel, in case PyTorch has also installed CUDA 13's cuFFT.
 
     CuPy for CUDA 12 is linked against `libcufft.so.11`, but would load only the newer library.
     """

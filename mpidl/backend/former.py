@@ -18,17 +18,17 @@ def _slots(ops: Any, starts: Array, stops: Array) -> Slots:
 def slot_squares(
     new: Callable[..., None], ops: Any, x: Array, starts: Array, stops: Array, out: Array
 ) -> None:
-    """Accept the ranges as two arrays, `starts` and `stops`, instead of `Slots`."""
+    """Call `slot_squares` with its old arguments: arrays `starts` and `stops`, not `Slots`."""
     new(ops, x, _slots(ops, starts, stops), out)
 
 
 def slot_scale(
     new: Callable[..., None], ops: Any, x: Array, starts: Array, stops: Array, factors: Array
 ) -> None:
-    """Accept the ranges as two arrays, `starts` and `stops`, instead of `Slots`."""
+    """Call `slot_scale` with its old arguments: arrays `starts` and `stops`, not `Slots`."""
     new(ops, x, _slots(ops, starts, stops), factors)
 
 
 def adam_direction(new: Callable[..., None], ops: Any, *arrays: Array, **numbers: Any) -> None:
-    """Accept calls without `lr`, which always apply the update."""
+    """Call `adam_direction` the old way, without `lr`. The update is then never skipped."""
     new(ops, *arrays, lr=1.0, **numbers)

@@ -99,7 +99,7 @@ def cpu_flags() -> frozenset[str]:
 
 
 def supported_levels() -> list[str]:
-    """Return the instruction-set levels that this processor supports and that have a built library.
+    """Return the instruction-set levels that this CPU supports and for which a C library is built.
 
     The best level comes first. If MPIDL_CPU_LEVEL is set, all other levels are excluded, so the
     result may be empty.
@@ -154,7 +154,7 @@ def with_headers(text: str) -> str:
 
 
 def element_types(family: str) -> tuple[str, ...]:
-    """Return the C types for which a CUDA source file can be compiled, as its macro REAL.
+    """Return the C types that the macro REAL can stand for when a CUDA source file is compiled.
 
     Tensor-core kernels do not support double.
     """

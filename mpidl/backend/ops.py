@@ -89,7 +89,8 @@ class Ops(
             while this number is unchanged.
         memory: Device memory in bytes; 0 on a CPU.
         captures: Whether `capture` creates a CUDA graph.
-        records: Whether `record` records calls for a faster replay.
+        records: Whether the method `record` really records kernel calls, so that they can be
+            replayed faster.
         pools: Whether freed memory is reused immediately, in stream order.
         pass_samples: Maximum batch size of an inference-only forward pass.
         pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
@@ -131,9 +132,9 @@ class Ops(
     def stage(self, host: NDArray[Any], slot: str) -> Array:
         """Copy an input of a step to the device. On a GPU the copy overlaps with earlier kernels.
 
-        `slot` identifies the input, and each slot alternates between two buffers. Launch all
-        kernels that read the result before you call `stage` again with the same slot. The second
-        such call overwrites the result.
+        `slot` identifies the input. Each slot has two device buffers, which are used in turn, so
+        the returned array is overwritten two calls later. Launch all kernels that read the array
+        before the next call of `stage` with the same slot.
         """
         return self.to_device(host)
 

@@ -124,10 +124,9 @@ def _version(number: int) -> str:
 
 
 def find_problem() -> BackendError | None:
-    """Return the reason why no GPU can be used, or None if CuPy, its libraries and a GPU are
-    available.
+    """Return the reason why no GPU can be used.
 
-    The check allocates no GPU memory.
+    Returns None if CuPy, its libraries and a GPU are available. The check allocates no GPU memory.
     """
     problem = _find_cuda_problem()
     if problem is None or not (vendor := find_other_gpus()):
@@ -213,7 +212,7 @@ def _check_cuda13(cupy: Any, count: int) -> BackendError | None:
 
 
 def find_mixed_versions() -> BackendError | None:
-    """Return an error if CuPy, the NVRTC that it loads and PyTorch differ in major CUDA version.
+    """Return an error if the major CUDA versions of CuPy, its NVRTC and PyTorch are not all equal.
 
     Such an environment may work, so the self-test decides whether the GPU is used. This check needs
     no GPU.
@@ -277,8 +276,9 @@ def count_gpus() -> int:
 
 
 def choose(name: str, local_rank: int = 0) -> ChosenBackend:
-    """Determine the backend that this rank can use. Logs nothing, and raises only for an unknown
-    name.
+    """Determine the backend that this rank can use.
+
+    Logs nothing, and raises an error only if `name` is unknown.
 
     Args:
         name: "auto", "numpy" or "cupy".
@@ -342,7 +342,10 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
 
 
 def _skip_self_test(device: int) -> ChosenBackend:
-    """Use a GPU in exclusive mode that this process has opened, without its fast paths."""
+    """Select a GPU without running its self-test, and disable the fast paths that need the test.
+
+    This is for a GPU in exclusive mode that this process has already opened.
+    """
     from mpidl.backend.cuda.checks.ways import WAYS, take_ways
 
     reason = (
@@ -380,7 +383,7 @@ def join(choices: Sequence[ChosenBackend]) -> ChosenBackend:
 
 
 def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
-    """Check a choice against the requested backend, and report fallbacks to the user.
+    """Return the backend to use, given the requested and the available one. Log any fallback.
 
     Args:
         name: Requested backend: "auto", "numpy" or "cupy".

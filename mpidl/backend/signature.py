@@ -74,11 +74,13 @@ class Cover:
     """The launch configuration of a CUDA kernel: how its grid is derived from the arguments.
 
     Attributes:
-        shape: Name of the scheme; see the function of the same name below.
-        sizes: Names of the arguments whose product is the number of elements or items. For
-            "strips": the columns, the strips and the segments.
-        items: For "groups", the items per block. For "rows", the 16-byte vectors of a row that each
-            thread keeps in registers.
+        shape: Name of the launch scheme. The function of that name in this module describes the
+            scheme.
+        sizes: Names of the kernel arguments whose product is the number of elements or work items.
+            For the scheme "strips", the arguments that give the numbers of columns, of strips (row
+            ranges) and of segments.
+        items: For the scheme "groups", the number of work items per thread block. For the scheme
+            "rows", the number of 16-byte vectors of a row that each thread keeps in registers.
     """
 
     shape: str
@@ -87,25 +89,25 @@ class Cover:
 
 
 def each(*sizes: str) -> Cover:
-    """Launch a grid-stride loop over the product of `sizes`."""
+    """Return a CUDA launch configuration for a grid-stride loop over prod(sizes) elements."""
     return Cover("each", sizes)
 
 
 def warps(*sizes: str) -> Cover:
-    """Launch one warp per item."""
+    """Return a CUDA launch configuration for prod(sizes) work items, one per warp."""
     return Cover("warps", sizes)
 
 
 def groups(*sizes: str, items: int = 8) -> Cover:
-    """Launch one thread block for every `items` items, as counted by the last of `sizes`.
+    """Return a CUDA launch configuration with one thread block for every `items` work items.
 
-    A block has 8 warps, or as many as the kernel's argument `warps` specifies.
+    The last name in `sizes` is the argument that counts these work items.
     """
     return Cover("groups", sizes, items)
 
 
 def blocks(*sizes: str) -> Cover:
-    """Launch one block per item."""
+    """Return a CUDA launch configuration for prod(sizes) work items, one per thread block."""
     return Cover("blocks", sizes)
 
 
@@ -123,7 +125,7 @@ def strips(*sizes: str) -> Cover:
 
 
 def columns(cols: str) -> Cover:
-    """Launch one block per 32 columns, for sums over a few rows."""
+    """Return a CUDA launch configuration with one block per 32 columns, to sum a few rows."""
     return Cover("columns", (cols,))
 
 
@@ -146,8 +148,10 @@ class Kernel:
         signature: The arguments, in the syntax described in the module docstring.
         cover: CUDA launch configuration, or None if there is no CUDA kernel.
         backends: The implementations that exist: "plain" (NumPy), "c" and "cuda".
-        passes: CUDA kernels that together implement this kernel, using the same argument names.
-        constants: Pairs of a macro name and the size argument that defines it at compile time.
+        passes: The CUDA kernels that together implement this entry. They use the same argument
+            names as this entry.
+        constants: Pairs (macro name, argument name). The CUDA kernel is compiled with each macro
+            defined as the value of that size argument.
     """
 
     family: str
@@ -164,7 +168,9 @@ class Kernel:
         for text in self.signature.split():
             match = _ARGUMENT.fullmatch(text)
             if match is None:
-                raise ValueError(f"cannot parse {text!r} of {self.signature!r}")
+                raise ValueError(
+                    f"invalid argument {text!r} in kernel signature {self.signature!r}"
+                )
             name, kind, optional, size = match.groups()
             factors = None if size is None else tuple(_factor(text) for text in size.split("*"))
             parsed.append(Argument(name, kind, bool(optional), factors))
@@ -192,7 +198,7 @@ class Kernel:
 
     @cached_property
     def real_position(self) -> int | None:
-        """The index of the argument whose dtype the kernel is compiled for; None means float32."""
+        """The index of the argument that determines the kernel's dtype; None means float32."""
         reals = (i for i, a in enumerate(self.arguments) if a.kind in ("real", "view"))
         return next(reals, None)
 

@@ -90,11 +90,12 @@ class Waves:
         self._ops.matmul_each(last.T, between, field.reshape(-1, self._size[-1], c))
 
     def _between(self, first: Array, modes: Array, space: Any) -> tuple[Array, Array, Array]:
-        """Return the operands of a 2-D transform's step along the first axis.
+        """Return the arrays for the matmul that transforms the first axis of a 2-D field.
 
         Returns:
-            The intermediate buffer (n * rows, 2 * modes, c); that buffer as one matrix per field;
-            and `modes` as one matrix per field. The matrices have a column for each channel and
+            Three arrays: a buffer (n * rows, 2 * modes, c) for the fields with only their last axis
+            transformed; a view of that buffer with one matrix per field; and a view of `modes` with
+            one matrix per field. These matrices have one column for each pair of a channel and a
             mode of the last axis.
         """
         n, channels = len(modes), modes.shape[-1]

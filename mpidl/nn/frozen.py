@@ -55,7 +55,7 @@ def _matches_any(names: tuple[str, ...], pattern: str) -> bool:
 
 
 def _select_tensors(spec: ParameterSpec, patterns: Sequence[str]) -> list[bool]:
-    """Return for each tensor in a parameter whether one of the patterns selects it."""
+    """Return one flag per PyTorch tensor in a parameter: whether a pattern matches the tensor."""
     if not isinstance(spec, ModuleParameter):
         return [any(matches(spec.name, pattern) for pattern in patterns)]
     # A module may call one layer "dense1" while mpidl gives that name to another: the module wins.
@@ -79,7 +79,8 @@ def is_selected(spec: ParameterSpec, patterns: Sequence[str], setting: str = SET
     if isinstance(spec, ModuleParameter) and any(selected) and not all(selected):
         chosen, other = (spec.module_names[selected.index(flag)][0] for flag in (True, False))
         raise ConfigError(
-            f"{chosen} cannot be selected without {other}: mpidl's kernels fuse the two",
+            f"{chosen} cannot be selected without {other}: mpidl stores both in one fused "
+            "parameter",
             setting=setting,
             remedy='select both, or set model.kernels = "pytorch"',
             agreed=True,
@@ -131,12 +132,15 @@ def _display_names(spec: ParameterSpec) -> list[str]:
 
 
 def is_learned(specs: Iterable[ParameterSpec]) -> bool:
-    """Return whether any spec is a parameter (trainable or frozen), as opposed to mere state."""
+    """Return whether `specs` has a trainable or frozen parameter, not only running statistics."""
     return any(spec.trainable or spec.frozen for spec in specs)
 
 
 def need_gradients(layers: Sequence[Layer], declared: Sequence[Sequence[ParameterSpec]]) -> None:
-    """Set `needs_input_gradient` on each layer that follows a trainable or frozen parameter."""
+    """Set `needs_input_gradient` of each layer: whether an earlier layer has parameters.
+
+    Frozen parameters count as well as trainable ones.
+    """
     needed = False
     for layer, specs in zip(layers, declared, strict=True):
         layer.needs_input_gradient |= needed

@@ -74,12 +74,12 @@ class Activations:
         return workspace
 
     def lend(self, output: Array, kind: str, kept: Array) -> Activated:
-        """Allow the next layer to fuse the backward of an activation; see `Activated`."""
+        """Allow the next layer to fuse an activation function's backward; see `Activated`."""
         self.activated = Activated(output, kind, kept)
         return self.activated
 
     def activated_before(self, x: Array) -> Activated | None:
-        """Return the fusable activation that produced the array `x`, if any."""
+        """Return the `Activated` record if `x` is the output of a fusable activation, or None."""
         last = self.activated
         return last if last is not None and last.output is x else None
 
@@ -105,7 +105,7 @@ class Pass:
         self._done = False
 
     def begin_backward(self) -> None:
-        """Mark the activations as consumed.
+        """Start the backward pass, which may use the stored activations only once.
 
         Raises:
             BackendError: The backward pass has already run, or another forward pass has overwritten
@@ -125,7 +125,7 @@ class Pass:
         self._done = True
 
     def release(self) -> None:
-        """Return the memory to the pool."""
+        """Return the activation memory of this pass to the pool, for reuse by a later pass."""
         if self._holds_memory:
             self._holds_memory = False
             self._pool.free.append(self.activations)
@@ -142,7 +142,7 @@ class ActivationPool:
         self.free = [Activations(ops)]
 
     def begin(self, key: MaskKey, until: str | None = None) -> Pass:
-        """Start a forward pass in the most recently released memory."""
+        """Start a forward pass, reusing the activation memory that was released last."""
         return Pass(self, self.free.pop() if self.free else Activations(self.ops), key, until)
 
 
@@ -193,7 +193,7 @@ class Runtime:
 
     @property
     def key(self) -> MaskKey:
-        """The key of random masks: seed, step and micro-batch."""
+        """The key that seeds random masks such as dropout: (seed, step, micro-batch)."""
         return self.seed, self.step, self.micro_batch
 
     @key.setter
@@ -346,7 +346,7 @@ class Layer(ABC):
 
     @property
     def workspace(self) -> Workspace:
-        """The layer's arrays in the current pass. Their memory is reused in every step."""
+        """The layer's scratch arrays for the current pass. Their memory is reused in every step."""
         return self.runtime.activations.workspace(self.workspace_name)
 
     def children(self) -> list[tuple[str, Layer]]:
@@ -387,7 +387,12 @@ class Layer(ABC):
     def forward_activated(
         self, x: Array, activation: Nonlinearity, *, train: bool
     ) -> tuple[Array, Backward] | None:
-        """Run `forward` fused with the activation that follows, or return None if that is not possible."""
+        """Compute this layer and the activation function that follows it in one fused operation.
+
+        Returns:
+            The output and the backward closure, as `forward` does, or None if the layer cannot fuse
+            the activation.
+        """
         return None
 
     def value(self, name: str) -> Array:
@@ -448,7 +453,7 @@ def run_layers(
     """Run layers in sequence, and fuse activations into the preceding layers where possible.
 
     Args:
-        enter: Called with each layer before it runs.
+        enter: A function that is called with each layer before that layer runs.
 
     Returns:
         The output, and the backward function of each layer.

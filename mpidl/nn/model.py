@@ -70,7 +70,7 @@ ModelBackward = Callable[[Array, GradientsReady | None], "Array | None"]
 
 @dataclass(frozen=True)
 class Ends:
-    """The input and output of the full model, even if this rank holds only some pipeline stages.
+    """Describes the input and output of the full model, also on a rank that holds only some stages.
 
     Attributes:
         takes_ids: Whether the inputs are integers.
@@ -250,7 +250,10 @@ class Model:
 
     @property
     def output_layer(self) -> Layer:
-        """Return the last layer, skipping a final layer that only stores the loss's parameters."""
+        """Return the layer that computes the model's output.
+
+        That is the last layer, unless the last layer only stores the parameters of the loss.
+        """
         return self.layers[-2 if self.layers[-1].kind == LOSS else -1]
 
     def walk(self) -> Iterator[Layer]:
@@ -320,14 +323,14 @@ class Model:
         return x, backward
 
     def _enter(self, layer: Layer) -> None:
-        """Make the parameters of a layer available, if they are sharded."""
+        """All-gather the parameters of a layer before it runs, if ZeRO stage 3 shards them."""
         self.parameters.storage.enter(layer.name, *self._tied.get(layer.name, ()))
 
     def _last_step(self, layer: Layer, step: Backward, y: Array) -> Backward:
-        """Return the backward function of the last layer that a pass has run.
+        """Return the backward function for `layer`, at which the forward pass has stopped early.
 
-        If the gradient of this layer's ReLU is fused into the next layer, which was skipped, the
-        returned function applies that gradient itself.
+        The next layer may normally compute the backward of this layer's ReLU. Since the next layer
+        has not run, the returned function then computes the backward of the ReLU itself.
         """
         if not getattr(layer, "relu_gradient_is_fused", False):
             return step

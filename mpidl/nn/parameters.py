@@ -36,8 +36,8 @@ class Storage(ABC):
     Attributes:
         values: All parameter values, (n,). Empty if they are sharded.
         gradients: All gradients, (n,). Empty if they are sharded.
-        message: The array that the all-reduce sends: the gradients, followed by spare elements for
-            the scalars of a step.
+        message: The array that the all-reduce sends: the gradients, followed by extra elements for
+            per-step scalars such as the loss.
         gathers_in_passes: Whether ranks all-gather parameters during a pass. All ranks must then
             run the same number of passes, and an error cannot be deferred to the end of the step,
             because the other ranks would block in the pass.
@@ -65,14 +65,14 @@ class Storage(ABC):
         self.value(slot)[...] = values
 
     def serving(self, activity: str) -> AbstractContextManager[None]:
-        """Return a context manager that all ranks enter around a sequence of passes.
+        """Return a context manager that all ranks enter around a series of model passes.
 
         Inside it, a single rank may raise an error between two passes.
         """
         return nullcontext()
 
     def enter(self, layer: str, *tied: str) -> None:
-        """Prepare for a pass through a top-level layer.
+        """Make the parameters of a top-level layer available for its forward or backward pass.
 
         Args:
             tied: Parameters of other layers that the layer also uses.
@@ -125,14 +125,16 @@ class TiedCopy:
 
 @dataclass(frozen=True)
 class Ties:
-    """The tied parameters of a model, for each chunk (a contiguous range of layers on this rank).
+    """The tied (shared) parameters on this rank, listed by chunk.
+
+    A chunk is a contiguous range of layers, such as a pipeline stage.
 
     Attributes:
         shared: For each chunk, the parameters that several of its layers use. Their gradients are
             zeroed before a backward pass, so that each layer can accumulate into them.
-        lent: For each chunk, the tied parameters that another rank owns. If several chunks use a
-            parameter, it is listed only for the first of them, because the backward pass reaches
-            that chunk last.
+        lent: For each chunk, the tied parameters that it uses but another rank owns. A parameter
+            that several chunks use is listed once, under the chunk whose backward pass runs last.
+            That is the earliest of these chunks.
     """
 
     shared: tuple[tuple[str, ...], ...] = ()
@@ -160,7 +162,8 @@ class Ties:
             tied = {spec.name: spec for spec in specs if spec.tied}
             for name in tied.keys() & (owned - here):
                 raise ConfigError(
-                    f"layers that are tied by {name} are in two stages of the same rank",
+                    f"the layers that share the tied parameter {name} must not be in two pipeline "
+                    "stages of the same rank",
                     setting="parallel.chunks",
                     remedy="set parallel.chunks = 1, or choose other stage boundaries "
                     "(parallel.cut_at)",
@@ -197,7 +200,8 @@ def check_tied(
             )
         if (original.shape, original.slab) != (spec.shape, spec.slab):
             raise ConfigError(
-                f"the layer is tied to {spec.name}, but the two are sharded differently",
+                f"the layer is tied to {spec.name}, but shards this parameter differently from the "
+                "layer that owns it",
                 where=f"layer {layer}",
                 remedy="remove both layers from the model's sharding rules (split)",
                 agreed=True,
@@ -222,8 +226,9 @@ class ParameterShard:
             if the optimizer's statistics need no sum.
         reduce_layers: Sums a float64 host array in place over the ranks that hold other pipeline
             stages.
-        reduce_parts: With tensor parallelism, takes an array (tensors,) of sums over the local
-            elements of each tensor, and all-reduces it in place to sums over the whole tensors.
+        reduce_parts: For tensor parallelism: a function that all-reduces an array with one entry
+            per tensor in place. On input, each entry is a sum over this rank's part of the tensor;
+            on output, over the whole tensor.
         ranges: A cache, keyed by buffer length, of the tensor boundaries that are passed to
             kernels.
     """
@@ -284,8 +289,8 @@ class FlatParameters:
         untouched: True until the parameters are known to be initialized.
         bindings: The `Binding` of each layer that decides at run time which parameters it uses or
             changes, by layer name.
-        on_demand: Whether the model is a module that ZeRO stage 3 shards, so that full buffers are
-            never allocated.
+        on_demand: Whether the model is a PyTorch module that ZeRO stage 3 shards. The full flat
+            buffers are then never allocated.
         requests: The `ShardingProtocol` of a module with `on_demand`.
     """
 
@@ -353,7 +358,7 @@ class FlatParameters:
 
     @property
     def statistics(self) -> Array:
-        """Return a view of `state` without the frozen parameters."""
+        """Return a view of the non-trainable state (running means etc.), without frozen weights."""
         return self.state[: self._layout.statistics]
 
     @property
@@ -443,7 +448,7 @@ class FlatParameters:
 
     @cached_property
     def holders(self) -> frozenset[str]:
-        """Return the names of the layers that hold trainable parameters at any depth."""
+        """Return the names of layers that have trainable parameters, directly or in sublayers."""
         return layers_of(self.slots)
 
     @cached_property

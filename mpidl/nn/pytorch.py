@@ -84,7 +84,7 @@ def _pack_samples(samples: Any, shape: Sequence[int] | Mapping[str, Sequence[int
 
 
 def _inputs(shape: Sequence[int] | Mapping[str, Sequence[int]]) -> tuple[tuple[int, ...], Any]:
-    """Return the shape of a packed sample, and its mapping to the module's arguments."""
+    """Return the shape of a sample with all inputs concatenated, and how the module takes them."""
     from mpidl.nn.torch.tensors import Arguments
 
     if not isinstance(shape, Mapping):

@@ -95,7 +95,7 @@ class ParameterPart:
         return whole.reshape(self.view)[cut].reshape(-1)
 
     def put(self, part: Any, whole: Any) -> None:
-        """Write a shard of any shape into its position in a contiguous full-size array."""
+        """Copy the shard `part` (any shape) to its position in the contiguous array `whole`."""
         cut = (slice(None),) * self.axis + (slice(self.start, self.stop),)
         place = whole.reshape(self.view)[cut]
         place[...] = part.reshape(place.shape)
@@ -107,14 +107,14 @@ class ParameterPart:
         return inner, inner * self.view[self.axis]
 
     def count_before(self, element: int) -> int:
-        """Count the elements of this shard whose flat index in the parameter is below `element`."""
+        """Count the shard's elements that precede flat index `element` of the full parameter."""
         inner, row = self._steps
         rows, rest = divmod(element, row)
         width = (self.stop - self.start) * inner
         return rows * width + min(max(rest - self.start * inner, 0), width)
 
     def contains(self, start: int, stop: int) -> NDArray[np.bool_]:
-        """Return a mask of the parameter's elements [start, stop) that are in this shard."""
+        """Return a mask that shows which of the flat indices [start, stop) are in this shard."""
         inner, row = self._steps
         index = np.arange(start, stop) % row // inner
         return (self.start <= index) & (index < self.stop)

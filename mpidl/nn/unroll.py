@@ -115,7 +115,7 @@ class Unrolled:
                 self._add_input_gradient(dx, gradient, step)
 
     def _add_input_gradient(self, dx: Array | None, gradient: Array, step: int) -> None:
-        """Add a step's input gradient to the gradients of the frames in its history."""
+        """Add a rollout step's input gradient to the gradients of the frames that it read."""
         if dx is None:
             raise ShapeError(
                 "the model does not compute the gradient of its input",

@@ -25,8 +25,8 @@ class Tracking:
     """The kinds of run-time parameter use that a training step supports.
 
     Attributes:
-        early: The layer may report gradients as final during the backward pass, because the step
-            also all-reduces contributions that arrive after such a report.
+        early: Whether the layer may report a gradient as final during the backward pass. This
+            requires a training step that also all-reduces any later contributions to that gradient.
         changes: Record how the layer changes its parameters, and undo changes made in evaluation.
         unfreezing: The step trains parameters that were frozen when the model was built.
     """
@@ -43,7 +43,8 @@ class ParameterUsage:
     Attributes:
         unused: Parameters of the flat buffer that got no gradient.
         changed: Parameters of the flat buffer that the layer has changed.
-        uneven: Changed parameters whose values may depend on the split into micro-batches.
+        uneven: Changed parameters whose new values may depend on how the batch is split into
+            micro-batches.
         overlooked: Changed parameters whose changes in earlier steps may have been missed.
         discarded: Parameters that got a gradient outside the backward pass, which was dropped.
         extra: Flattened gradients that are not in the flat buffer: gradients of unfrozen
@@ -77,7 +78,7 @@ class ParameterChange(NamedTuple):
 
 
 class Binding(Protocol):
-    """The parameters of a layer that decides at run time which of them it uses or changes.
+    """Tracks the parameters of a layer that decides at run time which ones it uses or changes.
 
     Attributes:
         names: Names in the model of its trainable parameters, then of its frozen parameters.
@@ -86,16 +87,16 @@ class Binding(Protocol):
     names: list[str]
 
     def track(self, tracking: Tracking) -> None:
-        """Start recording for a training step with these capabilities."""
+        """Start recording parameter use. `tracking` states what the training step supports."""
 
     def add_usage(self, usage: ParameterUsage) -> None:
-        """Add the records since the last `end_step` to `usage`."""
+        """Add the parameter use that was recorded since the last `end_step` to `usage`."""
 
     def inspect(self, name: str) -> ParameterChange:
         """Return how this rank has changed and used a trainable parameter in this step."""
 
     def end_step(self, *, keep_changes: bool) -> None:
-        """Clear the records, and undo the recorded changes unless `keep_changes` is set."""
+        """Clear the recorded use. Undo the layer's parameter changes unless `keep_changes`."""
 
     def accept_update(self) -> None:
         """Record that an optimizer, not the layer, has changed the parameters in place."""
@@ -104,7 +105,7 @@ class Binding(Protocol):
         """Return the frozen parameters that the layer may have written to."""
 
     def requires_grad(self) -> list[bool]:
-        """Return for each of `names` whether it was unfrozen in the last training pass."""
+        """Return one flag per name in `names`: whether the last training pass had it unfrozen."""
 
     def set_requires_grad(self, flags: Sequence[bool]) -> None:
         """Restore the flags that `requires_grad` returned."""

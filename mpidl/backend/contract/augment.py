@@ -44,7 +44,8 @@ class AugmentOps(Launcher):
         """Rotate and flip vector components in place, to match the transform of `augment_gather`.
 
         Args:
-            x: (n, od, oh, ow, c). A component u is stored as u * scale + shift.
+            x: (n, od, oh, ow, c), the output of `augment_gather`. It holds each vector component u
+                in normalized form, u * scale + shift.
             vectors: (pairs, 2) int64. For each vector field, the channels that hold its h and w
                 components.
             g: The geometry that was passed to `augment_gather`.

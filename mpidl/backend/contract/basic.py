@@ -1,4 +1,4 @@
-"""The base class of all operation families, and element-wise, dense and loss operations."""
+"""Element-wise, dense and loss operations, and the base class of all backend operations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def accumulator(dtype: DTypeLike) -> np.dtype[Any]:
 
 
 class Launcher(ABC):
-    """Base class that runs kernels of the kernel table by name.
+    """Base class of backends that runs a kernel, given its name in `mpidl.backend.table`.
 
     Attributes:
         xp: The numpy or cupy module.
@@ -46,7 +46,7 @@ class Launcher(ABC):
         """
 
     def include(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a Python function. If `Ops.record` is recording, also record the call for replay.
+        """Call a Python function, and record the call for replay if `Ops.record` is active.
 
         Args:
             function: Function that reads or modifies arrays of this backend.
@@ -62,7 +62,8 @@ class Nonlinearity(NamedTuple):
     """An element-wise activation function.
 
     Attributes:
-        name: A key of `ACTIVATIONS`. The other attributes generalize "relu" to a ramp.
+        name: A key of `ACTIVATIONS`. For "relu", the other attributes define a ramp: a ReLU that
+            may be clipped or leaky.
         low: The ramp is the identity between `low` and `high`.
         high: Above this input, the ramp is constant.
         leak: The slope of the ramp below `low`, as in a leaky ReLU.
@@ -75,7 +76,7 @@ class Nonlinearity(NamedTuple):
 
     @property
     def arguments(self) -> tuple[int, float, float, float]:
-        """The function as the C kernels take it."""
+        """The arguments that describe this activation to C kernels: code, low, high and leak."""
         return ACTIVATIONS[self.name], float(self.low), float(self.high), float(self.leak)
 
 
@@ -144,7 +145,7 @@ class PointwiseOps(Launcher):
         self.launch("act_backward", dy, x, y, out, x.size, ACTIVATIONS[kind])
 
     def ramp_forward(self, x: Array, out: Array, ramp: Nonlinearity) -> None:
-        """Compute out = ramp(x): a clipped or leaky ReLU. out must not be x."""
+        """Apply the clipped or leaky ReLU `ramp` to x, and write to `out`, which must not be x."""
         xp = self.xp
         xp.clip(x, ramp.low, ramp.high, out=out)
         if ramp.leak:
@@ -258,9 +259,10 @@ class DenseOps(PointwiseOps):
             out[...] = product
 
     def prepare_linear_map(self, matrix: NDArray[Any], dtype: DTypeLike) -> LinearMap:
-        """Return a function that multiplies a stack of arrays by a constant host matrix (m, k).
+        """Return a function that multiplies a constant matrix (m, k) with each matrix of a batch.
 
-        The function takes x (s, k, n) and writes the product to out (s, m, n).
+        `matrix` is a host array. The function takes x (s, k, n) and out (s, m, n), and computes
+        out[i] = matrix @ x[i].
         """
         weights = self.xp.asarray(matrix).astype(dtype)
         return lambda x, out: self.matmul_each(weights, x, out)
@@ -313,7 +315,8 @@ class DenseOps(PointwiseOps):
 
         Args:
             matrix: (m, n) operand of several matmuls.
-            others: The matmul dimension that `matrix` does not have: p in (m, n) @ (n, p).
+            others: The third dimension of these matmuls, which is not a dimension of `matrix`: p in
+                (m, n) @ (n, p).
         """
         return matrix
 
@@ -385,7 +388,8 @@ class LossOps(Launcher):
 
         Args:
             logits: (n, c).
-            shares: (n, c) non-negative soft targets. Their sum is the weight of the row.
+            shares: (n, c) non-negative soft targets. The sum of a row of targets is the weight of
+                that row's loss.
             loss: (n,).
             dlogits: (n, c), the gradient * scale.
             hit: (n,) uint8, 1 if logits and targets have the same argmax.

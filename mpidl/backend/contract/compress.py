@@ -70,7 +70,7 @@ class CompressOps(Launcher):
         self.launch("sign_unpack", *given, y, y.size, block, scales.size, bits.size, sign)
 
     def add_and_keep(self, values: Array, residual: Array) -> None:
-        """Compute values += residual; residual = values."""
+        """Add the error-feedback `residual` to `values` in place; copy the sum to `residual`."""
         self.launch("add_and_keep", values, residual, values.size)
 
     def topk(self, x: Array, k: int) -> tuple[HostArray, HostArray]:
@@ -100,7 +100,7 @@ class CompressOps(Launcher):
         return index, value
 
     def topk_pack(self, index: HostArray, value: HostArray, packet: HostArray) -> None:
-        """Encode ascending indices (k,) and their values in `packet` (2, room) uint16.
+        """Encode ascending indices (k,) and their values in uint16 `packet` (2, capacity).
 
         For each entry, the packet stores the distance from the previous index minus one, and the
         value as bfloat16. A distance that does not fit in 16 bits is bridged by filler entries
@@ -109,7 +109,7 @@ class CompressOps(Launcher):
         self.launch("topk_pack", index, value, packet, index.size, packet.shape[1])
 
     def topk_unpack(self, packet: HostArray, y: Array, sign: int = 1) -> bool:
-        """Compute y[index] += sign * value for every entry of `packet` (2, room).
+        """Compute y[index] += sign * value for every (index, value) that `topk_pack` has encoded.
 
         Returns:
             Whether all values are finite.
@@ -132,5 +132,5 @@ class CompressOps(Launcher):
         kernel(*packet)
 
     def _unpack(self, *packet: HostArray) -> tuple[Array, ...]:
-        """Make the host arrays of a compressed packet accessible to kernels, and return them."""
+        """Return the host arrays of a compressed gradient as arrays that the kernels can read."""
         return packet

@@ -208,7 +208,7 @@ class ConvOps(DenseOps):
         self.launch("maxpool_backward", dy, place, out, g.record(len(dy)))
 
     def maxpool_nd_forward(self, x: Array, out: Array, g: ConvGeometry) -> None:
-        """Max-pool x (n, *size, c) over the windows of `g`, which has no dilation, into `out`."""
+        """Max-pool x (n, *size, c) into `out`. `g` defines the windows, without dilation."""
         maxima = out.reshape(len(x), *g.out_size, g.in_channels)
         maxima[...] = -np.inf
         for outputs, inputs in _window_slices(g):
@@ -218,7 +218,10 @@ class ConvOps(DenseOps):
     def maxpool_nd_backward(
         self, dy: Array, x: Array, y: Array, out: Array, g: ConvGeometry
     ) -> None:
-        """Compute the input gradient of `maxpool_nd_forward`: dy goes to each first maximum."""
+        """Compute the input gradient of `maxpool_nd_forward` into `out`.
+
+        Each element of dy goes to the position of the first maximum in its pooling window.
+        """
         xp = self.xp
         x, out = (array.reshape(len(array), *g.size, g.in_channels) for array in (x, out))
         y, dy = (array.reshape(len(array), *g.out_size, g.in_channels) for array in (y, dy))
@@ -246,7 +249,11 @@ class ConvOps(DenseOps):
         self.launch("pixel_mean_back", dy, out, *out.shape)
 
     def _parts(self, n: int, g: ConvGeometry, dtype: Any) -> Iterator[tuple[int, int, int, slice]]:
-        """Split a batch into im2col chunks. Yield (start, stop, group, output channels)."""
+        """Split a batch into chunks for im2col.
+
+        Yields the first and the end index of a chunk's images, a channel group, and the slice of
+        that group's output channels.
+        """
         pixels = g.out_size[0] * g.out_size[1] * g.out_size[2]
         each = pixels * g.taps * (g.in_channels // g.groups) * dtype.itemsize
         step = max(1, self.column_bytes // max(1, each))
@@ -266,7 +273,11 @@ class ConvOps(DenseOps):
 
 
 def _window_slices(g: ConvGeometry) -> Iterator[tuple[tuple[slice, ...], tuple[slice, ...]]]:
-    """For each position in a window, yield the outputs that read an input there, and the inputs."""
+    """Yield (output slices, input slices) for each offset within the pooling window.
+
+    The output slices select the outputs whose window has an input element, not padding, at that
+    offset. The input slices select these input elements.
+    """
     for position in np.ndindex(*g.kernel):
         outputs, inputs = [slice(None)], [slice(None)]
         for tap, size, count, stride, pad in zip(

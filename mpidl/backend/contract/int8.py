@@ -27,7 +27,8 @@ class Int8Weights:
         scales: float32 (panels * 32): the quantization scale of each column.
         k: Number of input features.
         cols: Number of output features.
-        runs: Number of separately padded input ranges; see `pack_int8`.
+        runs: Number of ranges into which the k inputs are split. Each range is padded separately;
+            see `pack_int8`.
     """
 
     panels: NDArray[np.int8]
@@ -118,7 +119,7 @@ class Int8Ops(Launcher):
         """
         if (w.k, w.runs) != (g.taps * g.in_channels, g.runs) or (pool > 1 and g.out_size[0] > 1):
             raise ShapeError(
-                f"weights packed as {w.k} inputs in {w.runs} runs (padded input ranges) do not "
+                f"the int8 weights were packed for {w.k} inputs with runs={w.runs}, which does not "
                 "match this convolution",
                 where="int8_conv",
                 remedy="pack the weights with runs=g.runs, and use pooling only with 2-D images",

@@ -127,7 +127,7 @@ class NormOps(Launcher):
         affine: Pair,
         center: Array,
     ) -> Pair:
-        """Pass dy through the activation in place, and return the sums of `segment_dots`."""
+        """Apply the activation's backward to dy in place; return sums of dy, dy * (x - center)."""
         sums = (
             norm.space("sum_dy", center.shape, center.dtype),
             norm.space("sum_dyx", center.shape, center.dtype),
@@ -140,7 +140,11 @@ class NormOps(Launcher):
         return sums
 
     def _activation(self, norm: ChannelNorm | GroupNormPass) -> Nonlinearity | None:
-        """Return the activation whose input the backward pass recomputes instead of reading it."""
+        """Return the norm's fused activation, if its input has to be recomputed from x.
+
+        The backward pass does that recomputation. Returns None if the norm has no activation, or a
+        ReLU whose mask is read from the output.
+        """
         has_addend = isinstance(norm, ChannelNorm) and norm.addend is not None
         recomputes_relu = norm.relu and self.activates_in_norms and not has_addend
         return Nonlinearity() if recomputes_relu else norm.activation
@@ -280,7 +284,7 @@ def _float64(vector: Array) -> Vector:
 
 
 def _reduce(norm: ChannelNorm, sums: Vector) -> Vector:
-    """Sum over the ranks, in place."""
+    """All-reduce (sum) `sums` in place, if the batch norm is synchronized over ranks."""
     if norm.reduce is not None:
         norm.reduce(sums)
     return sums
@@ -301,7 +305,8 @@ class GroupNormPass:
         groups: Number of channel groups.
         space: Workspace allocator, called with a name, shape and dtype.
         ranks: Number of ranks over which the positions of each sample are evenly sharded.
-        total: Returns the sum of an array over these ranks. None if samples are not sharded.
+        total: A function that sums an array over the ranks that share a sample. None if samples are
+            not sharded.
         relu: Apply a ReLU to the output.
         eps: Added to the variance.
         kept: Values that the forward pass saves for the backward pass.
@@ -326,7 +331,7 @@ class GroupNormPass:
 
 
 class GroupNormOps(NormOps):
-    """Group norm (Wu and He, 2018), from sums over the positions of each sample."""
+    """Group norm (Wu and He, 2018), computed from per-channel sums over each sample's positions."""
 
     def group_norm_forward(self, norm: GroupNormPass, x: Array, out: Array) -> None:
         """Normalize each channel group of x (samples, positions, channels); scale and shift."""

@@ -61,7 +61,7 @@ class OptimOps(Launcher):
     """Fused optimizer kernels on flat (n,) buffers."""
 
     def slots(self, edges: Sequence[tuple[int, int]]) -> Slots:
-        """Convert (start, stop) ranges to `Slots` for `slot_squares` and `slot_scale`."""
+        """Convert (start, stop) index ranges to the `Slots` object that the kernels take."""
         starts, stops = np.array(edges, np.int64).reshape(-1, 2).T
         return Slots(len(edges), *map(self.xp.asarray, map(np.ascontiguousarray, (starts, stops))))
 
@@ -146,7 +146,11 @@ class OptimOps(Launcher):
         self.launch("sparse_sgd", p, g, p.size, lr)
 
     def descend(self, p: Array, step: Array, lr: StepRate) -> None:
-        """Compute p -= step, unless `lr` is a GPU array of step scalars with the skip flag set."""
+        """Compute p -= step.
+
+        On a GPU, `lr` may be an array that holds the scalars of the optimizer step. If that array
+        marks the step as skipped, p is not changed.
+        """
         self.xp.subtract(p, step, out=p)
 
     def slot_squares(self, x: Array, slots: Slots, out: Array) -> None:
@@ -154,5 +158,5 @@ class OptimOps(Launcher):
         self.launch("slot_squares", x, slots.starts, slots.stops, out, slots.count)
 
     def slot_scale(self, x: Array, slots: Slots, factors: Array) -> None:
-        """Multiply each index range `slots` of x by its entry in the float64 array `factors`."""
+        """Multiply the elements of x in the i-th index range of `slots` by factors[i] (float64)."""
         self.launch("slot_scale", x, slots.starts, slots.stops, factors, slots.count)

@@ -37,7 +37,7 @@ class SequenceOps(DenseOps):
     """Embedding, attention, LSTM and GRU cells."""
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
-        """Compute out (count, width) = table (rows, width)[ids (count, int64)]."""
+        """Look up embeddings: out[i] = table[ids[i]], for table (rows, width) and int64 ids."""
         self.launch("embedding_forward", table, ids, out, ids.size, table.shape[1])
 
     def embedding_backward(self, dy: Array, ids: Array, dtable: Array) -> None:
@@ -140,7 +140,7 @@ class SequenceOps(DenseOps):
         scale: float,
         causal: bool,
     ) -> None:
-        """Compute dq, dk, dv = gradients of q, k and v, in the same layouts, overwritten."""
+        """Overwrite dq, dk and dv with the gradients of q, k and v, which have the same layouts."""
         g = attention_geometry(self, {"q": q, "dq": dq}, {"k": k, "v": v, "dk": dk, "dv": dv})
         arrays = (dout, q, k, v, out, lse, dq, dk, dv)
         self.launch("attention_backward", *arrays, g, scale, int(causal))
@@ -158,7 +158,11 @@ class SequenceOps(DenseOps):
         self.launch("lstm_forward", gates, c_before, c, h, *c.shape)
 
     def lstm_backward(self, gates: Array, c_before: Array, c: Array, dh: Array, dc: Array) -> None:
-        """Overwrite gates with the pre-activation gradients, dc with the gradient of c_before."""
+        """Run the backward pass of one LSTM step in place.
+
+        `gates` is overwritten with the gradients of the gate pre-activations, and `dc` with the
+        gradient of the previous cell state `c_before`.
+        """
         self.launch("lstm_backward", gates, c_before, c, dh, dc, *c.shape)
 
     def gru_forward(self, x_gates: Array, h_gates: Array, h_before: Array, h: Array) -> None:
@@ -187,8 +191,10 @@ class SequenceOps(DenseOps):
             gates: (t, n, 4 hidden) input projections with all biases. Overwritten with the
                 activations.
             w: (hidden, 4 hidden) recurrent weights.
-            h: (t + 1, n, hidden) hidden states. The first is given, and the others are written.
-            c: Cell states, like h.
+            h: (t + 1, n, hidden) hidden states. h[0] is the initial state, and the other states are
+                written.
+            c: (t + 1, n, hidden) cell states. c[0] is the initial state, and the other states are
+                written.
         """
         for step in range(len(gates)):
             self.matmul(h[step], w, gates[step], accumulate=True)
@@ -219,7 +225,8 @@ class SequenceOps(DenseOps):
             h_gates: Same shape. Overwritten with the projections of the hidden states.
             w: (hidden, 3 hidden) recurrent weights.
             bias: (3 hidden,) recurrent bias.
-            h: (t + 1, n, hidden) hidden states. The first is given, and the others are written.
+            h: (t + 1, n, hidden) hidden states. h[0] is the initial state, and the other states are
+                written.
         """
         for step in range(len(x_gates)):
             self.dense_forward(h[step], w, bias, h_gates[step], relu=False)
@@ -258,7 +265,7 @@ def attention_geometry(
 
 
 def _row_stride(arrays: dict[str, Array], shape: tuple[int, ...]) -> int:
-    """Return the token stride in elements, which must be the same in all arrays."""
+    """Return the distance in elements between consecutive tokens, which all arrays must share."""
     n, tokens, heads, dim = shape
     seen: set[int] = set()
     for name, array in arrays.items():

@@ -296,12 +296,15 @@ def slots(g: np.random.Generator, n: int, m: int, k: int) -> Args:
 
 
 def control(k: int) -> np.ndarray:
-    """Return the scalars of an optimizer step; the update is skipped if k is a multiple of 3."""
+    """Return the array of scalars that controls an optimizer step.
+
+    The array marks the update as skipped if k is a multiple of 3.
+    """
     return np.array([k % 3 > 0, 0.5, 0.01, 0.3, 0.4])
 
 
 def step_control(g: np.random.Generator, n: int, m: int, k: int) -> Args:
-    """Generate a normal step, a step that overflowed, or a step after a failure."""
+    """Generate arguments for an optimizer step: normal, overflowed, or after a failure."""
     sums = np.array([np.nan if n % 7 == 6 else 1.5, 3.0, n % 5 == 4, 0, m, 0, 0, m / k])
     squares = np.array([np.inf if m % 3 == 2 else float(m)])
     state = np.array([n, m % 11 == 10, 2.0 ** (k - 1), m % 4], np.float64)

@@ -27,7 +27,7 @@ class ExampleInputs:
     Args:
         ops: Backend on which the arrays are allocated.
         dtype: Data type of activations and weights.
-        rounded: All random values are exactly representable in this dtype.
+        rounded: All random values are rounded so that this dtype represents them exactly.
     """
 
     def __init__(self, ops: Any, dtype: Any = np.float32, rounded: Any = np.float32) -> None:
@@ -109,7 +109,8 @@ def activated(make: ExampleInputs, size: int, *, kind: str, backward: bool = Fal
 
     Args:
         kind: "relu" or "gelu_tanh".
-        backward: Run only the next layer's input gradient through the activation.
+        backward: Run only the backward pass: the matmul that computes the next layer's input
+            gradient, followed by the backward of the activation.
     """
     x, w, b, y = _dense_layer(make, size)
     if kind == "relu":  # keep the sums away from 0, where rounding would decide the gradient

@@ -86,7 +86,7 @@ def topk_pack(index: NDArr, value: NDArr, packet: NDArr, k: int, room: int) -> N
 
 
 def topk_pairs(packet: NDArr, n: int) -> tuple[NDArr, NDArr, bool]:
-    """Decode a packet into indices below n, their values, and whether all values are finite."""
+    """Decode top-k data into indices below n, their values, and whether all values are finite."""
     index = np.cumsum(packet[0].astype(np.int64) + 1) - 1
     value = packet[1].view(ml_dtypes.bfloat16).astype(np.float32)
     used = (value != 0) & (index < n)

@@ -25,7 +25,7 @@ def quantize_rows(rows: NDArr) -> tuple[NDArr, NDArr]:
 
 
 def _matrix(w: NDArr) -> NDArr:
-    """Unpack weight panels to a padded (inputs, columns) matrix."""
+    """Convert int8 weights from the kernels' layout to a padded (inputs, columns) matrix."""
     panels, groups = w.shape[:2]
     split = w.reshape(panels, groups, 32, 4).transpose(1, 3, 0, 2)
     return split.reshape(groups * 4, panels * 32).astype(np.int64)

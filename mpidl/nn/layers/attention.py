@@ -22,7 +22,7 @@ class Heads(NamedTuple):
 
 
 class Attention:
-    """Scaled dot-product attention over the tokens on this rank.
+    """Scaled dot-product attention over the tokens that are stored on this rank.
 
     Ring attention overrides it for sequences that are sharded over ranks.
     """

@@ -87,7 +87,7 @@ class Composite(Layer, base=True):
         return [shape] * len(self.parts)
 
     def _part_shape(self, name: str, part: Layer, shape: Shape) -> Shape:
-        """Set the name of a sublayer, which its errors show, and return its output shape."""
+        """Name a sublayer, so that its errors can show the name, and return its output shape."""
         part.name = f"{self.name}.{name}"
         return part.output_shape(shape)
 
@@ -211,7 +211,7 @@ class Residual(Composite):
         return shapes[0]
 
     def _last_norm(self) -> BatchNorm | None:
-        """Return the batch norm at the end of the body, if it can fuse the residual add."""
+        """Return the body's final batch norm, if the residual addition can be fused into it."""
         last = self.parts[0][1]
         while type(last) is Sequential and last.parts:
             last = last.parts[-1][1]
@@ -253,10 +253,11 @@ class Residual(Composite):
 
 
 class LeakyReLU(Residual):
-    """The leaky ReLU, slope * x + (1 - slope) * relu(x), computed in one pass.
+    """The leaky ReLU, slope * x + (1 - slope) * relu(x), computed by one kernel.
 
-    It has the structure of that sum because the parameter names in checkpoints of converted modules
-    depend on the number of residual layers.
+    The class derives from `Residual` so that checkpoints of converted PyTorch modules keep their
+    parameter names. Layers are numbered by kind (residual1, residual2, ...), and these checkpoints
+    count each leaky ReLU as a residual layer.
 
     Args:
         slope: The slope for negative inputs.
@@ -452,7 +453,7 @@ class FieldBatch:
             start += flat.shape[1]
             if flat.dtype.kind == "i" and bool(cast(Any, part.astype(flat.dtype) != flat).any()):
                 raise DataError(
-                    f"mpidl's layers take {name!r} as {rows.dtype}, which rounds its integers",
+                    f"mpidl's layers convert {name!r} to {rows.dtype}, which rounds its integers",
                     column=name,
                     setting="model.kernels",
                     remedy='use a PyTorch module with model.kernels = "pytorch"',

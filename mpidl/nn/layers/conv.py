@@ -96,7 +96,8 @@ class MaxPoolND(Layer):
     Args:
         kernel: Size of the windows along each axis.
         stride: Distance between windows along each axis.
-        pad: Padding on both sides of each axis, at most half a window. It is never the maximum.
+        pad: Padding on both sides of each axis, at most half the window size. Padding is never
+            selected as the maximum.
     """
 
     kind = "max_pool"
@@ -165,7 +166,7 @@ class GlobalAvgPool(Layer):
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) < 2:
             raise self.shape_error(
-                shape, "averaging needs positions and channels (a spatial axis and a channel axis)"
+                shape, "global average pooling needs a spatial axis and a channel axis"
             )
         return (shape[-1],)
 
@@ -192,7 +193,7 @@ AXES = {
 
 
 def _to_3d(sizes: tuple[int, ...], fill: int) -> Any:
-    """Extend one size per axis to the three axes of a `ConvGeometry`."""
+    """Prepend `fill` to the per-axis `sizes` until there are three, for `ConvGeometry`."""
     return (fill,) * (3 - len(sizes)) + sizes
 
 
@@ -263,7 +264,9 @@ class _Conv(Layer, base=True):
             )
         if shape[-1] % self.groups or self.channels % self.groups:
             raise self.shape_error(
-                shape, f"{self.groups} groups must divide {shape[-1]} and {self.channels} channels"
+                shape,
+                f"groups={self.groups} must divide the numbers of input channels ({shape[-1]}) and "
+                f"output channels ({self.channels})",
             )
         out = self._geometry(shape).out_size[3 - self.dimensions :]
         if min(out) < 1:
@@ -302,7 +305,7 @@ class _Conv(Layer, base=True):
         return y, backward
 
     def convolve(self, x: Array, y: Array, bias: Array | None, **more: Any) -> None:
-        """Write act(conv(x, weight) + bias) to `y`; `more` is passed to `ops.conv_forward`."""
+        """Write act(conv(x, weight) + bias) to `y`. Keyword arguments go to `ops.conv_forward`."""
         g = self._geometry(x.shape[1:])
         self.ops.conv_forward(x, self.value("weight"), bias, y, g, relu=self.has_relu, **more)
 

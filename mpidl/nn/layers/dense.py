@@ -87,7 +87,9 @@ class Dense(Layer):
                 "a dense layer needs vectors (put a flatten layer before it) or sequences of them",
             )
         if self.tied is not None and shape[-1] != self.tied.width:
-            raise self.shape_error(shape, f"{self.tied.name} has width {self.tied.width}")
+            raise self.shape_error(
+                shape, f"the tied embedding {self.tied.name} has width {self.tied.width}"
+            )
         return (*shape[:-1], self.units)
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
@@ -129,7 +131,7 @@ class Dense(Layer):
         return math.prod(self.output_shape(shape)) * (2 if self.activation else 1)
 
     def _fusable_activation(self, *, train: bool) -> str:
-        """Return the activation if the next layer can fuse its backward into a matmul, else ""."""
+        """Return this layer's activation name if the next layer can fuse its backward, else ""."""
         kind = "relu" if self.has_relu or self.rectifies else self.activation or ""
         is_read = self.feeds_dense or self.rectifies
         is_last = self.runtime.activations.until == self.name

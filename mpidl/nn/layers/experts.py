@@ -138,7 +138,7 @@ class MixtureOfExperts(ShapePreserving):
         return outputs
 
     def agree_on_room(self, room: int) -> int:
-        """Return the number of token slots that each expert reserves for each rank."""
+        """Return the expert capacity: how many tokens each rank may send to each expert."""
         return room
 
     def _route(self, rows: Array, *, train: bool) -> Routes:

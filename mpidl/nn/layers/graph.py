@@ -20,7 +20,7 @@ Split = Callable[[Array], "list[Array]"]
 
 
 class Space(NamedTuple):
-    """The backend and the workspace for one join, an operation that combines several inputs.
+    """The backend and scratch memory of a graph operation that combines several inputs (a join).
 
     Attributes:
         memory: Workspace of the graph layer in the current pass.
@@ -57,7 +57,7 @@ def _broadcast(shapes: Sequence[Shape]) -> Shape:
 
 
 def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
-    """Sum a gradient over the axes along which input `index`, of `shape`, was broadcast."""
+    """Sum `gradient` down to `shape`, the shape that input `index` had before broadcasting."""
     if gradient.shape == shape:
         return gradient
     n, *inner = gradient.shape

@@ -64,7 +64,7 @@ class _Recurrent(Layer, base=True):
         return y
 
     def _state_gradients(self, dy: Array, steps: int) -> Array:
-        """Return the gradient (t, n, units) that the hidden states get from the output."""
+        """Convert the output gradient dy to the gradients of all hidden states, (t, n, units)."""
         dy_steps = self.workspace.passing("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
         dy_steps[...] = dy.transpose(1, 0, 2) if self.sequences else 0
         if not self.sequences:

@@ -89,9 +89,9 @@ MOST_RUNS = 4  # up to this many slice copies are faster than a matmul
 
 
 def _runs(matrix: NDArray[Any]) -> list[tuple[slice, slice, int]] | None:
-    """Express a selection matrix as slice copies: (output slice, input slice, direction 1 or -1).
+    """Return the slice copies that are equivalent to multiplying by a selection matrix.
 
-    Returns None if the matrix does not only select, or needs more than `MOST_RUNS` copies.
+    Each copy is (output slice, input slice, step), with a step of 1 or -1.
     """
     if not np.isin(matrix, (0, 1)).all() or (matrix.sum(axis=1) > 1).any():
         return None

@@ -106,14 +106,17 @@ class SpectralConv(Layer):
         field[...] = exact
 
     def _mix(self, x: Array, weight: Array, out: Array, *, conjugate: bool = False) -> None:
-        """Multiply each mode of x with its complex matrix in weight, or with the conjugate."""
+        """Mix the channels of each Fourier mode of x with that mode's complex weight matrix.
+
+        If `conjugate` is set, the complex conjugate of the matrix is used.
+        """
         multiply, imaginary = self.ops.matmul_each, weight[1]
         multiply(_by_mode(x), weight[0], _by_mode(out))
         multiply(_by_mode(x[:, :1]), imaginary, _by_mode(out[:, 1:]), **_sign(conjugate))
         multiply(_by_mode(x[:, 1:]), imaginary, _by_mode(out[:, :1]), **_sign(not conjugate))
 
     def _write_products(self, low: Array, dmixed: Array) -> None:
-        """Write the weight gradient, given the input modes and the output mode gradient."""
+        """Write the weight gradient, from the input modes and the gradient of the output modes."""
         dweight = self.gradient("weight").reshape(2, low.shape[2], low.shape[3], self.channels)
         x, multiply = _by_mode(low).transpose(0, 2, 1), self.ops.matmul_each
         real, imaginary = (_by_mode(part).transpose(0, 2, 1) for part in (low[:, :1], low[:, 1:]))
@@ -167,7 +170,7 @@ class SpectralConv(Layer):
         dweight[1] = gradient.imag.reshape(dweight[1].shape)
 
     def _low(self, spectrum: Array) -> Array:
-        """Return the kept modes of a spectrum, one matrix per mode: (modes, n, c)."""
+        """Return the lowest Fourier modes of a spectrum, one matrix per mode: (modes, n, c)."""
         m, xp = self.modes, self.ops.xp
         if spectrum.ndim == 3:
             kept = spectrum[:, :m]
@@ -178,7 +181,7 @@ class SpectralConv(Layer):
         return low
 
     def _embed(self, low: Array, n: int, size: Shape) -> Array:
-        """Return a spectrum (n, ..., c) with these modes and zeros elsewhere."""
+        """Return a full spectrum (n, ..., c) with the lowest modes `low` and zeros elsewhere."""
         m, xp = self.modes, self.ops.xp
         kept = low.transpose(1, 0, 2).reshape(n, *self._kept(len(size)), low.shape[-1])
         spectrum: Array = xp.zeros((n, *size[:-1], size[-1] // 2 + 1, low.shape[-1]), low.dtype)

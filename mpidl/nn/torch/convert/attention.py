@@ -224,7 +224,7 @@ def settle_mask(product: TracedCall) -> None:
 
 
 def spell_out(product: TracedCall) -> None:
-    """Expand attention that the fused kernel does not support into matmuls and a softmax."""
+    """Rewrite an attention call that no fused kernel supports as matmuls and a softmax."""
     query, key, value = (product[name] for name in ("query", "key", "value"))
     where, size = product.where, (*query.size[:-1], key.size[-2])
     turned = (*key.size[:-2], key.size[-1], key.size[-2])
@@ -300,7 +300,7 @@ def _unscale(product: TracedCall) -> None:
 
 
 def _has_kernel(product: TracedCall) -> bool:
-    """Return whether the fused attention kernel supports the call's mask, scale and shapes."""
+    """Return whether the fused attention kernel supports the mask, scale and shapes of a call."""
     query, key, value = (product[name].size for name in PARTS)
     plain = product["attn_mask"] is None and not product["dropout_p"] and product["scale"] is None
     same = query[:2] == key[:2] and query[3:] == key[3:] and key == value
@@ -321,10 +321,10 @@ def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> Non
     end, last, order = _follow(product, users, source)
     biases = [projection.linear["bias"] is None for projection in projections]
     if len({*biases, last["bias"] is None}) > 1:
-        product.refuse("some of its projections have a bias")
+        product.refuse("either all or none of the attention projections must have a bias")
     width = source.size[-1]
     if product.size[1] * size != width or last.size[-1] != width:
-        product.refuse("its heads together do not have the width of the sequence")
+        product.refuse("heads * head size and the output width must equal the input width")
     end.arguments = {
         "input": source,
         "projections": [
@@ -341,23 +341,23 @@ def _join(product: TracedCall, users: dict[TracedCall, list[TracedCall]]) -> Non
 
 
 def _to_linear(product: TracedCall, call: TracedCall) -> list[TracedCall]:
-    """Return the chain of calls between the queries, keys or values and their linear projection."""
+    """Return the calls from `call` (queries, keys or values) back to its linear projection."""
     path = [call]
     while path[-1].op != "linear":
         before = moved(path[-1])
         if before is None:
-            product.refuse(f"{path[-1].op} between the projections and the heads")
+            product.refuse(f"only reshapes may follow the input projections, got {path[-1].op}")
         path.append(before)
     return path
 
 
 def _before(linear: TracedCall) -> TracedCall:
-    """Return the sequence (n, t, width) that feeds a projection, looking through reshapes."""
+    """Return the call that produces a projection's input (n, t, width), skipping reshapes."""
     sequence = linear.inputs[0]
     while len(sequence.size) != 3 or sequence.size[0] != BATCH:
         before = moved(sequence)
         if before is None:
-            linear.refuse("it does not get one sequence per sample")
+            linear.refuse("the projection's input must have the shape (batch, tokens, width)")
         sequence = before
     return sequence
 
@@ -378,15 +378,17 @@ def _project(product: TracedCall, path: list[TracedCall], source: TracedCall) ->
     n, t, _ = source.size
     wanted = torch.arange(n * t).reshape(n, 1, t, 1)
     if tuple(tokens.shape) != product.size or bool((tokens != wanted).any()):
-        product.refuse("its axes are not samples, heads, tokens")
+        product.refuse(
+            "the leading axes of queries, keys and values must be (batch, heads, tokens)"
+        )
     first_token = columns[0, :, 0]
     if bool((columns != first_token[:, None]).any()):
-        product.refuse("heads differ between tokens")
+        product.refuse("all tokens must be split into heads in the same way")
     return Projection(linear, first_token.reshape(-1).numpy())
 
 
 def _run(call: TracedCall, start: TracedCall, value: Any) -> Any:
-    """Replay the operations from `start` to `call`, with `value` as the result of `start`."""
+    """Replay the traced calls from `start` to `call`, with `value` as the result of `start`."""
     if call is start:
         return value
     return replay(call, lambda operand: value if operand is start else None)
@@ -411,7 +413,7 @@ def _follow(
     tokens, places = (_run(inner, product, indices) for indices in (tokens, places))
     order = places.reshape(-1, places.shape[-1])
     if bool((order != order[0]).any()) or len(order[0]) != heads * size:
-        product.refuse("its heads are not side by side in its output")
+        product.refuse("the heads must be concatenated along the last axis of the attention output")
     rows, end, wanted = tokens[..., :1].expand(last.size), last, _tokens((n, t, last.size[-1]))
     actual = rows
     while actual.shape != wanted.shape or bool((actual != wanted).any()):
@@ -426,12 +428,12 @@ def _next(
     """Return the only consumer of a result, which must be a reshape or a linear call."""
     consumers = users.get(call, [])
     if len(consumers) != 1 or (moved(consumers[0]) is None and consumers[0].op != "linear"):
-        product.refuse("no linear layer alone takes its output")
+        product.refuse("the attention output must be used only by one linear layer")
     return consumers[0]
 
 
 def self_attention(x: TracedOperation) -> Counterpart:
-    """Convert a fused self-attention call, as created by `join_attention`, to a layer."""
+    """Convert a self-attention call from `join_attention` to a `SelfAttention` layer."""
     pairs, columns, order = x["projections"], x["columns"], x["order"]
     has_bias = x["out"][1] is not None
     tensors = [tensor for pair in (*pairs, x["out"]) for tensor in pair[: 1 + has_bias]]

@@ -49,7 +49,7 @@ def part(x: TracedOperation) -> Counterpart:
 
 
 def several(x: TracedOperation) -> Counterpart:
-    """Convert chunk, split and unbind. This adds no layer: `one_of` slices each output later."""
+    """Convert chunk, split and unbind, without a layer: `one_of` later slices out each result."""
     return Counterpart([], x.layout("self"))
 
 
@@ -80,14 +80,14 @@ def select(x: TracedOperation) -> Counterpart:
 
 
 def _without(x: TracedOperation, layers: list[Layer], layout: Axes, axis: int) -> Counterpart:
-    """Drop an axis of size 1."""
+    """Return `layers` extended to drop `axis`, which has size 1, as a converted operation."""
     order = tuple(index - (index > axis) for index in layout.order if index != axis)
     after = Axes(order)
     return Counterpart([*layers, Reshape(*(x.call.rows[index] for index in order))], after)
 
 
 def _open(x: TracedOperation, name: str) -> tuple[list[Layer], Axes]:
-    """Return the layers that unflatten the axes of an argument, and the resulting layout."""
+    """Return layers that unflatten the argument `name` if needed, and the resulting layout."""
     layout, shape = x.layout(name), x.rows(name)
     if layout.merged:
         return arrange(layout, shape, plain(shape)), plain(shape)
@@ -102,12 +102,9 @@ def _choose(layout: Axes, axis: int, chosen: Any, size: int) -> list[Layer]:
 
 
 def _maps(x: TracedOperation, name: str, run: Callable[[int, int, Any], Any]) -> list[Layer]:
-    """Return one `AlongAxis` layer for each spatial axis that an operation changes, channels last.
+    """Express an operation as `AlongAxis` layers, one for each spatial axis that it changes.
 
-    Args:
-        name: The argument that holds the input.
-        run: Applies the operation, given (axis index, number of spatial axes, unit vectors along
-            that axis).
+    The layers work on channels-last samples.
     """
     layers = x.arranged(name, last)
     sizes = x.shape(name)[1:]
@@ -122,7 +119,7 @@ def _maps(x: TracedOperation, name: str, run: Callable[[int, int, Any], Any]) ->
 
 
 def _only(value: Any, axis: int, count: int, other: Any) -> Any:
-    """Return a per-axis argument in which all axes but `axis` have the neutral value `other`."""
+    """Return one value per axis: the entry of `value` for `axis`, and `other` for the rest."""
     if value is None or (isinstance(value, (list, tuple)) and not value):
         return value
     values = list(value) if isinstance(value, (list, tuple)) else [value]

@@ -39,7 +39,7 @@ class Axes:
 
 
 def plain(shape: Shape) -> Axes:
-    """Return the layout that equals the module's."""
+    """Return the layout in which mpidl orders the axes of a sample as the PyTorch module does."""
     return Axes(tuple(range(len(shape))))
 
 
@@ -49,7 +49,7 @@ def last(shape: Shape) -> Axes:
 
 
 def ours(layout: Axes, shape: Shape) -> Shape:
-    """Return the shape in mpidl of a sample that has `shape` in the module."""
+    """Return a sample's shape in mpidl's `layout`, given its `shape` in the PyTorch module."""
     return tuple(shape[axis] for axis in layout.order)
 
 
@@ -116,7 +116,7 @@ class Counterpart:
         layout: The layout of the result.
         branches: The inputs of an operation with several inputs.
         join: The operation that combines the branches; see `mpidl.nn.LayerGraph`.
-        weighted: The layers that take weights from the module.
+        weighted: The layers whose parameters are initialized from tensors of the PyTorch module.
     """
 
     layers: list[Layer]
@@ -160,7 +160,7 @@ class TracedOperation:
         return self.value(name).shape
 
     def rows(self, name: str) -> Shape:
-        """Return the sample shape, including positions folded into the batch axis."""
+        """Return an argument's sample shape, counting positions merged into the batch axis."""
         return self.value(name).rows
 
     def axis(self, number: int, name: str = "self") -> int:
@@ -184,11 +184,11 @@ class TracedOperation:
         return isinstance(value, TracedCall) and value in self._converted
 
     def table(self, name: str, shape: Shape) -> WeightOrigin:
-        """Return the `WeightOrigin` of argument `name`, a parameter shaped like one sample."""
+        """Return the `WeightOrigin` of argument `name`, a parameter with the shape of a sample."""
         return self.constant(self.call[name], shape)
 
     def numbers(self, value: Any, axes: int) -> tuple[Tensor, NDArray[Any]]:
-        """Return the parameter behind a rearranged value, and the parameter index of each element.
+        """Return the parameter that `value` rearranges, and where each element of `value` is in it.
 
         Args:
             value: A value that does not depend on the module's input.
@@ -203,7 +203,7 @@ class TracedOperation:
         return tensor, numbers.numpy()
 
     def constant(self, value: Any, shape: Shape) -> WeightOrigin:
-        """Return the `WeightOrigin` of `value`, an entire parameter shaped like one sample."""
+        """Return the `WeightOrigin` of `value`, a whole parameter with the shape of a sample."""
         tensor, numbers = self.numbers(value, len(shape))
         index = numbers.reshape(-1)
         sizes = tuple(size for size in numbers.shape if size != 1)
@@ -230,7 +230,7 @@ class TracedOperation:
         return None
 
     def is_alone(self, call: TracedCall) -> bool:
-        """Return whether each intermediate result from `call` to this call is used only once."""
+        """Return whether each result between `call` and this call has only one consumer."""
         here = self.call
         while here is not call:
             here = here.inputs[0]

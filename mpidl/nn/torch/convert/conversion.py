@@ -125,7 +125,8 @@ def make_all(
     Args:
         first: The input call.
         last: The call that produces the output.
-        first_made: The counterpart of the input, which defines its layout.
+        first_made: The conversion result for the input call, which defines the axis layout of the
+            input.
         synchronized: Use synchronized batch norm, with statistics over all ranks.
 
     Raises:
@@ -176,7 +177,8 @@ class Converted:
     """The layers that are equivalent to a module.
 
     Args:
-        weighted: The nested layers that take weights from the module.
+        weighted: The layers, at any depth, whose parameters are initialized from tensors of the
+            PyTorch module.
     """
 
     def __init__(self, layers: list[Layer], weighted: list[Weighted]) -> None:
@@ -280,7 +282,7 @@ def _check_layers(module: Any, title: str) -> None:
 
 
 def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
-    """Reject a module if conversion would change which of its tensors are trained, or how.
+    """Reject a module if the converted layers would not train the same tensors in the same way.
 
     Raises:
         ConfigError: A parameter is used twice, unused or frozen, or a constant would be trained.
@@ -291,7 +293,7 @@ def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
         for part, source in layer.sources.items():
             constant = [t.name for t in source.tensors if t.name not in same]
             if constant and not part.startswith("running_"):
-                what = f"{constant[0]} is not a parameter, but would be trained like one"
+                what = f"{constant[0]} is not a parameter, but the converted layer would train it"
                 raise ConfigError(what, where=title, remedy=REMEDY)
     for name, tensor in module.named_parameters():
         problem = None

@@ -38,7 +38,7 @@ Monomial = tuple[Factor, ...]  # sorted; a power repeats its factor
 
 
 class Polynomial(tuple[tuple[Monomial, float], ...]):
-    """Monomials with their nonzero coefficients, sorted."""
+    """A polynomial, stored as a sorted sequence of monomials with their nonzero coefficients."""
 
     __slots__ = ()
 
@@ -85,12 +85,16 @@ X = Polynomial([((VARIABLE,), 1.0)])
 
 
 def number(value: float) -> Polynomial:
-    """Return a constant."""
+    """Return the constant `value` as a `Polynomial`."""
     return Polynomial.collect([((), float(value))])
 
 
 def apply(function: str, u: Polynomial) -> Polynomial:
-    """Return `function(u)`. The odd functions tanh and erf get a positive leading coefficient."""
+    """Return `function(u)` as a `Polynomial`.
+
+    For the odd functions tanh and erf, the sign is moved outside so that the argument has a
+    positive leading coefficient.
+    """
     sign = -1.0 if function in ("tanh", "erf") and u and u[-1][1] < 0 else 1.0
     return Polynomial([((Factor(function, u.scaled(sign)),), sign)])
 
@@ -120,7 +124,7 @@ def power(u: Polynomial, exponent: float) -> Polynomial:
 
 
 def reciprocal(u: Polynomial) -> Polynomial:
-    """Return 1 / u for a constant, or for c * (1 + exp(v)), which gives a sigmoid."""
+    """Return 1 / u, where u is a constant or c * (1 + exp(v)). The latter gives a sigmoid."""
     match u:
         case [((), value)]:
             return number(1 / value)
@@ -130,7 +134,7 @@ def reciprocal(u: Polynomial) -> Polynomial:
 
 
 def ramp(u: Polynomial) -> Polynomial:
-    """Return max(u, 0) for an affine `u`, in terms of max(x + b, 0)."""
+    """Return max(u, 0) for u = a * x + c, rewritten so that it uses only terms max(x + b, 0)."""
     affine = u.as_affine()
     if affine is None or not affine[0]:
         raise NoNormalForm
@@ -205,7 +209,7 @@ def _find_sources(call: TracedCall, position: dict[TracedCall, int]) -> list[Tra
 
 
 def _recognize(call: TracedCall, source: TracedCall) -> bool:
-    """If the call is a known function of the source, turn it into that function."""
+    """If `call` computes a known elementwise function of `source`, replace it by that function."""
     try:
         form = _normalize(call, source)
     except NoNormalForm:

@@ -80,7 +80,7 @@ class Nest:
         return inside
 
     def _is_closed(self, fork: TracedCall, end: TracedCall) -> bool:
-        """Return whether results between `fork` and `end` are used only in that subgraph."""
+        """Return whether the results between `fork` and `end` are used only in that subgraph."""
         inside = self._inside(fork, [end])
         return all(
             user in inside
@@ -90,7 +90,7 @@ class Nest:
         )
 
     def _joined(self, fork: TracedCall, end: TracedCall) -> Layer:
-        """Return one layer for the branches between two calls, up to and including the join."""
+        """Return one layer that runs all branches from `fork` and combines them as `end` does."""
         counterpart = self._counterparts[end]
         sources = [branch.source for branch in counterpart.branches]
         members = [self._inside(fork, [source]) for source in sources if source is not None]
@@ -125,7 +125,7 @@ class Nest:
         return self._counterparts[call]
 
     def step_back(self, call: TracedCall) -> tuple[list[Layer], TracedCall | None]:
-        """Return a call's layers and the call that feeds them, or None if several calls do."""
+        """Return a call's layers and its input call, or None if the call has several inputs."""
         counterpart = self._counterparts[call]
         if not counterpart.join:
             return counterpart.layers, self._sources(call)[0]

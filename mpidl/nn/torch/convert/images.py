@@ -193,7 +193,7 @@ def mean(x: TracedOperation) -> Counterpart:
 
 
 def scale(tensor: Tensor, channels: int, axes: int) -> tuple[Layer, dict[str, WeightOrigin]]:
-    """Return a per-channel scale as a depthwise 1x1 convolution, with the origin of its weight."""
+    """Return a depthwise 1x1 convolution that scales by `tensor`, and its `WeightOrigin`."""
     layer = CONVOLUTIONS[axes](channels, 1, groups=channels, bias=False)
     shape: Sequence[int] = (*(1,) * (axes + 1), channels)
     return layer, {"weight": source(tensor, lambda values: values.reshape(shape))}

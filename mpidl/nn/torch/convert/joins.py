@@ -136,7 +136,11 @@ def _elementwise(x: TracedOperation, join: str) -> Counterpart:
 def _constant(
     x: TracedOperation, value: Any, layout: Axes, shape: Shape
 ) -> tuple[list[Layer], list[Weighted]]:
-    """Return layers that produce a constant in `layout`, and its weight if it is a parameter."""
+    """Return layers that output `value`, an operand independent of the input, in `layout`.
+
+    The second result is a list that links the layers' weight to the PyTorch parameter. It is empty
+    if `value` is not a parameter.
+    """
     if isinstance(value, (int, float)) or hasattr(value, "numpy"):
         values = np.asarray(value, np.float64)
     elif _parameter(value) is not None:
@@ -159,7 +163,11 @@ def _constant(
 def _table(
     x: TracedOperation, value: Any, layout: Axes, shape: Shape
 ) -> tuple[list[Layer], list[Weighted]]:
-    """Return layers that output a parameter or some of its rows, and the weight of these layers."""
+    """Return layers that output `value`, which is a PyTorch parameter or a selection of its rows.
+
+    The first layer stores the whole parameter as its weight. The second result is a list that links
+    this weight to the PyTorch parameter.
+    """
     tensor, numbers = x.numbers(value, len(shape))
     numbers = numbers.reshape((1,) * (len(shape) - numbers.ndim) + numbers.shape)
     index = numbers.transpose(layout.order)
@@ -211,7 +219,7 @@ def concatenate(x: TracedOperation) -> Counterpart:
 
 
 def _class_token(x: TracedOperation, calls: Any) -> Counterpart | None:
-    """Convert the prepending of one learned token; return None for any other pattern."""
+    """Convert a `cat` that prepends one learned token to a sequence; otherwise return None."""
     shape = x.call.shape
     if calls[1].shape[0] != shape[0] - 1 or _parameter(calls[0]) is None:
         return None

@@ -44,7 +44,7 @@ def part_recurrent(calls: Iterable[TracedCall]) -> None:
 
 
 def _choose_state(call: TracedCall, states: list[TracedCall]) -> None:
-    """Replace an index into PyTorch's stacked final states by the state that it selects."""
+    """Rewrite a call that indexes the stacked final states of an RNN to use the selected state."""
     if call.op == "select" and call["dim"] == 0:
         state = states[call["index"]]
     elif len(states) == 1 and call.size == states[0].size:

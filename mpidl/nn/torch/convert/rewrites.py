@@ -16,7 +16,7 @@ SHAPE = torch.ops.aten.reshape.default
 
 
 def spell_einsums(calls: Iterable[TracedCall]) -> None:
-    """Rewrite each einsum that is one matmul. Other einsums remain and are rejected later."""
+    """Rewrite each einsum that is equivalent to a matmul. Other einsums are rejected later."""
     for call in calls:
         if call.op == "einsum" and len(call["tensors"]) == 2:
             terms, _, result = call["equation"].replace(" ", "").partition("->")
@@ -77,9 +77,9 @@ BY_ROW = {
 
 
 def put_samples_first(calls: Sequence[TracedCall]) -> None:
-    """Rewrite the operations between two transposes of the first two axes to be batch-first.
+    """Rewrite time-major parts of the graph to work on batch-first sequences.
 
-    Does nothing unless the module has a recurrent layer with batch_first=False.
+    A time-major part consists of the operations between two transposes of the first two axes.
     """
     if all(call["batch_first"] for call in calls if call.op in RECURRENT):
         return

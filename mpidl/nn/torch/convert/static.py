@@ -1,4 +1,4 @@
-"""Checks that a single trace of a module is valid for all of its passes."""
+"""Checks that a module runs the same operations in every pass, so that one trace describes it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'
 
 @dataclass(frozen=True)
 class RowArguments(Arguments):
-    """Calls a module on the input format of converted layers: one row of floats per sample."""
+    """Calls a module with inputs that are given as one row of concatenated floats per sample."""
 
     @classmethod
     def of(cls, arguments: Arguments) -> RowArguments:
@@ -39,7 +39,7 @@ class RowArguments(Arguments):
         return super().call(module, self.split(inputs) if self.fields else inputs)
 
     def split(self, rows: Any) -> dict[str, Any]:
-        """Return the fields of a batch (n, elements), with their channels second."""
+        """Split a batch of rows (n, elements) into fields with PyTorch's channels-first layout."""
         ends = accumulate(map(prod, self.fields.values()))
         fields = {}
         for (name, shape), end in zip(self.fields.items(), ends, strict=True):
@@ -91,7 +91,7 @@ def _describe(findings: Findings) -> str:
 
 
 def _compare_modes(training: Findings, evaluation: Findings) -> str:
-    """Describe a clamp or a similar operation that only one of the two modes applies."""
+    """Describe a clamp or similar operation that runs only in training or only in evaluation."""
     for key in training.piecewise | evaluation.piecewise:
         first, second = (mode.piecewise.get(key, []) for mode in (training, evaluation))
         if len(first) != len(second):
@@ -123,7 +123,7 @@ def check_construction(module: Any, other: Any, title: str) -> None:
         for instance in (module, other)
     )
     if drawn := find_differences(first, second):
-        what = f"__init__ draws {list_causes(drawn)} at random, which converted layers do not save"
+        what = f"__init__ sets {list_causes(drawn)} randomly; converted layers do not save that"
         raise ConfigError(what, where=title, remedy=IN_PYTORCH)
 
 

@@ -92,7 +92,7 @@ class TracedCall:
 
     @property
     def rows(self) -> Shape:
-        """The sample shape, including positions that the module folded into the batch axis."""
+        """The result's sample shape, counting positions that were merged into the batch axis."""
         if not self.size or self.size[0] % BATCH or self.size[0] == BATCH:
             return self.shape
         return self.size[0] // BATCH, *self.size[1:]
@@ -107,7 +107,7 @@ class TracedCall:
         argument = self.arguments[name]
         if not isinstance(argument, Tensor):
             what = "is computed" if isinstance(argument, TracedCall) else "is missing"
-            self.refuse(f"its {name} {what}, but must be a parameter")
+            self.refuse(f"the argument {name} {what}, but must be a parameter")
         return argument
 
     @contextmanager
@@ -259,7 +259,7 @@ def _passed_on(name: str, node: Any, arguments: dict[str, Any]) -> Any:
 
 
 def _forget(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Replace the operand of a `*_like` or `new_*` operation by zeros; its values do not matter."""
+    """Replace the tensor argument of a `*_like` or `new_*` call by zeros; its values are unused."""
     given = arguments.get("self")
     if not isinstance(given, TracedCall):
         return arguments
@@ -280,12 +280,12 @@ def _tensor(program: Any, placeholder: str, size: Shape) -> Tensor:
 
 
 def _refuse_change(call: TracedCall) -> None:
-    """Reject an in-place update of a module's tensor, except for the counter of a batch norm."""
+    """Reject a call that modifies a parameter or buffer, except batch norm's batch counter."""
     changed = call.arguments.get("self")
     while isinstance(changed, TracedCall) and changed.op in VIEWS:
         changed = changed["self"]
     if isinstance(changed, Tensor) and not changed.name.endswith(COUNTER):
-        call.refuse(f"it changes {changed.name} in each pass")
+        call.refuse(f"the operation changes {changed.name} in each pass, which is not supported")
 
 
 def _name(node: Any) -> str:

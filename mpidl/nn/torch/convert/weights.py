@@ -70,7 +70,7 @@ def source(tensor: Tensor, arrange: Callable[[Values], Values] = np.asarray) -> 
 
 
 class Weighted:
-    """Patches a layer's `declare` so that its parameters are initialized from a module."""
+    """Wraps a layer's `declare` method to initialize its parameters from a PyTorch module."""
 
     def __init__(self, layer: Layer, sources: Sources) -> None:
         self.layer = layer
@@ -81,7 +81,7 @@ class Weighted:
         layer.declare = self.declare  # type: ignore[method-assign]
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
-        """Return the layer's parameters with the module's initial values and names."""
+        """Return the layer's parameter specs, with the PyTorch module's values and names."""
         return [self._drawn(spec) for spec in self._declare(shape)]
 
     def _drawn(self, spec: ParameterSpec) -> ParameterSpec:
