@@ -3,7 +3,11 @@
  * chosen from the shapes of one sample. The choice does not depend on the batch size or the thread
  * count, so neither changes the output for a sample. */
 
-static correlation NAME(forward_correlation)(const conv_geometry *g) {
+static correlation NAME(forward_correlation)(const conv_geometry *given) {
+    conv_geometry flat = *given, *g = &flat;
+    /* A pointwise convolution treats each sample as one long line. */
+    if (g->kd * g->kh * g->kw * g->sd * g->sh * g->sw == 1 && g->pd + g->ph + g->pw == 0)
+        g->ow = g->w *= g->d * g->h, g->od = g->oh = g->d = g->h = 1;
     const long tap = g->c * g->outputs, groups = g->channels / g->c;
     const long x_line = g->w * g->channels, y_line = g->ow * g->outputs;
     return (correlation){
@@ -23,6 +27,7 @@ static long NAME(trim_taps)(correlation *p) {
         while (axis->taps > 1 && axis->origin + (axis->taps - 1) * axis->dilation >= axis->size) axis->taps--;
         for (; axis->taps > 1 && axis->origin + (axis->count - 1) * axis->stride < 0; axis->taps--)
             axis->origin += axis->dilation, first += axis->w_pitch;
+        if (axis->taps == 1) axis->dilation = 1;
     }
     return first;
 }

@@ -28,7 +28,9 @@ typedef struct {
  * only one. Lines are extended to whole runs, with zeros as the additional inputs. */
 static NAME(planes_t) NAME(choose_planes)(const correlation *p) {
     NAME(planes_t) s = {.vectors = CEIL_DIV(p->groups * p->out, LANES), .depth = count_taps(p) * p->in};
-    s.blocks = choose_blocks(p, MAX(s.vectors, MAX(p->in, 8)) * VECTOR_BYTES, 96);
+    const int overlaps = count_taps(p) > 1; /* otherwise small blocks cost nothing */
+    const long vectors = overlaps ? MAX(p->in, 8) : 8 * p->in;
+    s.blocks = choose_blocks(p, MAX(s.vectors, vectors) * VECTOR_BYTES, overlaps ? 96 : 32);
     long pixels = 1;
     for (int a = INNER; a >= 0; a--) {
         s.pitch[a] = pixels * LANES;

@@ -267,7 +267,9 @@ static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, lo
 }
 
 static int NAME(run_gemm)(NAME(gemm_t) g) {
-    if (g.c_col != 1 && g.c_row == 1 && !g.bias) /* the rows of C should be contiguous: transpose it */
+    /* Transpose C if that makes its rows contiguous, or fills vectors that are mostly empty. */
+    const int is_narrow = 4 * g.n <= LANES && g.m >= LANES && g.a_row == 1 && g.k >= LANES;
+    if (((g.c_col != 1 && g.c_row == 1) || is_narrow) && !g.bias)
         g = (NAME(gemm_t)){g.b, g.a, NULL, g.c, g.b_col, g.b_k, g.a_k, g.a_row, g.c_col, g.c_row, g.n, g.m, g.k, g.relu, g.accumulate, g.b_next, g.a_next, g.c_next};
     if (mpidl_threads == 1 || g.m * g.n * g.k < 1 << 19 || IN_PARALLEL) return NAME(gemm_part)(&g, 0, g.m, 0, g.n);
     int failed = 0;

@@ -70,7 +70,8 @@ int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
 /* y (before, count, after) = M x for x (before, size, after). The sparse matrix M has the entries
  * [starts[i], starts[i + 1]) of `columns` and `values` in row i. */
 int NAME(sparse_along)(const REAL *x, REAL *y, const int64_t *starts, const int64_t *columns, const REAL *values,
-                       long before, long size, long count, long after) {
+                       long before, long after, long count, long size, long bounds, long entries) {
+    (void)bounds, (void)entries;
     PARALLEL_FOR(before * count * after)
     for (long row = 0; row < before * count; row++) {
         const REAL *from = x + row / count * size * after;

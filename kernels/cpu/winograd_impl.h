@@ -44,7 +44,7 @@ int NAME(winograd_is_faster)(const correlation *p) {
     if (!mpidl_winograd || p->axis[2].stride > 1 || p->axis[3].stride > 1 || p->axis[2].taps < 2 || p->axis[3].taps < 2) return 0;
     const NAME(tiling) t = NAME(make_tiling)(p);
     const double inputs = CEIL_DIV(p->in, LANES), outputs = CEIL_DIV(p->out, LANES);
-    const double products = t.segments * p->in * outputs, transforms = 5 * (t.segments * inputs + outputs);
+    const double products = t.segments * p->in * outputs, transforms = 6.5 * (t.segments * inputs + outputs) + 2 * t.chunks * outputs;
     const double tiles = t.tiles / t.tiles_along[0], pixels = p->axis[1].count * p->axis[2].count * p->axis[3].count;
     const double time = tiles * (POINTS * (1.1 * products + transforms) + 60 * (t.segments + 1)) + POINTS * products * 3 / 8;
     return time < 0.9 * pixels * unpadded_share(p) * count_taps(p) * p->in * outputs;

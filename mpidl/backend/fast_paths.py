@@ -72,9 +72,9 @@ class FastPaths(Ops):
             return super().prepare_linear_map(matrix, dtype)
         starts = np.searchsorted(rows, np.arange(len(matrix) + 1))
         sparse = starts, columns, matrix[rows, columns].astype(dtype)
-        count, size = matrix.shape
+        sizes = *matrix.shape, len(starts), len(columns)
         return lambda x, out: self.launch(
-            "sparse_along", x, out, *sparse, len(x), size, count, x.shape[2]
+            "sparse_along", np.ascontiguousarray(x), out, *sparse, len(x), x.shape[2], *sizes
         )
 
     def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
@@ -90,7 +90,8 @@ class FastPaths(Ops):
             super().ramp_forward(x, out, ramp)
 
     def ramp_backward(self, dy: Array, x: Array, ramp: Nonlinearity) -> None:
-        if not self._run_in_c("ramp_backward", dy, x, dy, x.size, *ramp.arguments[1:]):
+        arguments = dy, x, dy, x.size, *ramp.arguments[1:]
+        if not (dy.flags.c_contiguous and self._run_in_c("ramp_backward", *arguments)):
             super().ramp_backward(dy, x, ramp)
 
     def _convolve(self, name: str, g: ConvGeometry, arrays: tuple[Any, ...], *rest: int) -> bool:

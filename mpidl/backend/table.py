@@ -227,8 +227,9 @@ KERNELS: dict[str, Kernel] = {
     "add": Kernel("pointwise", "a:real(n) b:real(n) out:real(n) n:size relu:code", None, (C,)),
     "sparse_along": Kernel(
         "pointwise",
-        "x:real(before*size*after) out:real(before*count*after) starts:int64 columns:int64 "
-        "values:real before:size size:size count:size after:size",
+        "x:real(before*size*after) out:real(before*count*after) starts:int64(bounds) "
+        "columns:int64(entries) values:real(entries) before:size after:size count:size size:size "
+        "bounds:size entries:size",
         None,
         (C,),
     ),

@@ -34,19 +34,24 @@ TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every m
 
 
 MODULE = "synchronized", "compile", "kernels"
-_stored_kernels: ContextVar[str] = ContextVar("stored_kernels", default="")
+# The kernels that a checkpoint was saved with, and whether to verify a conversion
+_stored_kernels: ContextVar[tuple[str, bool]] = ContextVar("stored_kernels", default=("", True))
 
 
 @contextmanager
-def as_stored(parameter_names: Collection[str]) -> Iterator[None]:
+def as_stored(parameter_names: Collection[str], *, verify: bool = False) -> Iterator[None]:
     """Return a context in which modules are built the same way as when a checkpoint was saved.
 
     A module either runs in PyTorch or is converted to mpidl layers, and the checkpoint's parameter
     names show which. `kernels = "auto"` must not decide again, because releases differ in which
     modules they can convert.
+
+    Args:
+        verify: Compare converted layers with their module again, as for a new run.
     """
     in_pytorch = any(name.startswith(f"{TORCH}1.") for name in parameter_names)
-    token = _stored_kernels.set("pytorch" if in_pytorch else "mpidl" if parameter_names else "")
+    kernels = "pytorch" if in_pytorch else "mpidl" if parameter_names else ""
+    token = _stored_kernels.set((kernels, verify or not kernels))
     try:
         yield
     finally:
@@ -61,7 +66,8 @@ class ModuleOptions(CustomOptions, frozen=True):
         compile: Compile the module with torch.compile. This needs a C++ compiler and adds about a
             minute at start-up in exchange for faster steps.
         kernels: How the module runs: "pytorch" (the default), "mpidl" to convert it to equivalent
-            mpidl layers, or "auto" to convert it if every operation is supported.
+            mpidl layers, or "auto" to convert it if every operation is supported and its layer
+            shapes are not among those that run faster in PyTorch.
     """
 
     synchronized: bool | msgspec.UnsetType = msgspec.UNSET
@@ -245,11 +251,13 @@ class OwnModel:
     ) -> list[Layer]:
         """Wrap the module in a layer or convert it to mpidl layers, per `model.kernels`."""
         kernels = settings.pop("kernels", "pytorch")
-        if "pytorch" in (kernels, _stored_kernels.get()):
+        stored = _stored_kernels.get()[0]
+        if "pytorch" in (kernels, stored):
             return [self._as_layer(make, fields, settings)]
         load_extra("torch", f"the model {self.code.name!r}")
         try:
-            layers = self._convert(make, shape, fields, settings)
+            only_if_faster = kernels == "auto" and not stored
+            layers = self._convert(make, shape, fields, settings, only_if_faster=only_if_faster)
             layers[0].remark = "the model computes with the kernels of mpidl"
             return layers
         except MpidlError as error:
@@ -265,9 +273,12 @@ class OwnModel:
         shape: Any,
         fields: Mapping[str, Shape],
         settings: dict[str, Any],
+        *,
+        only_if_faster: bool,
     ) -> list[Layer]:
         """Convert the module to equivalent mpidl layers."""
         from mpidl.nn.torch.convert.factory import OwnCounterpart
+        from mpidl.nn.torch.convert.speed import check_speed
 
         if settings.get("compile"):
             what = "model.compile cannot be used with mpidl's kernels"
@@ -277,9 +288,12 @@ class OwnModel:
         keywords = {
             "synchronized": settings.get("synchronized", True),
             "arguments": self._arguments_for(fields),
-            "check": not _stored_kernels.get(),
+            "check": _stored_kernels.get()[1],
         }
-        return OwnCounterpart(make, shape, self.code.name, **keywords).make_layers()
+        counterpart = OwnCounterpart(make, shape, self.code.name, **keywords)
+        if only_if_faster:
+            check_speed(counterpart.make_layers(), shape, self.code.name)
+        return counterpart.make_layers()
 
     def _arguments_for(self, fields: Mapping[str, Shape]) -> Any:
         """Return the mapping of fields to module arguments, or None for one tensor."""

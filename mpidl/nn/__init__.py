@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         ConvTranspose2D,
         GlobalAvgPool,
         MaxPool2D,
+        MaxPoolND,
     )
     from mpidl.nn.layers.dense import Dense
     from mpidl.nn.layers.embedding import ClassToken, Embedding, PositionalEmbedding
@@ -93,6 +94,7 @@ __all__ = [
     "MAELoss",
     "MSELoss",
     "MaxPool2D",
+    "MaxPoolND",
     "MixtureOfExperts",
     "Model",
     "ModelBackward",
@@ -128,6 +130,7 @@ export_lazily(
     "mpidl.nn.layers.constant:Affine Constant Coordinates",
     "mpidl.nn.layers.containers:Concat Identity PerField Recompute Residual Sequential",
     "mpidl.nn.layers.conv:AvgPool2D Conv1D Conv2D Conv3D ConvTranspose2D GlobalAvgPool MaxPool2D",
+    "mpidl.nn.layers.conv:MaxPoolND",
     "mpidl.nn.layers.dense:Dense",
     "mpidl.nn.layers.embedding:ClassToken Embedding PositionalEmbedding",
     "mpidl.nn.layers.experts:MixtureOfExperts",

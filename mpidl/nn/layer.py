@@ -244,7 +244,7 @@ class Layer(ABC):
         is_frozen: Whether all parameters of the layer are frozen.
         reports_gradients: Whether the backward pass calls `runtime.ready` itself, as gradients
             become final.
-        nonlinearity: The element-wise function that the layer computes, if it is an activation.
+        fusable_function: The element-wise function that the layer computes, if it is an activation.
 
     Example:
         >>> from mpidl import create_ops
@@ -278,14 +278,16 @@ class Layer(ABC):
     remark: str = ""
     unused: tuple[str, ...] = ()
     is_frozen = False
-    nonlinearity: Nonlinearity | None = None
+    fusable_function: Nonlinearity | None = None
 
     def __init_subclass__(cls, *, base: bool = False, **kwargs: Any) -> None:
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
         super().__init_subclass__(**kwargs)
         cls.recordable = vars(cls).get("recordable", False)
-        if "forward" in vars(cls):  # an inherited fusion would bypass the new forward pass
-            for name in {"nonlinearity", "forward_activated"} - vars(cls).keys():
+        for name in ("fusable_function", "forward_activated"):
+            # A fusion that was written for a base class would bypass a new forward pass.
+            owner = next(each for each in cls.__mro__ if vars(each).keys() & {name, "forward"})
+            if name not in vars(owner):
                 setattr(cls, name, vars(Layer)[name])
         if not base and not isinstance(getattr(cls, "kind", None), str):
             raise ConfigError(
@@ -467,8 +469,8 @@ def run_layers(
             fused = None
             steps.append(lambda dy: dy)
             continue
-        if following is not None and following.nonlinearity is not None:
-            fused = layer.forward_activated(x, following.nonlinearity, train=train)
+        if following is not None and following.fusable_function is not None:
+            fused = layer.forward_activated(x, following.fusable_function, train=train)
         x, step = fused or layer.forward(x, train=train)
         steps.append(step)
     return x, steps

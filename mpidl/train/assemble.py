@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Ops
@@ -123,7 +124,25 @@ def assemble(config: Config, context: Context, observers: Observers) -> Parts:
     data, has_step = open_data(config, context)
     division = _divide_ranks(config, context)
     ops = create_ops_together(config.backend.name, context, tf32=config.backend.tf32)
-    return assemble_on(config, data, division, ops, observers, build_strategy, has_step=has_step)
+    with _kernels_of_run(config, context):
+        return assemble_on(
+            config, data, division, ops, observers, build_strategy, has_step=has_step
+        )
+
+
+def _kernels_of_run(config: Config, context: Context) -> AbstractContextManager[None]:
+    """Make `model.kernels = "auto"` repeat the choice of the run's checkpoints. Collective."""
+    if getattr(config.model.options, "kernels", None) != "auto":
+        return nullcontext()
+    from mpidl.checkpoint.file.reader import read_parameter_names
+    from mpidl.checkpoint.retention import list_checkpoints
+    from mpidl.models.custom import as_stored
+
+    def read_names() -> list[str]:
+        paths = list_checkpoints(Path(config.train.output) / "checkpoints")
+        return next(filter(None, map(read_parameter_names, paths)), [])
+
+    return as_stored(context.on_root(read_names, "reading the checkpoints", list[str]), verify=True)
 
 
 def assemble_on(

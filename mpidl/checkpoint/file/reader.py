@@ -192,6 +192,11 @@ def read_step(path: Path) -> int:
     return meta.step if (meta := _try_read_meta(path)) else -1
 
 
+def read_parameter_names(path: Path) -> list[str]:
+    """Return the names of the parameters in a checkpoint, or none if the file cannot be read."""
+    return list(meta.parameters) if (meta := _try_read_meta(path)) else []
+
+
 def read_best_score(folder: Path, score: Score | None = None) -> float | None:
     """Return the score of best.h5, or None if that file cannot be read.
 

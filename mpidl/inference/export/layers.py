@@ -16,8 +16,6 @@ from mpidl import nn
 from mpidl.errors import ConfigError
 from mpidl.inference.export import composite
 from mpidl.inference.export.graph import OnnxGraph, Value, weights
-from mpidl.nn.layers.containers import LeakyReLU
-from mpidl.nn.layers.conv import MaxPoolND
 
 # A converter adds a layer's operators to a graph, and returns the output for the given input.
 Converter = Callable[[OnnxGraph, Any, Value], Value]
@@ -153,7 +151,7 @@ def _pool(graph: OnnxGraph, layer: nn.MaxPool2D | nn.AvgPool2D, x: Value) -> Val
     return _channels_last(graph, name, layer.output_shape(x.shape))
 
 
-def _max_pool(graph: OnnxGraph, layer: MaxPoolND, x: Value) -> Value:
+def _max_pool(graph: OnnxGraph, layer: nn.MaxPoolND, x: Value) -> Value:
     window = {"kernel_shape": layer.kernel, "strides": layer.stride, "pads": layer.pad * 2}
     name = graph.node("MaxPool", [_channels_first(graph, x)], **window)
     return _channels_last(graph, name, layer.output_shape(x.shape))
@@ -271,12 +269,11 @@ CONVERTERS: dict[type[nn.Layer], Converter] = {
     nn.GroupNorm: _group_norm,
     nn.Identity: _identity,
     nn.LSTM: composite.convert_lstm,
-    LeakyReLU: _residual,
     nn.LayerGraph: _layer_graph,
     nn.LayerNorm: _layer_norm,
     nn.MixtureOfExperts: composite.convert_experts,
     nn.MaxPool2D: _pool,
-    MaxPoolND: _max_pool,
+    nn.MaxPoolND: _max_pool,
     nn.PerField: _per_field,
     nn.Permute: _permute,
     nn.Pick: _pick,

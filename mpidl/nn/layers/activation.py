@@ -42,7 +42,7 @@ class Activation(ShapePreserving):
         self.feeds_dense = False
 
     @property
-    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
+    def fusable_function(self) -> Nonlinearity:  # type: ignore[override]
         return Nonlinearity(self.function)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
@@ -180,11 +180,11 @@ class Clip(ShapePreserving):
         self.high = high
 
     @property
-    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
+    def fusable_function(self) -> Nonlinearity:  # type: ignore[override]
         return Nonlinearity(low=self.low, high=self.high)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        return run_ramp(self, x, self.nonlinearity)
+        return run_ramp(self, x, self.fusable_function)
 
 
 def run_ramp(layer: Layer, x: Array, ramp: Nonlinearity) -> tuple[Array, Backward]:

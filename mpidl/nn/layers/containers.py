@@ -23,8 +23,7 @@ from mpidl.nn.layer import (
     number_layers,
     run_layers,
 )
-from mpidl.nn.layers.activation import Activation, ReLU, run_ramp
-from mpidl.nn.layers.constant import Affine
+from mpidl.nn.layers.activation import Activation, run_ramp
 from mpidl.nn.layers.conv import Conv2D, MaxPool2D
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.norm import BatchNorm
@@ -179,6 +178,9 @@ class Residual(Composite):
         body: One or more layers.
         shortcut: One or more layers with the same output shape; by default the identity.
         relu: Apply a ReLU to the sum.
+
+    Attributes:
+        ramp: Set this if the sum of both branches is a leaky ReLU, to compute it in one pass.
     """
 
     kind = "residual"
@@ -195,6 +197,11 @@ class Residual(Composite):
         else:
             super().__init__([as_layer(body), as_layer(shortcut)], ["body", "shortcut"])
         self.has_relu = relu
+        self.ramp: Nonlinearity | None = None
+
+    @property
+    def fusable_function(self) -> Nonlinearity | None:  # type: ignore[override]
+        return None if self.has_relu else self.ramp
 
     def output_shape(self, shape: Shape) -> Shape:
         shapes = [self._part_shape(name, part, shape) for name, part in self.parts]
@@ -215,9 +222,12 @@ class Residual(Composite):
         last = self.parts[0][1]
         while type(last) is Sequential and last.parts:
             last = last.parts[-1][1]
-        return last if isinstance(last, BatchNorm) and not last.has_relu else None
+        is_plain = type(last).forward is BatchNorm.forward  # an override would not add
+        return last if isinstance(last, BatchNorm) and is_plain and not last.has_relu else None
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        if (ramp := self.fusable_function) is not None:
+            return run_ramp(self, x, ramp)
         body, norm = self.parts[0][1], self._last_norm() if self.ops.adds_in_norms else None
         if norm is None:
             output, body_back = body.forward(x, train=train)
@@ -250,32 +260,6 @@ class Residual(Composite):
             return dx
 
         return y, backward
-
-
-class LeakyReLU(Residual):
-    """The leaky ReLU, slope * x + (1 - slope) * relu(x), computed by one kernel.
-
-    The class derives from `Residual` so that checkpoints of converted PyTorch modules keep their
-    parameter names. Layers are numbered by kind (residual1, residual2, ...), and these checkpoints
-    count each leaky ReLU as a residual layer.
-
-    Args:
-        slope: The slope for negative inputs.
-    """
-
-    def __init__(self, slope: float) -> None:
-        super().__init__([ReLU(), Affine(1 - slope)], Affine(slope))
-        self._ramp = Nonlinearity(leak=slope)
-
-    @property
-    def nonlinearity(self) -> Nonlinearity:  # type: ignore[override]
-        return self._ramp
-
-    def activation_elements(self, shape: Shape) -> int:
-        return math.prod(shape)
-
-    def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        return run_ramp(self, x, self._ramp)
 
 
 class Concat(Composite):

@@ -98,13 +98,23 @@ class MaxPoolND(Layer):
         stride: Distance between windows along each axis.
         pad: Padding on both sides of each axis, at most half the window size. Padding is never
             selected as the maximum.
+
+    Raises:
+        ConfigError: The arguments have different lengths, or a value is out of range.
     """
 
-    kind = "max_pool"
+    kind = "max_pool_nd"
 
     def __init__(self, kernel: Shape, stride: Shape, pad: Shape) -> None:
         super().__init__()
-        self.kernel, self.stride, self.pad = kernel, stride, pad
+        self.kernel, self.stride, self.pad = tuple(kernel), tuple(stride), tuple(pad)
+        axes = zip(kernel, stride, pad, strict=False)
+        in_range = all(k > 0 and s > 0 and 0 <= 2 * p <= k for k, s, p in axes)
+        if not (in_range and len(kernel) in AXES and len(kernel) == len(stride) == len(pad)):
+            raise ConfigError(
+                f"invalid pooling windows: kernel={kernel}, stride={stride}, pad={pad}",
+                remedy="give one value per axis, for 1 to 3 axes, and pad by at most half a window",
+            )
 
     def _geometry(self, shape: Shape) -> ConvGeometry:
         size, kernel, stride = (
@@ -178,7 +188,9 @@ class GlobalAvgPool(Layer):
 
         def backward(dy: Array) -> Array:
             dx = self.workspace.passing("dx", x.shape, x.dtype)
-            self.ops.pixel_mean_back(dy, dx.reshape(n, positions, channels))
+            self.ops.pixel_mean_back(
+                self.ops.xp.ascontiguousarray(dy), dx.reshape(n, positions, channels)
+            )
             return dx
 
         return y, backward

@@ -93,6 +93,7 @@ class BatchNorm(ShapePreserving):
         self.ops.batch_norm_forward(norm, flat, y, train=train)
 
         def backward(dy: Array) -> Array | None:
+            norm.weight = self.value("weight")  # ZeRO-3 may have moved it since the forward pass
             gradients = self.gradient("weight"), self.gradient("bias")
             dy = dy.reshape(flat.shape)
             needed, dx = self.needs_input_gradient, dy
@@ -225,6 +226,7 @@ class GroupNorm(Layer):
         self.ops.group_norm_forward(norm, flat, y)
 
         def backward(dy: Array) -> Array | None:
+            norm.weight = self.value("weight")  # ZeRO-3 may have moved it since the forward pass
             gradients = self.gradient("weight"), self.gradient("bias")
             needed = self.needs_input_gradient
             dy = dy.reshape(flat.shape)

@@ -40,6 +40,7 @@ class AlongAxis(Layer):
         self.axis = axis
         self.matrix = np.asarray(matrix, np.float64)
         self._runs = _runs(self.matrix)
+        self._uses = set(np.count_nonzero(self.matrix, axis=0).tolist())  # outputs per input
         self._maps: dict[tuple[Any, bool], LinearMap] = {}
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -77,9 +78,13 @@ class AlongAxis(Layer):
             if self._runs is None:
                 self._multiply(dtarget, dsource, transposed=True)
                 return dx
-            dsource[...] = 0
+            if self._uses != {1}:
+                dsource[...] = 0
             for to, origin, step in self._runs:
-                dsource[:, origin] += dtarget[:, to][:, ::step]
+                if self._uses <= {0, 1}:
+                    dsource[:, origin] = dtarget[:, to][:, ::step]
+                else:
+                    dsource[:, origin] += dtarget[:, to][:, ::step]
             return dx
 
         return y, backward

@@ -65,7 +65,7 @@ class SpectralConv(Layer):
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         return self._by_matrices(x) if self.capturable else self._by_fast_transforms(x)
 
-    # --- DFT as matmuls, on GPUs ---
+    # --- DFT as matmuls ---
     def _by_matrices(self, x: Array) -> tuple[Array, Backward]:
         """Run the forward pass with the Fourier transforms computed as matmuls.
 
@@ -89,7 +89,8 @@ class SpectralConv(Layer):
             self._write_products(low, mixed)
             if not self.needs_input_gradient:
                 return None
-            self._mix(mixed, weight.transpose(0, 1, 3, 2), low, conjugate=True)
+            current = self.value("weight").reshape(weight.shape)  # ZeRO-3 may have moved it
+            self._mix(mixed, current.transpose(0, 1, 3, 2), low, conjugate=True)
             dx = space.passing("dx", x.shape, x.dtype)
             self._compose(waves, low, dx, inverse=False)
             return dx

@@ -257,11 +257,7 @@ class Restorer:
         if before != now and meta.config.get("model", {}).get("name") == self.config.model.name:
             kernels = {True: "PyTorch's kernels", False: "mpidl's kernels"}
             what = f"the run was trained with {kernels[before]}, but now uses {kernels[now]}"
-            remedy = (
-                "if model.kernels has changed, restore it. Otherwise this release converts other "
-                f"modules: run 'mpidl export {where} w.safetensors --names module', and start a "
-                'new run with model.weights = "w.safetensors"'
-            )
+            remedy = f'set model.kernels = "{"pytorch" if before else "mpidl"}"'
             raise _mismatch(what, "model.kernels", where, remedy)
 
     def _check_training(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:

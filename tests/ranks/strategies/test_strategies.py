@@ -12,7 +12,18 @@ import pytest
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.models import build_layers
-from mpidl.nn import CrossEntropy, FlatParameters, Model, ParameterSpec
+from mpidl.nn import (
+    BatchNorm,
+    CrossEntropy,
+    Dense,
+    FlatParameters,
+    Flatten,
+    GroupNorm,
+    Model,
+    ParameterSpec,
+    Reshape,
+    SpectralConv,
+)
 from mpidl.optim import SGD, Adam, Optimizer
 from mpidl.sync import (
     AllReduce,
@@ -59,6 +70,28 @@ def train(
         sums = training.run(iter([StepBatch.whole(x, y, context.size)]), 0.05, step=step)
         assert sums.count == BATCH * context.size
     return strategy.values(), strategy, optimizer
+
+
+@pytest.mark.parametrize("kind", ["batch norm", "group norm", "spectral"])
+def test_zero_3_gathers_weights_again_for_the_backward_pass(context, kind, monkeypatch):
+    """By then, the memory that the forward pass has read holds other buckets."""
+    make = {
+        "batch norm": lambda: BatchNorm(synchronized=False),
+        "group norm": lambda: GroupNorm(2),
+        "spectral": lambda: SpectralConv(64, 2),
+    }[kind]
+
+    def build_model():
+        blocks = [
+            layer for _ in range(5) for layer in (Dense(64, activation="tanh"), make(), make())
+        ]
+        return Model([Reshape(4, 3), *blocks, Flatten(), Dense(5)], (12,), NumpyOps())
+
+    monkeypatch.setitem(globals(), "build", build_model)
+    options = Zero.Options(stage=3, bucket_mib=512 / 2**20)
+    wanted, _, _ = train(context, lambda parameters: AllReduce(parameters, context), SGD, 4)
+    got, _, _ = train(context, lambda parameters: Zero(parameters, context, options), SGD, 4)
+    np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.quick("2-Adam")

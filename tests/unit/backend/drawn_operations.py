@@ -176,7 +176,14 @@ OPERATIONS = {
     function.__name__: function
     for function in (
         *(dense_convolution, unstrided_convolution, deep_convolution, narrow_groups, max_pool),
-        *(recurrent, long_attention, stacked_products, activated_norm, group_norm, stem_convolution),
+        *(
+            recurrent,
+            long_attention,
+            stacked_products,
+            activated_norm,
+            group_norm,
+            stem_convolution,
+        ),
     )
 }
 

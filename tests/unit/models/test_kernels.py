@@ -68,6 +68,34 @@ def test_a_checkpoint_decides_which_kernels_it_is_loaded_with(tmp_path: Path) ->
         assert [layer.kind for layer in build(tmp_path, kernels="auto")[0].layers] == ["torch"]
 
 
+GROUPED = """
+from torch import nn
+
+
+def net(groups: int = 1):
+    return nn.Sequential(nn.Conv2d(16, 16, 5, groups=groups), nn.Flatten(), nn.Linear(256, 3))
+"""
+
+
+def test_auto_leaves_slow_shapes_in_pytorch_and_says_so(tmp_path: Path) -> None:
+    (tmp_path / "grouped.py").write_text(GROUPED)
+
+    def first_layer(**options):
+        return build_layers(f"{tmp_path}/grouped.py:net", (8, 8, 16), 3, options)[0]
+
+    kept = first_layer(kernels="auto", groups=2)
+    assert kept.kind == "torch" and "slower" in kept.remark
+    assert first_layer(kernels="mpidl", groups=2).kind == "conv2d"
+    assert first_layer(kernels="auto", groups=16).kind == "conv2d"
+    with as_stored(["conv2d1.weight"], verify=True):  # a run that was converted stays so
+        assert first_layer(kernels="auto", groups=2).kind == "conv2d"
+
+
+def test_auto_does_not_convert_without_the_c_kernels(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("mpidl.nn.torch.convert.speed.supported_levels", list)
+    assert [layer.kind for layer in build(tmp_path, kernels="auto")[0].layers] == ["torch"]
+
+
 def test_ranks_that_divide_heads_begin_with_their_part() -> None:
     import torch
 

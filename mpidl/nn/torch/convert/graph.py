@@ -217,8 +217,7 @@ def _absorb_activation(layer: Layer, activation: str) -> bool:
         layer.has_relu = activation == "relu"
         layer.activation = None if layer.has_relu else activation
         return True
-    is_rectifier = isinstance(layer, RECTIFIERS) and layer.nonlinearity is None
-    if is_rectifier and activation == "relu" and not layer.has_relu:
+    if isinstance(layer, RECTIFIERS) and activation == "relu" and not layer.has_relu:
         layer.has_relu = True
         return True
     return False

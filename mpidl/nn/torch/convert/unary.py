@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.nn.layer import Layer
 from mpidl.nn.layers.activation import Activation, Clip, Dropout, ReLU, Softmax
 from mpidl.nn.layers.constant import Affine
-from mpidl.nn.layers.containers import LeakyReLU
+from mpidl.nn.layers.containers import Residual
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.layers.norm import LayerNorm, RMSNorm
@@ -85,8 +86,14 @@ def affine(x: TracedOperation) -> Counterpart:
 
 
 def leaky_relu(x: TracedOperation) -> Counterpart:
-    """Convert leaky_relu."""
-    return Counterpart([LeakyReLU(x["negative_slope"])], x.layout("self"))
+    """Convert leaky_relu as slope * x + (1 - slope) * relu(x).
+
+    The parameter names in checkpoints depend on the number of `Residual` layers, so it stays one.
+    """
+    slope = x["negative_slope"]
+    layer = Residual([ReLU(), Affine(1 - slope)], Affine(slope))
+    layer.ramp = Nonlinearity(leak=slope)
+    return Counterpart([layer], x.layout("self"))
 
 
 def clamp(x: TracedOperation) -> Counterpart:
