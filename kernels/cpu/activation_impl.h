@@ -42,16 +42,20 @@ int NAME(act_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, l
 int NAME(ramp_forward)(const REAL *x, REAL *y, long n, double low, double high, double leak) {
     const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
     PARALLEL_FOR(n)
-    for (long i = 0; i < n; i += LANES) NAME(store)(y + i, NAME(ramp)(NAME(load)(x + i, n - i), f), n - i);
+    for (long i = 0; i < n; i += LANES)
+        NAME(store)(y + i, NAME(ramp)(NAME(load)(x + i, n - i), f), n - i);
     return 0;
 }
 
 /* dx = dy * ramp'(x). dx may be dy. */
-int NAME(ramp_backward)(const REAL *dy, const REAL *x, REAL *dx, long n, double low, double high, double leak) {
+int NAME(ramp_backward)(const REAL *dy, const REAL *x, REAL *dx, long n, double low, double high,
+                        double leak) {
     const NAME(ramp_t) f = {(REAL)low, (REAL)high, (REAL)leak};
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i += LANES)
-        NAME(store)(dx + i, NAME(ramp_gradient)(NAME(load)(dy + i, n - i), NAME(load)(x + i, n - i), f), n - i);
+        NAME(store)
+        (dx + i, NAME(ramp_gradient)(NAME(load)(dy + i, n - i), NAME(load)(x + i, n - i), f),
+         n - i);
     return 0;
 }
 

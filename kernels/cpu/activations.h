@@ -62,7 +62,8 @@ typedef struct {
 
 ALWAYS_INLINE VEC NAME(ramp)(VEC x, NAME(ramp_t) f) {
     const VEC below = f.low + (f.leak != 0 ? (VEC)(f.leak * (x - f.low)) : (VEC){0});
-    return NAME(select)((IVEC)(x < f.low), below, NAME(select)((IVEC)(x > f.high), f.high + (VEC){0}, x));
+    return NAME(select)((IVEC)(x < f.low), below,
+                        NAME(select)((IVEC)(x > f.high), f.high + (VEC){0}, x));
 }
 
 ALWAYS_INLINE VEC NAME(ramp_gradient)(VEC dy, VEC x, NAME(ramp_t) f) {
@@ -70,11 +71,11 @@ ALWAYS_INLINE VEC NAME(ramp_gradient)(VEC dy, VEC x, NAME(ramp_t) f) {
     return NAME(select)((IVEC)(x > f.low), (VEC)((IVEC)dy & (IVEC)(x < f.high)), below);
 }
 
-#define FOR_LANES(result, expression)                      \
+#define FOR_LANES(result, expression)                           \
     PRAGMA(omp simd) for (int lane = 0; lane < LANES; lane++) { \
-        const REAL v = in[lane];                           \
-        (result)[lane] = expression;                       \
-    }                                                      \
+        const REAL v = in[lane];                                \
+        (result)[lane] = expression;                            \
+    }                                                           \
     break
 
 /* Apply an activation function. ACT_RELU stands for the ramp `f`. */

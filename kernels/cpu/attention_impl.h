@@ -11,10 +11,12 @@
 #define EACH_QUERY PRAGMA(omp simd) for (long r = 0; r < QUERIES; r++)
 
 /* Like panel_product, but rounds the operands to bfloat16 if that is enabled. */
-ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c, long c_row,
-                                long rows, long cols, long depth, int accumulate) {
+ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k,
+                                REAL *c, long c_row, long rows, long cols, long depth,
+                                int accumulate) {
     if (REAL_BYTES == 4 && mpidl_bfloat16)
-        return NAME(gemm)(a, a_row, a_k, b, b_k, 1, c, c_row, 1, NULL, rows, cols, depth, 0, accumulate);
+        return NAME(gemm)(a, a_row, a_k, b, b_k, 1, c, c_row, 1, NULL, rows, cols, depth, 0,
+                          accumulate);
     NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate, NULL);
     return 0;
 }
@@ -22,11 +24,13 @@ ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL 
 /* Copy `count` rows of `dim` elements to rows that are padded with zeros to whole vectors. */
 static void NAME(gather_rows)(const REAL *from, long row, long count, long dim, REAL *to) {
     for (long t = 0; t < count; t++, from += row)
-        for (long i = 0; i < dim; i += LANES, to += LANES) *(VEC *)to = NAME(load)(from + i, dim - i);
+        for (long i = 0; i < dim; i += LANES, to += LANES)
+            *(VEC *)to = NAME(load)(from + i, dim - i);
 }
 
 /* Pack `count` queries, multiplied by `scale`, as [dim][QUERIES]. */
-static void NAME(pack_queries)(const REAL *q, long row, long count, long dim, REAL scale, REAL *packed) {
+static void NAME(pack_queries)(const REAL *q, long row, long count, long dim, REAL scale,
+                               REAL *packed) {
     NAME(pack_panel)(q, 1, row, count, dim, packed);
     for (long i = 0; i < dim * QUERIES; i++) packed[i] *= scale;
 }
@@ -38,7 +42,8 @@ static void NAME(scatter_columns)(const REAL *from, long count, long dim, REAL *
             VEC x[LANES];
             UNROLLED(j, LANES) x[j] = *(const VEC *)(from + MIN(i + j, dim - 1) * QUERIES + first);
             NAME(transpose)(x);
-            UNROLLED(r, LANES) if (first + r < count) NAME(store)(to + (first + r) * row + i, x[r], dim - i);
+            UNROLLED(r, LANES)
+                if (first + r < count) NAME(store)(to + (first + r) * row + i, x[r], dim - i);
         }
 }
 
@@ -51,7 +56,8 @@ static inline long NAME(count_keys)(const attention_geometry *g, long end, int c
 static void NAME(mask_scores)(REAL *scores, long keys, long visible) {
     for (long c = MAX(visible, 0); c < keys; c++) {
         const MASK hidden = (MASK)MIN(c - visible + 1, QUERIES);
-        EACH_QUERY scores[c * QUERIES + r] = (MASK)r < hidden ? (REAL)-INFINITY : scores[c * QUERIES + r];
+        EACH_QUERY scores[c * QUERIES + r] =
+            (MASK)r < hidden ? (REAL)-INFINITY : scores[c * QUERIES + r];
     }
 }
 
@@ -63,7 +69,8 @@ ALWAYS_INLINE REAL NAME(attention_weight)(REAL x) {
 
 /* Turn scores into weights relative to the running maximum `top`. Update the running `sum` of the
  * weights, and set `factor` to the rescaling that earlier weights need. */
-static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restrict top, REAL *restrict sum, REAL *restrict factor) {
+static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restrict top,
+                                 REAL *restrict sum, REAL *restrict factor) {
     REAL most[QUERIES], total[QUERIES] = {0};
     EACH_QUERY most[r] = top[r];
     for (long c = 0; c < keys; c++) EACH_QUERY most[r] = MAX(scores[c * QUERIES + r], most[r]);
@@ -73,7 +80,8 @@ static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restric
         top[r] = most[r], most[r] = shift;
     }
     for (long c = 0; c < keys; c++)
-        EACH_QUERY total[r] += scores[c * QUERIES + r] = NAME(attention_weight)(scores[c * QUERIES + r] - most[r]);
+        EACH_QUERY total[r] += scores[c * QUERIES + r] =
+            NAME(attention_weight)(scores[c * QUERIES + r] - most[r]);
     EACH_QUERY sum[r] = sum[r] * factor[r] + total[r];
 }
 
@@ -83,23 +91,27 @@ static int NAME(head_forward)(const REAL *q, const REAL *k, const REAL *v, REAL 
     const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim;
     REAL *keys = NAME(scratch)(SCRATCH_OTHER, 2 * g->tk * wide + (2 * dim + KEYS) * QUERIES);
     if (!keys) return MPIDL_NO_MEMORY;
-    REAL *values = keys + g->tk * wide, *queries = values + g->tk * wide, *mixed = queries + dim * QUERIES, *scores = mixed + dim * QUERIES;
+    REAL *values = keys + g->tk * wide, *queries = values + g->tk * wide,
+         *mixed = queries + dim * QUERIES, *scores = mixed + dim * QUERIES;
     int failed = 0;
     NAME(gather_rows)(k, g->kv_stride, g->tk, dim, keys);
     NAME(gather_rows)(v, g->kv_stride, g->tk, dim, values);
     for (long first = 0; first < g->tq; first += QUERIES) {
-        const long count = MIN(QUERIES, g->tq - first), seen = NAME(count_keys)(g, first + count, causal);
+        const long count = MIN(QUERIES, g->tq - first),
+                   seen = NAME(count_keys)(g, first + count, causal);
         REAL top[QUERIES], sum[QUERIES] = {0}, factor[QUERIES];
         EACH_QUERY top[r] = (REAL)-INFINITY;
         NAME(pack_queries)(q + first * g->q_stride, g->q_stride, count, dim, scale, queries);
         memset(mixed, 0, (size_t)(dim * QUERIES) * sizeof(REAL));
         for (long c = 0; c < seen; c += KEYS) {
             const long size = MIN(KEYS, seen - c);
-            failed |= NAME(product)(keys + c * wide, wide, 1, queries, QUERIES, scores, QUERIES, size, QUERIES, dim, 0);
+            failed |= NAME(product)(keys + c * wide, wide, 1, queries, QUERIES, scores, QUERIES,
+                                    size, QUERIES, dim, 0);
             if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
             NAME(update_softmax)(scores, size, top, sum, factor);
             for (long i = 0; c && i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
-            failed |= NAME(product)(values + c * wide, 1, wide, scores, QUERIES, mixed, QUERIES, dim, QUERIES, size, 1);
+            failed |= NAME(product)(values + c * wide, 1, wide, scores, QUERIES, mixed, QUERIES,
+                                    dim, QUERIES, size, 1);
         }
         EACH_QUERY factor[r] = sum[r] == 0 ? 0 : 1 / sum[r];
         for (long i = 0; i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
@@ -109,7 +121,8 @@ static int NAME(head_forward)(const REAL *q, const REAL *k, const REAL *v, REAL 
     return failed;
 }
 
-/* Return the offset of the head `job`, numbered across samples, in an array of `tokens` rows per sample. */
+/* Return the offset of the head `job`, numbered across samples, in an array of `tokens` rows per
+ * sample. */
 static inline long NAME(head_at)(const attention_geometry *g, long job, long tokens, long row) {
     return job / g->heads * tokens * row + job % g->heads * g->dim;
 }
@@ -120,8 +133,10 @@ int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *o
     int failed = 0;
     PARALLEL_FOR(g->n * g->heads * g->tq * g->tk * g->dim)
     for (long job = 0; job < g->n * g->heads; job++) {
-        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride), at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride);
-        if (NAME(head_forward)(q + at_q, k + at_kv, v + at_kv, out + NAME(head_at)(g, job, g->tq, g->heads * g->dim),
+        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride),
+                   at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride);
+        if (NAME(head_forward)(q + at_q, k + at_kv, v + at_kv,
+                               out + NAME(head_at)(g, job, g->tq, g->heads * g->dim),
                                lse + job * g->tq, g, (REAL)scale, causal))
             failed = MPIDL_NO_MEMORY;
     }
@@ -130,47 +145,59 @@ int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *o
 
 /* Recompute the weights from the scores, and turn their gradients into those of the scores.
  * `along` is the dot product of each query's output with its gradient. */
-static void NAME(softmax_gradient)(REAL *restrict scores, REAL *restrict slopes, long keys, REAL scale,
-                                   const REAL *restrict lse, const REAL *restrict along) {
+static void NAME(softmax_gradient)(REAL *restrict scores, REAL *restrict slopes, long keys,
+                                   REAL scale, const REAL *restrict lse,
+                                   const REAL *restrict along) {
     for (long c = 0; c < keys; c++, scores += QUERIES, slopes += QUERIES) EACH_QUERY {
-        scores[r] = NAME(attention_weight)(scores[r] - lse[r]);
-        slopes[r] = scores[r] * (slopes[r] - along[r]) * scale;
-    }
+            scores[r] = NAME(attention_weight)(scores[r] - lse[r]);
+            slopes[r] = scores[r] * (slopes[r] - along[r]) * scale;
+        }
 }
 
 /* Compute the gradients of one head of one sample. */
-static int NAME(head_backward)(const REAL *dout, const REAL *q, const REAL *k, const REAL *v, const REAL *out,
-                               const REAL *lse, REAL *dq, REAL *dk, REAL *dv, const attention_geometry *g, REAL scale, int causal) {
-    const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim, whole = g->tk * wide, part = wide * QUERIES;
+static int NAME(head_backward)(const REAL *dout, const REAL *q, const REAL *k, const REAL *v,
+                               const REAL *out, const REAL *lse, REAL *dq, REAL *dk, REAL *dv,
+                               const attention_geometry *g, REAL scale, int causal) {
+    const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim, whole = g->tk * wide,
+               part = wide * QUERIES;
     REAL *keys = NAME(scratch)(SCRATCH_OTHER, 4 * whole + 5 * part + 2 * KEYS * QUERIES);
     if (!keys) return MPIDL_NO_MEMORY;
     REAL *values = keys + whole, *dkeys = values + whole, *dvalues = dkeys + whole;
     /* The queries and the output gradients are needed both as columns and as rows. */
-    REAL *queries = dvalues + whole, *query_rows = queries + part, *grads = query_rows + part, *grad_rows = grads + part;
+    REAL *queries = dvalues + whole, *query_rows = queries + part, *grads = query_rows + part,
+         *grad_rows = grads + part;
     REAL *dqueries = grad_rows + part, *scores = dqueries + part, *slopes = scores + KEYS * QUERIES;
     int failed = 0;
     NAME(gather_rows)(k, g->kv_stride, g->tk, dim, keys);
     NAME(gather_rows)(v, g->kv_stride, g->tk, dim, values);
     memset(dkeys, 0, (size_t)(2 * whole) * sizeof(REAL));
     for (long first = 0; first < g->tq; first += QUERIES) {
-        const long count = MIN(QUERIES, g->tq - first), seen = NAME(count_keys)(g, first + count, causal);
+        const long count = MIN(QUERIES, g->tq - first),
+                   seen = NAME(count_keys)(g, first + count, causal);
         REAL shift[QUERIES] = {0}, along[QUERIES] = {0};
         NAME(gather_rows)(q + first * g->q_stride, g->q_stride, count, dim, query_rows);
         NAME(gather_rows)(dout + first * row, row, count, dim, grad_rows);
         NAME(pack_queries)(query_rows, wide, count, dim, scale, queries);
         NAME(pack_panel)(grad_rows, 1, wide, count, dim, grads);
         NAME(pack_panel)(out + first * row, 1, row, count, dim, dqueries);
-        for (long i = 0; i < dim * QUERIES; i += QUERIES) EACH_QUERY along[r] += grads[i + r] * dqueries[i + r], dqueries[i + r] = 0;
-        for (long r = 0; r < count; r++) shift[r] = lse[first + r] == (REAL)-INFINITY ? 0 : lse[first + r];
+        for (long i = 0; i < dim * QUERIES; i += QUERIES)
+            EACH_QUERY along[r] += grads[i + r] * dqueries[i + r], dqueries[i + r] = 0;
+        for (long r = 0; r < count; r++)
+            shift[r] = lse[first + r] == (REAL)-INFINITY ? 0 : lse[first + r];
         for (long c = 0; c < seen; c += KEYS) {
             const long size = MIN(KEYS, seen - c), at = c * wide;
-            failed |= NAME(product)(keys + at, wide, 1, queries, QUERIES, scores, QUERIES, size, QUERIES, dim, 0);
-            failed |= NAME(product)(values + at, wide, 1, grads, QUERIES, slopes, QUERIES, size, QUERIES, dim, 0);
+            failed |= NAME(product)(keys + at, wide, 1, queries, QUERIES, scores, QUERIES, size,
+                                    QUERIES, dim, 0);
+            failed |= NAME(product)(values + at, wide, 1, grads, QUERIES, slopes, QUERIES, size,
+                                    QUERIES, dim, 0);
             if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
             NAME(softmax_gradient)(scores, slopes, size, scale, shift, along);
-            failed |= NAME(product)(scores, QUERIES, 1, grad_rows, wide, dvalues + at, wide, size, wide, count, 1);
-            failed |= NAME(product)(slopes, QUERIES, 1, query_rows, wide, dkeys + at, wide, size, wide, count, 1);
-            failed |= NAME(product)(keys + at, 1, wide, slopes, QUERIES, dqueries, QUERIES, dim, QUERIES, size, 1);
+            failed |= NAME(product)(scores, QUERIES, 1, grad_rows, wide, dvalues + at, wide, size,
+                                    wide, count, 1);
+            failed |= NAME(product)(slopes, QUERIES, 1, query_rows, wide, dkeys + at, wide, size,
+                                    wide, count, 1);
+            failed |= NAME(product)(keys + at, 1, wide, slopes, QUERIES, dqueries, QUERIES, dim,
+                                    QUERIES, size, 1);
         }
         NAME(scatter_columns)(dqueries, count, dim, dq + first * g->q_stride, g->q_stride);
     }
@@ -188,10 +215,12 @@ int NAME(attention_backward)(const REAL *dout, const REAL *q, const REAL *k, con
     int failed = 0;
     PARALLEL_FOR(g->n * g->heads * g->tq * g->tk * g->dim)
     for (long job = 0; job < g->n * g->heads; job++) {
-        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride), at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride),
+        const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride),
+                   at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride),
                    at_out = NAME(head_at)(g, job, g->tq, g->heads * g->dim);
-        if (NAME(head_backward)(dout + at_out, q + at_q, k + at_kv, v + at_kv, out + at_out, lse + job * g->tq,
-                                dq + at_q, dk + at_kv, dv + at_kv, g, (REAL)scale, causal))
+        if (NAME(head_backward)(dout + at_out, q + at_q, k + at_kv, v + at_kv, out + at_out,
+                                lse + job * g->tq, dq + at_q, dk + at_kv, dv + at_kv, g,
+                                (REAL)scale, causal))
             failed = MPIDL_NO_MEMORY;
     }
     return failed;
@@ -214,7 +243,7 @@ ALWAYS_INLINE int NAME(attend)(const NAME(cache) * cache, const REAL *q, REAL *o
                                long dim, REAL scale) {
     int failed = 0;
     const long block = cache->block;
-    PARALLEL_FOR(tokens *heads *dim *cache->columns *block)
+    PARALLEL_FOR(tokens * heads * dim * cache->columns * block)
     for (long job = 0; job < tokens * heads; job++) {
         const long t = job / heads, h = job % heads, seen = visible[t];
         const long *blocks = cache->table + owner[t] * cache->columns;
@@ -299,7 +328,7 @@ static float NAME(to_bytes)(const REAL *x, int8_t *to, long dim) {
 int NAME(cache_int8)(const REAL *x, const long *at, int8_t *keys, float *key_steps, int8_t *values,
                      float *value_steps, long tokens, long slots, long heads, long dim) {
     (void)slots;
-    PARALLEL_FOR(tokens *heads *dim)
+    PARALLEL_FOR(tokens * heads * dim)
     for (long job = 0; job < tokens * heads; job++) {
         const long t = job / heads, h = job % heads, to = at[t] * heads + h;
         const REAL *key = x + ((3 * t + 1) * heads + h) * dim;

@@ -10,7 +10,8 @@ int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_
                      int relu, int accumulate);
 void NAME(pack_panel)(const REAL *b, long b_k, long b_col, long cols, long depth, REAL *packed);
 void NAME(panel_product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c,
-                         long c_row, long rows, long cols, long depth, int accumulate, lookahead *ahead);
+                         long c_row, long rows, long cols, long depth, int accumulate,
+                         lookahead *ahead);
 int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols);
 
 /* The three algorithms that compute a correlation, and the gradient of its weights. */

@@ -56,8 +56,9 @@ static inline long span_of(const correlation_axis *axis, long count) {
 
 /* Schedule the prefetch of x and y for the share [from, to) of the work. Both arrays are traversed
  * from start to end, except that the work is done in tiles of `tile` outputs along each axis. */
-static inline lookahead expect_share(const correlation *p, const void *x, const void *y, long item_bytes,
-                                     const long tile[AXES], double from, double to) {
+static inline lookahead expect_share(const correlation *p, const void *x, const void *y,
+                                     long item_bytes, const long tile[AXES], double from,
+                                     double to) {
     lookahead ahead = {.count = 0};
     long x_lead = 0, y_lead = 0;
     for (int a = 1; a < AXES; a++) {
@@ -65,9 +66,11 @@ static inline lookahead expect_share(const correlation *p, const void *x, const 
         y_lead += (tile[a] - 1) * p->axis[a].y_pitch;
     }
     const correlation_axis *batch = p->axis;
-    look_ahead_share(&ahead, x, batch->size * batch->x_pitch * item_bytes, x_lead * item_bytes, from, to);
+    look_ahead_share(&ahead, x, batch->size * batch->x_pitch * item_bytes, x_lead * item_bytes,
+                     from, to);
     if (p->axis[INNER].y_pitch == p->groups * p->out) /* else most of y belongs to other phases */
-        look_ahead_share(&ahead, y, batch->size * batch->y_pitch * item_bytes, y_lead * item_bytes, from, to);
+        look_ahead_share(&ahead, y, batch->size * batch->y_pitch * item_bytes, y_lead * item_bytes,
+                         from, to);
     return ahead;
 }
 
@@ -95,7 +98,8 @@ static inline blocking choose_blocks(const correlation *p, long pixel_bytes, lon
             b.pixels *= span_of(axis, b.extent[a]);
             b.outputs *= b.extent[a];
             b.blocks *= CEIL_DIV(axis->count, b.extent[a]);
-            const long overlap = span_of(axis, 1) - axis->stride, length = b.extent[a] * axis->stride;
+            const long overlap = span_of(axis, 1) - axis->stride,
+                       length = b.extent[a] * axis->stride;
             /* Long rows are copied faster, so the inner axis is cut later. */
             const double gain = length / (MAX(overlap, 0) + 1e-3) / (a == INNER ? 8 : 1);
             if (b.extent[a] > 1 && length >= 2 * overlap && (gain > best || a == 0))
@@ -107,9 +111,11 @@ static inline blocking choose_blocks(const correlation *p, long pixel_bytes, lon
 }
 
 /* Schedule the prefetch of a block, which is about the same share of x and y as of the blocks. */
-static inline lookahead expect_block(const correlation *p, const blocking *b, const void *x, const void *y, long item_bytes, long index) {
+static inline lookahead expect_block(const correlation *p, const blocking *b, const void *x,
+                                     const void *y, long item_bytes, long index) {
     const double all = (double)b->blocks;
-    return expect_share(p, x, y, item_bytes, (long[AXES]){1, 1, 1, 1}, index / all, (index + 1) / all);
+    return expect_share(p, x, y, item_bytes, (long[AXES]){1, 1, 1, 1}, index / all,
+                        (index + 1) / all);
 }
 
 /* One block: the first output and the number of outputs along each axis. */
@@ -161,7 +167,8 @@ static inline long find_line(const correlation *p, const output_block *box, long
 }
 
 /* Return the offset in y of the first output of line (i, j, k) of a block. */
-static inline long output_line(const correlation *p, const output_block *box, long i, long j, long k) {
+static inline long output_line(const correlation *p, const output_block *box, long i, long j,
+                               long k) {
     const long at[AXES] = {i, j, k, 0};
     long offset = 0;
     for (int a = 0; a < AXES; a++) offset += (box->first[a] + at[a]) * p->axis[a].y_pitch;

@@ -35,18 +35,22 @@ static void NAME(load_window)(const correlation *p, const blocking *b, long inde
     long low, high;
     window->box = find_block(p, b, index);
     const int copies = box->is_padded || pixel != source;
-    for (int a = 0; a < AXES; a++) window->pitch[a] = copies ? b->pitch[a] * pixel : p->axis[a].x_pitch;
+    for (int a = 0; a < AXES; a++)
+        window->pitch[a] = copies ? b->pitch[a] * pixel : p->axis[a].x_pitch;
     list_pixels(p, box, window->pitch, window->pixels);
     window->data = copies ? window->copy : x + find_line(p, box, 0, 0, 0, &low, &high);
     if (!copies) return;
     FOR_LINES(box->span) {
         const long line = find_line(p, box, i, j, k, &low, &high);
-        REAL *to = window->copy + i * window->pitch[0] + j * window->pitch[1] + k * window->pitch[2];
+        REAL *to =
+            window->copy + i * window->pitch[0] + j * window->pitch[1] + k * window->pitch[2];
         memset(to, 0, (size_t)(low * pixel) * sizeof(REAL));
         if (pixel == source && low < high)
-            memcpy(to + low * pixel, x + line + low * pixel, (size_t)((high - low) * pixel) * sizeof(REAL));
+            memcpy(to + low * pixel, x + line + low * pixel,
+                   (size_t)((high - low) * pixel) * sizeof(REAL));
         else
-            for (long q = low; q < high; q++) NAME(copy_row)(to + q * pixel, x + line + q * source, p->in);
+            for (long q = low; q < high; q++)
+                NAME(copy_row)(to + q * pixel, x + line + q * source, p->in);
         memset(to + high * pixel, 0, (size_t)((box->span[INNER] - high) * pixel) * sizeof(REAL));
     }
 }
@@ -57,7 +61,8 @@ typedef struct {
 } NAME(tap_range);
 
 /* Find the taps of the block's outputs `first` to `last`. */
-static NAME(tap_range) NAME(find_taps)(const correlation *p, const output_block *box, long first, long last) {
+static NAME(tap_range)
+    NAME(find_taps)(const correlation *p, const output_block *box, long first, long last) {
     NAME(tap_range) range;
     for (int a = INNER; a > 0; a--) {
         const correlation_axis *axis = &p->axis[a];
@@ -66,8 +71,10 @@ static NAME(tap_range) NAME(find_taps)(const correlation *p, const output_block 
         const int wraps = first / count != last / count;
         const long least = box->start[a] + (wraps ? 0 : first % count) * axis->stride,
                    most = box->start[a] + (wraps ? count - 1 : last % count) * axis->stride;
-        while (range.low[a] < axis->taps && most + range.low[a] * axis->dilation < 0) range.low[a]++;
-        while (range.high[a] > range.low[a] && least + (range.high[a] - 1) * axis->dilation >= axis->size)
+        while (range.low[a] < axis->taps && most + range.low[a] * axis->dilation < 0)
+            range.low[a]++;
+        while (range.high[a] > range.low[a] &&
+               least + (range.high[a] - 1) * axis->dilation >= axis->size)
             range.high[a]--;
         first /= count, last /= count;
     }
@@ -103,12 +110,16 @@ ALWAYS_INLINE void NAME(direct_tile)(const int rows, const int vectors, const co
                 for (const REAL *end = w + run * p->in * PANEL; w < end; w += PANEL, at++) {
                     VEC weights[TILE_VECTORS];
                     UNROLLED(v, vectors) weights[v] = *(const VEC *)(w + v * LANES);
-                    UNROLLED(r, rows) UNROLLED(v, vectors) acc[r][v] += row[r][at] * weights[v];
+                    UNROLLED(r, rows)
+                        UNROLLED(v, vectors) acc[r][v] += row[r][at] * weights[v];
                 }
             }
-    UNROLLED(r, rows) if (r < count) UNROLLED(v, vectors)
-        NAME(store)(y + pixels[r].y + v * LANES, relu ? NAME(rectify)(acc[r][v]) : acc[r][v],
-                    v < vectors - 1 ? LANES : cols - v * LANES);
+    UNROLLED(r, rows)
+        if (r < count)
+            UNROLLED(v, vectors)
+                NAME(store)
+                (y + pixels[r].y + v * LANES, relu ? NAME(rectify)(acc[r][v]) : acc[r][v],
+                 v < vectors - 1 ? LANES : cols - v * LANES);
 }
 
 static void NAME(direct_panel)(const correlation *p, const NAME(window) * window, const REAL *panel,
@@ -122,41 +133,51 @@ static void NAME(direct_panel)(const correlation *p, const NAME(window) * window
 }
 
 /* Pack the weights of one group for the `cols` output channels from `column` on. */
-static void NAME(pack_weights)(const correlation *p, const REAL *w, long group, long column, REAL *panel) {
+static void NAME(pack_weights)(const correlation *p, const REAL *w, long group, long column,
+                               REAL *panel) {
     w += group * p->w_group + column * p->w_out;
     for (long tap = 0; tap < count_taps(p); tap++)
-        NAME(pack_panel)(w + tap_offset(p, tap), p->w_in, p->w_out, MIN(PANEL, p->out - column), p->in,
-                         panel + tap * p->in * PANEL);
+        NAME(pack_panel)
+        (w + tap_offset(p, tap), p->w_in, p->w_out, MIN(PANEL, p->out - column), p->in,
+         panel + tap * p->in * PANEL);
 }
 
-int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL *bias, REAL *y, int relu) {
+int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL *bias, REAL *y,
+                 int relu) {
     const blocking b = choose_blocks(p, NAME(pixel_pitch)(p) * REAL_BYTES, 96);
-    const long panels = PANELS(p->out), all = p->groups * panels, size = count_taps(p) * p->in * PANEL;
-    /* Weights that are used once are packed right before their use, so that they stay in the cache. */
+    const long panels = PANELS(p->out), all = p->groups * panels,
+               size = count_taps(p) * p->in * PANEL;
+    /* Weights that are used once are packed right before their use, so that they stay in the cache.
+     */
     const int reuses = b.blocks > 1;
     REAL *packed = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? all : mpidl_threads) * size);
     int failed = !packed;
     if (packed) PARALLEL {
-        lookahead ahead = {.count = 0};
-        NAME(window) window = {.ahead = &ahead};
-        const int has_memory = NAME(allocate_window)(p, &b, &window);
-        if (!has_memory) failed = 1;
-        if (reuses) {
-            SHARED_FOR for (long i = 0; i < all; i++)
-                NAME(pack_weights)(p, w, i / panels, i % panels * PANEL, packed + i * size);
+            lookahead ahead = {.count = 0};
+            NAME(window) window = {.ahead = &ahead};
+            const int has_memory = NAME(allocate_window)(p, &b, &window);
+            if (!has_memory) failed = 1;
+            if (reuses) {
+                SHARED_FOR for (long i = 0; i < all; i++)
+                    NAME(pack_weights)(p, w, i / panels, i % panels * PANEL, packed + i * size);
+            }
+            long loaded = -1;
+            if (has_memory)
+                FOR_MINE(job, b.blocks * all) {
+                    const long group = job % all / panels, column = job % panels * PANEL,
+                               channel = group * p->out + column;
+                    REAL *panel = packed + (reuses ? job % all : THREAD) * size;
+                    if (loaded != job / panels)
+                        NAME(load_window)(p, &b, job / all, x + group * p->in, &window);
+                    if (job % all == 0)
+                        ahead = expect_block(p, &b, x, y, REAL_BYTES, job / all + 1);
+                    loaded = job / panels;
+                    if (!reuses) NAME(pack_weights)(p, w, group, column, panel);
+                    NAME(direct_panel)
+                    (p, &window, panel, bias ? bias + channel : NULL, relu, y + channel,
+                     MIN(PANEL, p->out - column));
+                }
         }
-        long loaded = -1;
-        if (has_memory) FOR_MINE(job, b.blocks * all) {
-            const long group = job % all / panels, column = job % panels * PANEL, channel = group * p->out + column;
-            REAL *panel = packed + (reuses ? job % all : THREAD) * size;
-            if (loaded != job / panels) NAME(load_window)(p, &b, job / all, x + group * p->in, &window);
-            if (job % all == 0) ahead = expect_block(p, &b, x, y, REAL_BYTES, job / all + 1);
-            loaded = job / panels;
-            if (!reuses) NAME(pack_weights)(p, w, group, column, panel);
-            NAME(direct_panel)(p, &window, panel, bias ? bias + channel : NULL, relu, y + channel,
-                               MIN(PANEL, p->out - column));
-        }
-    }
     return failed ? MPIDL_NO_MEMORY : 0;
 }
 
@@ -166,9 +187,11 @@ int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL 
 
 /* Add the products of `pixels` outputs to `count` rows of dw, or overwrite these rows. `taps` has
  * the window offset of each row. Offsets that are known to be `adjacent` need no registers. */
-ALWAYS_INLINE void NAME(weight_tile)(const int rows, const int vectors, const int adjacent, const REAL *window,
-                                     const long *taps, const pixel_offsets *pixels, long outputs,
-                                     const REAL *dy, REAL *dw, long dw_row, long count, long cols, int accumulate, lookahead *ahead) {
+ALWAYS_INLINE void NAME(weight_tile)(const int rows, const int vectors, const int adjacent,
+                                     const REAL *window, const long *taps,
+                                     const pixel_offsets *pixels, long outputs, const REAL *dy,
+                                     REAL *dw, long dw_row, long count, long cols, int accumulate,
+                                     lookahead *ahead) {
     const REAL *row[PIXEL_ROWS];
     VEC acc[PIXEL_ROWS][TILE_VECTORS];
     UNROLLED(r, rows) {
@@ -181,42 +204,54 @@ ALWAYS_INLINE void NAME(weight_tile)(const int rows, const int vectors, const in
         UNROLLED(line, 2) __builtin_prefetch(next, 0, 2), next += step;
         VEC slopes[TILE_VECTORS];
         UNROLLED(v, vectors) slopes[v] = *(const VEC *)(dy + pixel->y + v * LANES);
-        UNROLLED(r, rows) UNROLLED(v, vectors) acc[r][v] += row[r][pixel->x] * slopes[v];
+        UNROLLED(r, rows)
+            UNROLLED(v, vectors) acc[r][v] += row[r][pixel->x] * slopes[v];
     }
-    UNROLLED(r, rows) if (r < count) UNROLLED(v, vectors) {
-        REAL *to = dw + r * dw_row + v * LANES;
-        const long lanes = v < vectors - 1 ? LANES : cols - v * LANES;
-        NAME(store)(to, accumulate ? (VEC)(NAME(load)(to, lanes) + acc[r][v]) : acc[r][v], lanes);
-    }
+    UNROLLED(r, rows)
+        if (r < count)
+            UNROLLED(v, vectors) {
+                REAL *to = dw + r * dw_row + v * LANES;
+                const long lanes = v < vectors - 1 ? LANES : cols - v * LANES;
+                NAME(store)
+                (to, accumulate ? (VEC)(NAME(load)(to, lanes) + acc[r][v]) : acc[r][v], lanes);
+            }
 }
 
 /* Update the rows [low, high) of one panel of dw. */
 static void NAME(weight_rows)(const NAME(window) * window, const long *taps, long low, long high,
                               const pixel_offsets *pixels, long outputs, const REAL *dy, REAL *dw,
                               long dw_row, long cols, int accumulate) {
-#define TILE(rows, vectors, adjacent) \
-    NAME(weight_tile)(rows, vectors, adjacent, window->data, taps + k, pixels, outputs, dy, dw + k * dw_row, dw_row, count, cols, accumulate, window->ahead)
+#define TILE(rows, vectors, adjacent)                                                       \
+    NAME(weight_tile)                                                                       \
+    (rows, vectors, adjacent, window->data, taps + k, pixels, outputs, dy, dw + k * dw_row, \
+     dw_row, count, cols, accumulate, window->ahead)
     for (long k = low, count; k < high; k += count) {
         const long rest = high - k, most = cols > LANES ? ROWS : PIXEL_ROWS, small = most * 3 / 4;
         count = rest <= most ? rest : rest <= 2 * small ? small : most;
         const int adjacent = taps[k + count - 1] - taps[k] == count - 1;
         if (cols <= LANES) {
-            if (adjacent && count == PIXEL_ROWS) TILE(PIXEL_ROWS, 1, 1);
-            else if (count > small) TILE(PIXEL_ROWS, 1, 0);
-            else TILE(PIXEL_ROWS * 3 / 4, 1, 0);
+            if (adjacent && count == PIXEL_ROWS)
+                TILE(PIXEL_ROWS, 1, 1);
+            else if (count > small)
+                TILE(PIXEL_ROWS, 1, 0);
+            else
+                TILE(PIXEL_ROWS * 3 / 4, 1, 0);
         } else {
-            if (adjacent && count == ROWS) TILE(ROWS, 2, 1);
-            else if (count > small) TILE(ROWS, 2, 0);
-            else TILE(ROWS * 3 / 4, 2, 0);
+            if (adjacent && count == ROWS)
+                TILE(ROWS, 2, 1);
+            else if (count > small)
+                TILE(ROWS, 2, 0);
+            else
+                TILE(ROWS * 3 / 4, 2, 0);
         }
     }
 #undef TILE
 }
 
-/* List those of the block's outputs [first, first + count) for which a tap reads an input instead of
- * padding, and return their number. Offsets y refer to a packed panel of dy. */
-static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * window, long first, long count,
-                                 long tap, pixel_offsets *list) {
+/* List those of the block's outputs [first, first + count) for which a tap reads an input instead
+ * of padding, and return their number. Offsets y refer to a packed panel of dy. */
+static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * window, long first,
+                                 long count, long tap, pixel_offsets *list) {
     long at[AXES], start[AXES], listed = 0;
     for (long a = INNER, rest = first, taps = tap; a > 0; a--) {
         at[a] = rest % window->box.count[a], rest /= window->box.count[a];
@@ -226,7 +261,8 @@ static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * wind
     for (long i = 0; i < count; i++) {
         int reads_input = 1;
         for (int a = 1; a < AXES; a++)
-            reads_input &= (unsigned long)(start[a] + at[a] * p->axis[a].stride) < (unsigned long)p->axis[a].size;
+            reads_input &= (unsigned long)(start[a] + at[a] * p->axis[a].stride) <
+                           (unsigned long)p->axis[a].size;
         list[listed] = (pixel_offsets){window->pixels[first + i].x, i * PANEL};
         listed += reads_input;
         for (int a = INNER; a > 0 && ++at[a] == window->box.count[a]; a--) at[a] = 0;
@@ -235,22 +271,29 @@ static long NAME(outputs_of_tap)(const correlation *p, const NAME(window) * wind
 }
 
 /* Add the contribution of one window to the rows [low, high) of one panel of dw. */
-static void NAME(weight_panel)(const correlation *p, const NAME(window) * window, const long *taps, long low, long high,
-                               int skips, const REAL *dy, REAL *dw, long cols, int accumulate) {
+static void NAME(weight_panel)(const correlation *p, const NAME(window) * window, const long *taps,
+                               long low, long high, int skips, const REAL *dy, REAL *dw, long cols,
+                               int accumulate) {
     REAL slopes[BATCH * PANEL] __attribute__((aligned(64)));
     pixel_offsets list[BATCH];
     const long outputs = window->box.outputs, batches = CEIL_DIV(outputs, BATCH);
     for (long batch = 0; batch < batches; batch++) {
-        const long first = batch * outputs / batches, count = (batch + 1) * outputs / batches - first;
+        const long first = batch * outputs / batches,
+                   count = (batch + 1) * outputs / batches - first;
         for (long i = 0; i < count; i++) {
             const pixel_offsets pixel = window->pixels[first + i];
             list[i] = (pixel_offsets){pixel.x, i * PANEL};
-            UNROLLED(v, TILE_VECTORS) if (v * LANES < cols) *(VEC *)(slopes + i * PANEL + v * LANES) = NAME(load)(dy + pixel.y + v * LANES, cols - v * LANES);
+            UNROLLED(v, TILE_VECTORS)
+                if (v * LANES < cols)
+                    *(VEC *)(slopes + i * PANEL + v * LANES) =
+                        NAME(load)(dy + pixel.y + v * LANES, cols - v * LANES);
         }
         for (long k = low, end; k < high; k = end) {
             end = skips ? MIN(high, (k / p->in + 1) * p->in) : high;
-            const long listed = skips ? NAME(outputs_of_tap)(p, window, first, count, k / p->in, list) : count;
-            NAME(weight_rows)(window, taps, k, end, list, listed, slopes, dw, p->w_in, cols, accumulate || batch);
+            const long listed =
+                skips ? NAME(outputs_of_tap)(p, window, first, count, k / p->in, list) : count;
+            NAME(weight_rows)
+            (window, taps, k, end, list, listed, slopes, dw, p->w_in, cols, accumulate || batch);
         }
     }
 }
@@ -258,7 +301,8 @@ static void NAME(weight_panel)(const correlation *p, const NAME(window) * window
 /* Each thread owns a range of rows of the panels of dw, and sums over all blocks in order. */
 int NAME(direct_weights)(const correlation *p, const REAL *x, const REAL *dy, REAL *dw) {
     const blocking b = choose_blocks(p, NAME(pixel_pitch)(p) * REAL_BYTES, 96);
-    const long panels = PANELS(p->out), depth = count_taps(p) * p->in, rows = p->groups * panels * depth;
+    const long panels = PANELS(p->out), depth = count_taps(p) * p->in,
+               rows = p->groups * panels * depth;
     const int skips = unpadded_share(p) < 0.9 && p->in >= 4 * ROWS;
     int failed = 0;
     PARALLEL {
@@ -270,14 +314,16 @@ int NAME(direct_weights)(const correlation *p, const REAL *x, const REAL *dy, RE
         if (!has_memory) failed = 1;
         for (long index = 0; has_memory && index < b.blocks; index++)
             for (long job = low / depth; job * depth < high; job++) {
-                const long group = job / panels, column = job % panels * PANEL, channel = group * p->out + column;
+                const long group = job / panels, column = job % panels * PANEL,
+                           channel = group * p->out + column;
                 if (job == low / depth) ahead = expect_block(p, &b, x, dy, REAL_BYTES, index + 1);
                 if (job == low / depth || !column) {
                     NAME(load_window)(p, &b, index, x + group * p->in, &window);
                     list_taps(p, window.pitch, taps);
                 }
-                NAME(weight_panel)(p, &window, taps, MAX(low - job * depth, 0), MIN(high - job * depth, depth), skips,
-                                   dy + channel, dw + channel, MIN(PANEL, p->out - column), index > 0);
+                NAME(weight_panel)
+                (p, &window, taps, MAX(low - job * depth, 0), MIN(high - job * depth, depth), skips,
+                 dy + channel, dw + channel, MIN(PANEL, p->out - column), index > 0);
             }
     }
     return failed ? MPIDL_NO_MEMORY : 0;

@@ -173,7 +173,7 @@ ALWAYS_INLINE void add_half(const int rows, int32_t (*sum)[COLUMNS], const uint8
 static void add_panel(long rows, int32_t (*sum)[COLUMNS], const uint8_t *q, const long *start,
                       const matrix *m, const int8_t *w) {
     for (int half = 0; half < 2; half++) {
-        int32_t (*to)[COLUMNS] = (int32_t (*)[COLUMNS])(sum[0] + 16 * half);
+        int32_t(*to)[COLUMNS] = (int32_t(*)[COLUMNS])(sum[0] + 16 * half);
         switch (rows) {
         case 1: add_half(1, to, q, start, m, w + 64 * half); break;
         case 2: add_half(2, to, q, start, m, w + 64 * half); break;
@@ -268,7 +268,7 @@ static void amx_panel(long rows, const uint8_t *q, const long *start, const floa
         const long count = rows - low < 32 ? rows - low : 32;
         for (long r = 0; r < count; r++)
             for (long c = 0; c < COLUMNS; c++) sum[r][c] += m->base[column + c];
-        put_rows(count, (const int32_t (*)[COLUMNS])sum, scale + low, m, column, shift,
+        put_rows(count, (const int32_t(*)[COLUMNS])sum, scale + low, m, column, shift,
                  out + low * m->cols);
     }
     TILES_END();

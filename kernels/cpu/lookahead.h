@@ -17,21 +17,24 @@ typedef struct {
     int count, current;
 } lookahead;
 
-static inline void look_ahead(lookahead *ahead, const void *first, long rows, long pitch, long bytes) {
+static inline void look_ahead(lookahead *ahead, const void *first, long rows, long pitch,
+                              long bytes) {
     if (rows <= 0 || bytes <= 0) return;
     if (pitch == bytes) bytes *= rows, rows = 1;
     ahead->regions[ahead->count++] = (region){first, rows, pitch, bytes, 0, 0};
 }
 
-/* Take the next `steps` cache lines, and return the first. They are `*step` bytes apart: along a row
- * if rows are long, and otherwise down a column. When none are left, return `idle` with step 0. */
+/* Take the next `steps` cache lines, and return the first. They are `*step` bytes apart: along a
+ * row if rows are long, and otherwise down a column. When none are left, return `idle` with step 0.
+ */
 ALWAYS_INLINE const char *take_lines(lookahead *ahead, long steps, const void *idle, long *step) {
     *step = 0;
     if (!ahead || ahead->current == ahead->count || !steps) return idle;
     region *r = &ahead->regions[ahead->current];
     const char *first = r->first + r->row * r->pitch + r->byte;
     if (r->bytes >= r->rows * CACHE_LINE) {
-        *step = r->bytes - r->byte >= steps * CACHE_LINE ? CACHE_LINE : CEIL_DIV(r->bytes - r->byte, steps);
+        *step = r->bytes - r->byte >= steps * CACHE_LINE ? CACHE_LINE
+                                                         : CEIL_DIV(r->bytes - r->byte, steps);
         if ((r->byte += steps * CACHE_LINE) >= r->bytes) r->byte = 0, r->row++;
     } else {
         *step = r->pitch;
@@ -49,7 +52,9 @@ ALWAYS_INLINE void fetch_lines(lookahead *ahead, long count) {
 }
 
 /* Schedule the share [from, to) of an array of `bytes` bytes, moved by `lead` bytes. */
-static inline void look_ahead_share(lookahead *ahead, const void *array, long bytes, long lead, double from, double to) {
-    const long first = MAX((long)(from * (double)bytes) + lead, 0), end = MIN((long)(to * (double)bytes) + lead, bytes);
+static inline void look_ahead_share(lookahead *ahead, const void *array, long bytes, long lead,
+                                    double from, double to) {
+    const long first = MAX((long)(from * (double)bytes) + lead, 0),
+               end = MIN((long)(to * (double)bytes) + lead, bytes);
     if (first < end) look_ahead(ahead, (const char *)array + first, 1, 0, end - first);
 }

@@ -70,8 +70,7 @@ int NAME(softmax_cross_entropy_shares)(const REAL *logits, const REAL *shares, R
         const REAL spread = weight * (REAL)(smoothing / (double)classes);
         loss[r] = weight * (REAL)log((double)sum) - full * own - spread * all;
         hit[r] = best == most && weight > 0;
-        for (long c = 0; c < classes; c++)
-            d[c] = (weight * d[c] / sum - full * t[c] - spread) * s;
+        for (long c = 0; c < classes; c++) d[c] = (weight * d[c] / sum - full * t[c] - spread) * s;
     }
     return 0;
 }

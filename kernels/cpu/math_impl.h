@@ -33,13 +33,15 @@ ALWAYS_INLINE REAL NAME(fast_exp)(REAL given) {
 
 /* Return x P(x^2) / Q(x^2), for an odd function that is 1 in float from `end` on. The coefficients
  * minimize the largest relative error on [0, end], and start with the constant ones. */
-ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, const float *p, const float *q) {
+ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, const float *p,
+                                    const float *q) {
     float x = (float)given;
     x = x < -end ? -end : x; /* keeps a NaN */
     x = x > end ? end : x;
     const float square = x * x;
     float above = p[terms - 1], below = q[terms - 1];
-    UNROLLED(i, terms - 1) above = above * square + p[terms - 2 - i], below = below * square + q[terms - 2 - i];
+    UNROLLED(i, terms - 1)
+        above = above * square + p[terms - 2 - i], below = below * square + q[terms - 2 - i];
     /* Rounding errors must not leave [-1, 1], nor keep the function from reaching its limits. */
     const float y = x * above / below;
     return fabsf(y) > 0.9999997f ? copysignf(1, y) : y;
@@ -54,8 +56,10 @@ ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
 
 ALWAYS_INLINE REAL NAME(fast_erf)(REAL x) {
     if (sizeof(REAL) == 8) return (REAL)erf((double)x);
-    static const float p[] = {1.12837915f, 0.190406984f, 5.27487966e-2f, 3.76564052e-3f, 2.8488349e-4f, 2.05008636e-6f};
-    static const float q[] = {1, 0.502076537f, 0.11410933f, 1.49692636e-2f, 1.16254166e-3f, 3.80917455e-5f};
+    static const float p[] = {1.12837915f,    0.190406984f,  5.27487966e-2f,
+                              3.76564052e-3f, 2.8488349e-4f, 2.05008636e-6f};
+    static const float q[] = {
+        1, 0.502076537f, 0.11410933f, 1.49692636e-2f, 1.16254166e-3f, 3.80917455e-5f};
     return NAME(saturating)(x, 3.92f, 6, p, q);
 }
 

@@ -35,14 +35,15 @@ extern int mpidl_threads, mpidl_winograd;
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
 /* Loop over this thread's contiguous share of [0, count), without a barrier at the end. */
-#define FOR_MINE(i, count) \
-    for (long i = (count) * THREAD / THREADS, end_##i = (count) * (THREAD + 1) / THREADS; i < end_##i; i++)
+#define FOR_MINE(i, count)                                                                \
+    for (long i = (count) * THREAD / THREADS, end_##i = (count) * (THREAD + 1) / THREADS; \
+         i < end_##i; i++)
 /* Loop over registers: `count` must be a compile-time constant. */
 #define UNROLLED(i, count) PRAGMA(GCC unroll 16) for (int i = 0; i < (count); i++)
 
 #define MIN(a, b) ((a) < (b) ? (a) : (b))
 #define MAX(a, b) ((a) > (b) ? (a) : (b))
-#define CEIL_DIV(a, b) (((a) + (b) - 1) / (b))
+#define CEIL_DIV(a, b) (((a) + (b)-1) / (b))
 
 /* Implementations of matmul with bfloat16 operands; see bfloat16.c. */
 enum { BFLOAT16_OFF, BFLOAT16_PLAIN, BFLOAT16_AVX512, BFLOAT16_AMX };
@@ -76,8 +77,8 @@ void *mpidl_scratch(int slot, size_t bytes);
 
 /* Expand CALL(R) for the constant R that equals `rows`, from 1 to `most` <= 14. A tile needs its
  * number of rows at compile time to live in registers. */
-#define ROW_CASE(R, most, CALL) \
-    case R:                     \
+#define ROW_CASE(R, most, CALL)            \
+    case R:                                \
         if (R <= most) CALL(MIN(R, most)); \
         break;
 // clang-format off

@@ -22,7 +22,9 @@ int NAME(row_norm_forward)(const REAL *x, const REAL *gamma, const REAL *beta, R
         const REAL s = 1 / (REAL_BYTES == 4 ? (REAL)sqrtf((float)variance) : (REAL)sqrt(variance));
         mean[r] = m;
         rstd[r] = s;
-        FOR_COLUMNS NAME(store)(y + r * cols + c, (LOAD(in) - m) * s * LOAD(gamma) + (beta ? LOAD(beta) : (VEC){0}), lanes);
+        FOR_COLUMNS NAME(store)(y + r * cols + c,
+                                (LOAD(in) - m) * s * LOAD(gamma) + (beta ? LOAD(beta) : (VEC){0}),
+                                lanes);
     }
     return 0;
 }
@@ -38,8 +40,11 @@ int NAME(row_norm_backward)(const REAL *dy, const REAL *x, const REAL *gamma, co
             const VEC w = LOAD(g) * LOAD(gamma);
             sum += w, dot += w * (LOAD(in) - m);
         }
-        const REAL plain = center ? NAME(sum_lanes)(sum) * inverse : 0, along = NAME(sum_lanes)(dot) * s * inverse;
-        FOR_COLUMNS NAME(store)(dx + r * cols + c, s * (LOAD(g) * LOAD(gamma) - plain - (LOAD(in) - m) * s * along), lanes);
+        const REAL plain = center ? NAME(sum_lanes)(sum) * inverse : 0,
+                   along = NAME(sum_lanes)(dot) * s * inverse;
+        FOR_COLUMNS NAME(store)(dx + r * cols + c,
+                                s * (LOAD(g) * LOAD(gamma) - plain - (LOAD(in) - m) * s * along),
+                                lanes);
     }
     return 0;
 }

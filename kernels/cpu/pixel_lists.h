@@ -10,11 +10,12 @@ typedef struct {
 
 /* List the outputs of a block, for a window with these pitches. The last output is repeated
  * PIXEL_ROWS times, so that the last register tile can be computed in full. */
-static inline void list_pixels(const correlation *p, const output_block *box, const long pitch[AXES],
-                               pixel_offsets *list) {
+static inline void list_pixels(const correlation *p, const output_block *box,
+                               const long pitch[AXES], pixel_offsets *list) {
     const correlation_axis *axis = p->axis;
     FOR_LINES(box->count) {
-        const long x = i * pitch[0] + j * axis[1].stride * pitch[1] + k * axis[2].stride * pitch[2], y = output_line(p, box, i, j, k);
+        const long x = i * pitch[0] + j * axis[1].stride * pitch[1] + k * axis[2].stride * pitch[2],
+                   y = output_line(p, box, i, j, k);
         for (long q = 0; q < box->count[INNER]; q++)
             *list++ = (pixel_offsets){x + q * axis[INNER].stride * pitch[INNER],
                                       y + q * axis[INNER].y_pitch};

@@ -55,9 +55,9 @@ int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
             for (long c = 0; c < count; c += LANES) {
                 VEC sum = {0};
                 for (long r = first; r < end; r++) {
- FETCH_AHEAD(x + r * cols + low + c, cols);
- sum += NAME(load)(x + r * cols + low + c, count - c);
-}
+                    FETCH_AHEAD(x + r * cols + low + c, cols);
+                    sum += NAME(load)(x + r * cols + low + c, count - c);
+                }
                 *(VEC *)(part + c) += sum;
             }
             if (end % SUM_BLOCK == 0 || end == rows) NAME(carry)(part, total, count);
@@ -69,8 +69,9 @@ int NAME(column_sums)(const REAL *x, REAL *sums, long rows, long cols) {
 
 /* y (before, count, after) = M x for x (before, size, after). The sparse matrix M has the entries
  * [starts[i], starts[i + 1]) of `columns` and `values` in row i. */
-int NAME(sparse_along)(const REAL *x, REAL *y, const int64_t *starts, const int64_t *columns, const REAL *values,
-                       long before, long after, long count, long size, long bounds, long entries) {
+int NAME(sparse_along)(const REAL *x, REAL *y, const int64_t *starts, const int64_t *columns,
+                       const REAL *values, long before, long after, long count, long size,
+                       long bounds, long entries) {
     (void)bounds, (void)entries;
     PARALLEL_FOR(before * count * after)
     for (long row = 0; row < before * count; row++) {
@@ -78,7 +79,8 @@ int NAME(sparse_along)(const REAL *x, REAL *y, const int64_t *starts, const int6
         const long low = starts[row % count], high = starts[row % count + 1];
         for (long c = 0; c < after; c += LANES) {
             VEC sum = {0};
-            for (long i = low; i < high; i++) sum += values[i] * NAME(load)(from + columns[i] * after + c, after - c);
+            for (long i = low; i < high; i++)
+                sum += values[i] * NAME(load)(from + columns[i] * after + c, after - c);
             NAME(store)(y + row * after + c, sum, after - c);
         }
     }

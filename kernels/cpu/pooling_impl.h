@@ -109,10 +109,11 @@ int NAME(avgpool_backward)(const REAL *dy, REAL *dx, const pool_geometry *g) {
 /* --- max pooling over one to three axes; g.kd, g.kh and g.kw are the sizes of a window --- */
 
 /* Loop over the offsets `at` of the inputs of one sample in the window `box`. */
-#define FOR_WINDOW(g, box, at)                                 \
-    for (long z = box.low[0]; z < box.high[0]; z++)            \
-        for (long r = box.low[1]; r < box.high[1]; r++)        \
-            for (long q = box.low[2], at = ((z * g->h + r) * g->w + q) * g->channels; q < box.high[2]; q++, at += g->channels)
+#define FOR_WINDOW(g, box, at)                                                        \
+    for (long z = box.low[0]; z < box.high[0]; z++)                                   \
+        for (long r = box.low[1]; r < box.high[1]; r++)                               \
+            for (long q = box.low[2], at = ((z * g->h + r) * g->w + q) * g->channels; \
+                 q < box.high[2]; q++, at += g->channels)
 
 typedef struct {
     long low[3], high[3];
@@ -120,8 +121,10 @@ typedef struct {
 
 ALWAYS_INLINE NAME(box_t) NAME(find_window)(const conv_geometry *g, long pixel) {
     const long z = pixel / (g->oh * g->ow), y = pixel / g->ow % g->oh, x = pixel % g->ow;
-    return (NAME(box_t)){{NAME(low)(z, g->sd, g->pd), NAME(low)(y, g->sh, g->ph), NAME(low)(x, g->sw, g->pw)},
-                         {NAME(high)(z, g->sd, g->pd, g->kd, g->d), NAME(high)(y, g->sh, g->ph, g->kh, g->h), NAME(high)(x, g->sw, g->pw, g->kw, g->w)}};
+    return (NAME(box_t)){
+        {NAME(low)(z, g->sd, g->pd), NAME(low)(y, g->sh, g->ph), NAME(low)(x, g->sw, g->pw)},
+        {NAME(high)(z, g->sd, g->pd, g->kd, g->d), NAME(high)(y, g->sh, g->ph, g->kh, g->h),
+         NAME(high)(x, g->sw, g->pw, g->kw, g->w)}};
 }
 
 /* y receives the maxima. NaN is propagated. */
@@ -144,28 +147,33 @@ int NAME(maxpool_nd_forward)(const REAL *x, REAL *y, const conv_geometry *g) {
 }
 
 /* Overwrite dx: each dy goes to the first input of its window that equals the maximum y. */
-int NAME(maxpool_nd_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx, const conv_geometry *g) {
+int NAME(maxpool_nd_backward)(const REAL *dy, const REAL *x, const REAL *y, REAL *dx,
+                              const conv_geometry *g) {
     const long pixels = g->od * g->oh * g->ow, sample = g->d * g->h * g->w * g->channels;
     PARALLEL_FOR(g->n * sample)
     for (long i = 0; i < g->n; i++) {
         const REAL *from = x + i * sample;
         REAL *to = dx + i * sample;
-        long cleared = 0; /* dx is cleared just ahead of the windows, so that it stays in the cache */
+        long cleared =
+            0; /* dx is cleared just ahead of the windows, so that it stays in the cache */
         for (long o = i * pixels; o < (i + 1) * pixels; o++) {
             const NAME(box_t) box = NAME(find_window)(g, o - i * pixels);
-            const long end = (((box.high[0] - 1) * g->h + box.high[1] - 1) * g->w + box.high[2]) * g->channels;
+            const long end =
+                (((box.high[0] - 1) * g->h + box.high[1] - 1) * g->w + box.high[2]) * g->channels;
             if (end > cleared) {
                 const long count = MIN(end - cleared + 1024, sample - cleared);
                 memset(to + cleared, 0, (size_t)count * sizeof(REAL));
                 cleared += count;
             }
             for (long c = 0, lanes = g->channels; lanes > 0; c += LANES, lanes -= LANES) {
-                const VEC best = NAME(load)(y + o * g->channels + c, lanes), slope = NAME(load)(dy + o * g->channels + c, lanes);
+                const VEC best = NAME(load)(y + o * g->channels + c, lanes),
+                          slope = NAME(load)(dy + o * g->channels + c, lanes);
                 IVEC open = ~(IVEC){0};
                 FOR_WINDOW(g, box, at) {
                     const VEC value = NAME(load)(from + at + c, lanes);
                     const IVEC hit = open & ((IVEC)(value == best) | (IVEC)(value != value));
-                    NAME(store)(to + at + c, NAME(load)(to + at + c, lanes) + (VEC)((IVEC)slope & hit), lanes);
+                    NAME(store)
+                    (to + at + c, NAME(load)(to + at + c, lanes) + (VEC)((IVEC)slope & hit), lanes);
                     open &= ~hit;
                 }
             }

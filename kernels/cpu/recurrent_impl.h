@@ -33,7 +33,7 @@ int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const 
             const REAL t = NAME(fast_tanh)(c[at]), d = dc[at] + dh[at] * o[j] * (1 - t * t),
                        in = i[j], forget = f[j], new = g[j];
             o[j] = dh[at] * t * o[j] * (1 - o[j]);
-            i[j] = d * new * in * (1 - in);
+            i[j] = d * new *in * (1 - in);
             g[j] = d * in * (1 - new *new);
             f[j] = d * c_before[at] * forget * (1 - forget);
             dc[at] = d * forget;
@@ -96,45 +96,58 @@ typedef struct {
 } NAME(packed_weights);
 
 /* Pack w (hidden, gates * hidden), or its transpose. `panels` is NULL if there is no memory. */
-static NAME(packed_weights) NAME(pack_recurrent)(const REAL *w, long hidden, long gates, int transposed) {
-    const long wide = gates * hidden, depth = transposed ? wide : hidden, cols = transposed ? hidden : wide;
+static NAME(packed_weights)
+    NAME(pack_recurrent)(const REAL *w, long hidden, long gates, int transposed) {
+    const long wide = gates * hidden, depth = transposed ? wide : hidden,
+               cols = transposed ? hidden : wide;
     const long w_k = transposed ? 1 : wide, w_col = transposed ? wide : 1;
     REAL *panels = NAME(scratch)(SCRATCH_WEIGHTS, PANELS(cols) * PANEL * depth);
     for (long j = 0; panels && j < cols; j += PANEL)
-        NAME(pack_panel)(w + j * w_col, w_k, w_col, MIN(PANEL, cols - j), depth, panels + j * depth);
+        NAME(pack_panel)
+        (w + j * w_col, w_k, w_col, MIN(PANEL, cols - j), depth, panels + j * depth);
     return (NAME(packed_weights)){panels, depth, cols};
 }
 
 /* c (rows, cols) += a (rows, depth) w. Odd time steps start with the panels that are still cached.
  * Meanwhile, the `count` gates from `coming` on, which are needed next, are prefetched. */
-static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, REAL *c, long rows, long step, const REAL *coming, long count) {
+static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, REAL *c, long rows,
+                                long step, const REAL *coming, long count) {
     enum { DEPTH = 256 };
     const long panels = PANELS(w->cols), size = PANEL * w->depth;
     for (long p = 0; p < panels; p++) {
         const long panel = step % 2 ? panels - 1 - p : p, j = panel * PANEL;
         lookahead ahead = {.count = 0};
-        look_ahead_share(&ahead, coming, count * REAL_BYTES, 0, (double)p / panels, (double)(p + 1) / panels);
-        if (p + 1 < panels) look_ahead(&ahead, w->panels + (step % 2 ? panel - 1 : panel + 1) * size, 1, 0, size * REAL_BYTES);
+        look_ahead_share(&ahead, coming, count * REAL_BYTES, 0, (double)p / panels,
+                         (double)(p + 1) / panels);
+        if (p + 1 < panels)
+            look_ahead(&ahead, w->panels + (step % 2 ? panel - 1 : panel + 1) * size, 1, 0,
+                       size * REAL_BYTES);
         for (long k = 0; k < w->depth; k += DEPTH)
-            NAME(panel_product)(a + k, w->depth, 1, w->panels + panel * size + k * PANEL, PANEL, c + j, w->cols, rows,
-                                MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, &ahead);
+            NAME(panel_product)
+            (a + k, w->depth, 1, w->panels + panel * size + k * PANEL, PANEL, c + j, w->cols, rows,
+             MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, &ahead);
     }
 }
 
 /* The samples are independent, so each thread runs all time steps of its samples. */
-#define FOR_MY_SAMPLES(first, count) \
-    PARALLEL for (long first = rows * THREAD / THREADS, count = rows * (THREAD + 1) / THREADS - first; count; count = 0)
+#define FOR_MY_SAMPLES(first, count)                             \
+    PARALLEL for (long first = rows * THREAD / THREADS,          \
+                  count = rows * (THREAD + 1) / THREADS - first; \
+                  count; count = 0)
 
-/* Run an LSTM. gates (steps, rows, 4 hidden) holds the input projections with all biases, and receives
- * the activations. h and c (steps + 1, rows, hidden) start with the initial states. */
-int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps, long states, long rows, long hidden) {
+/* Run an LSTM. gates (steps, rows, 4 hidden) holds the input projections with all biases, and
+ * receives the activations. h and c (steps + 1, rows, hidden) start with the initial states. */
+int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps, long states,
+                        long rows, long hidden) {
     const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 4, 0);
     const long next = rows * hidden;
     if (!packed.panels) return MPIDL_NO_MEMORY;
     (void)states;
     FOR_MY_SAMPLES(first, count)
         for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
-            NAME(add_recurrent)(&packed, h + at, gates + 4 * at, count, step, gates + 4 * (at + next), step + 1 < steps ? 4 * count * hidden : 0);
+            NAME(add_recurrent)
+            (&packed, h + at, gates + 4 * at, count, step, gates + 4 * (at + next),
+             step + 1 < steps ? 4 * count * hidden : 0);
             NAME(lstm_forward)(gates + 4 * at, c + at, c + at + next, h + at + next, count, hidden);
         }
     return 0;
@@ -142,23 +155,30 @@ int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps
 
 /* Turn gates into the pre-activation gradients. dh (steps, rows, hidden) holds the gradients of the
  * outputs, and dc (rows, hidden) is scratch memory. Both are overwritten. */
-int NAME(lstm_sequence_backward)(REAL *gates, const REAL *w, const REAL *c, REAL *dh, REAL *dc, long steps, long states, long rows, long hidden) {
+int NAME(lstm_sequence_backward)(REAL *gates, const REAL *w, const REAL *c, REAL *dh, REAL *dc,
+                                 long steps, long states, long rows, long hidden) {
     const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 4, 1);
     const long next = rows * hidden;
     if (!packed.panels) return MPIDL_NO_MEMORY;
     (void)states;
     memset(dc, 0, (size_t)next * sizeof(REAL));
     FOR_MY_SAMPLES(first, count)
-        for (long step = steps - 1, at = step * next + first * hidden; step >= 0; step--, at -= next) {
-            NAME(lstm_backward)(gates + 4 * at, c + at, c + at + next, dh + at, dc + first * hidden, count, hidden);
-            if (step) NAME(add_recurrent)(&packed, gates + 4 * at, dh + at - next, count, step, gates + 4 * (at - next), 4 * count * hidden);
+        for (long step = steps - 1, at = step * next + first * hidden; step >= 0;
+             step--, at -= next) {
+            NAME(lstm_backward)
+            (gates + 4 * at, c + at, c + at + next, dh + at, dc + first * hidden, count, hidden);
+            if (step)
+                NAME(add_recurrent)
+                (&packed, gates + 4 * at, dh + at - next, count, step, gates + 4 * (at - next),
+                 4 * count * hidden);
         }
     return 0;
 }
 
 /* Run a GRU. x_gates (steps, rows, 3 hidden) holds the input projections, and receives the
  * activations. h_gates receives the projections of the states. bias (3 hidden) may be NULL. */
-int NAME(gru_sequence)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *bias, REAL *h, long steps, long states, long rows, long hidden) {
+int NAME(gru_sequence)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *bias, REAL *h,
+                       long steps, long states, long rows, long hidden) {
     const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 3, 0);
     const long next = rows * hidden;
     if (!packed.panels) return MPIDL_NO_MEMORY;
@@ -166,26 +186,33 @@ int NAME(gru_sequence)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *
     FOR_MY_SAMPLES(first, count)
         for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
             for (long r = 0; r < count; r++)
-                for (long j = 0; j < 3 * hidden; j++) h_gates[3 * (at + r * hidden) + j] = bias ? bias[j] : 0;
-            NAME(add_recurrent)(&packed, h + at, h_gates + 3 * at, count, step, x_gates + 3 * at, 3 * count * hidden);
-            NAME(gru_forward)(x_gates + 3 * at, h_gates + 3 * at, h + at, h + at + next, count, hidden);
+                for (long j = 0; j < 3 * hidden; j++)
+                    h_gates[3 * (at + r * hidden) + j] = bias ? bias[j] : 0;
+            NAME(add_recurrent)
+            (&packed, h + at, h_gates + 3 * at, count, step, x_gates + 3 * at, 3 * count * hidden);
+            NAME(gru_forward)
+            (x_gates + 3 * at, h_gates + 3 * at, h + at, h + at + next, count, hidden);
         }
     return 0;
 }
 
 /* Turn x_gates and h_gates into the pre-activation gradients. dh (steps, rows, hidden) holds the
  * gradients of the outputs, and is overwritten. */
-int NAME(gru_sequence_backward)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *h, REAL *dh, long steps, long states, long rows, long hidden) {
+int NAME(gru_sequence_backward)(REAL *x_gates, REAL *h_gates, const REAL *w, const REAL *h,
+                                REAL *dh, long steps, long states, long rows, long hidden) {
     const NAME(packed_weights) packed = NAME(pack_recurrent)(w, hidden, 3, 1);
     const long next = rows * hidden;
     if (!packed.panels) return MPIDL_NO_MEMORY;
     (void)states;
     FOR_MY_SAMPLES(first, count)
-        for (long step = steps - 1, at = step * next + first * hidden; step >= 0; step--, at -= next) {
+        for (long step = steps - 1, at = step * next + first * hidden; step >= 0;
+             step--, at -= next) {
             NAME(gru_backward)(x_gates + 3 * at, h_gates + 3 * at, h + at, dh + at, count, hidden);
             if (!step) break;
             for (long i = at; i < at + count * hidden; i++) dh[i - next] += dh[i];
-            NAME(add_recurrent)(&packed, h_gates + 3 * at, dh + at - next, count, step, x_gates + 3 * (at - next), 3 * count * hidden);
+            NAME(add_recurrent)
+            (&packed, h_gates + 3 * at, dh + at - next, count, step, x_gates + 3 * (at - next),
+             3 * count * hidden);
         }
     return 0;
 }

@@ -12,7 +12,8 @@ static long NAME(choose_fold)(long rows, long cols) {
 }
 
 /* Return `values` (cols) repeated for a folded row, using `memory` if needed. NULL stays NULL. */
-ALWAYS_INLINE const REAL *NAME(repeat)(const REAL *values, long offset, long cols, long fold, REAL *memory) {
+ALWAYS_INLINE const REAL *NAME(repeat)(const REAL *values, long offset, long cols, long fold,
+                                       REAL *memory) {
     if (!values || fold == 1) return values ? values + offset : NULL;
     for (long i = 0; i < fold; i++) NAME(copy_row)(memory + i * cols, values + offset, cols);
     return memory;
@@ -34,23 +35,28 @@ static long NAME(count_parts)(long segments, long cols, long fold) {
 
 static NAME(job_t) NAME(find_job)(long job, long parts, long rows, long cols) {
     const long vectors = CEIL_DIV(cols, LANES), segment = job / parts, part = job % parts;
-    const long first = part * vectors / parts * LANES, end = MIN((part + 1) * vectors / parts * LANES, cols);
+    const long first = part * vectors / parts * LANES,
+               end = MIN((part + 1) * vectors / parts * LANES, cols);
     return (NAME(job_t)){segment * rows * cols + first, segment * cols + first, end - first};
 }
 
-/* Merge the moments of `count` values into those of `before` values (Chan, Golub and LeVeque, 1979). */
-ALWAYS_INLINE void NAME(merge_moments)(double *center, double *spread, long before, double mean, double m2, long count) {
+/* Merge the moments of `count` values into those of `before` values (Chan, Golub and LeVeque,
+ * 1979). */
+ALWAYS_INLINE void NAME(merge_moments)(double *center, double *spread, long before, double mean,
+                                       double m2, long count) {
     const double gap = mean - *center, share = (double)count / (double)(before + count);
     *center += gap * share;
     *spread += m2 + gap * gap * (double)before * share;
 }
 
 /* Compute the moments of the columns. Each block of rows is summed relative to the mean so far. */
-static void NAME(column_moments)(const REAL *x, long rows, long pitch, long cols, double *center, double *spread) {
+static void NAME(column_moments)(const REAL *x, long rows, long pitch, long cols, double *center,
+                                 double *spread) {
     REAL shift[COLUMNS], sum[COLUMNS], square[COLUMNS];
     for (long c = 0; c < PADDED(cols); c++) center[c] = rows && c < cols ? x[c] : 0, spread[c] = 0;
     for (long first = 0, count; first < rows; first += count) {
-        count = MIN(first ? SUM_BLOCK : 2 * STRIP, rows - first); /* the first shift is a single row */
+        count =
+            MIN(first ? SUM_BLOCK : 2 * STRIP, rows - first); /* the first shift is a single row */
         for (long c = 0; c < PADDED(cols); c++) shift[c] = (REAL)center[c], sum[c] = square[c] = 0;
         for (long low = first; low < first + count; low += STRIP)
             for (long c = 0, lanes = cols; lanes > 0; c += LANES, lanes -= LANES) {
@@ -64,24 +70,33 @@ static void NAME(column_moments)(const REAL *x, long rows, long pitch, long cols
             }
         const double inverse = 1 / (double)count;
         for (long c = 0; c < cols; c++)
-            NAME(merge_moments)(center + c, spread + c, first, shift[c] + sum[c] * inverse, square[c] - sum[c] * inverse * sum[c], count);
+            NAME(merge_moments)
+            (center + c, spread + c, first, shift[c] + sum[c] * inverse,
+             square[c] - sum[c] * inverse * sum[c], count);
     }
 }
 
 /* mean and m2 (segments, cols): the mean, and the sum of squared deviations. */
-int NAME(segment_moments)(const REAL *x, REAL *mean, REAL *m2, long segments, long rows, long cols) {
-    const long fold = NAME(choose_fold)(rows, cols), parts = NAME(count_parts)(segments, cols, fold), lines = rows / fold;
+int NAME(segment_moments)(const REAL *x, REAL *mean, REAL *m2, long segments, long rows,
+                          long cols) {
+    const long fold = NAME(choose_fold)(rows, cols),
+               parts = NAME(count_parts)(segments, cols, fold), lines = rows / fold;
     PARALLEL_FOR(segments * rows * cols)
     for (long index = 0; index < segments * parts; index++) {
         const NAME(job_t) job = NAME(find_job)(index, parts, rows, cols);
         double center[COLUMNS], spread[COLUMNS];
         NAME(column_moments)(x + job.data, lines, fold * cols, fold * job.cols, center, spread);
         for (long i = 1; i < fold; i++)
-            for (long c = 0; c < cols; c++) NAME(merge_moments)(center + c, spread + c, i * lines, center[i * cols + c], spread[i * cols + c], lines);
+            for (long c = 0; c < cols; c++)
+                NAME(merge_moments)
+                (center + c, spread + c, i * lines, center[i * cols + c], spread[i * cols + c],
+                 lines);
         for (long r = lines * fold; r < rows; r++)
-            for (long c = 0; c < cols; c++) NAME(merge_moments)(center + c, spread + c, r, x[job.data + r * cols + c], 0, 1);
+            for (long c = 0; c < cols; c++)
+                NAME(merge_moments)(center + c, spread + c, r, x[job.data + r * cols + c], 0, 1);
         for (long c = 0; c < job.cols; c++)
-            mean[job.vectors + c] = (REAL)center[c], m2[job.vectors + c] = (REAL)(spread[c] < 0 ? 0 : spread[c]);
+            mean[job.vectors + c] = (REAL)center[c],
+                               m2[job.vectors + c] = (REAL)(spread[c] < 0 ? 0 : spread[c]);
     }
     return 0;
 }
@@ -95,37 +110,43 @@ typedef struct {
 #define NO_ACTIVATION ((NAME(activation_t)){-1})
 #define ACTIVATION ((NAME(activation_t)){kind, {(REAL)low, (REAL)high, (REAL)leak}})
 
-/* Add the column sums of dy and of dy * (x - mean) to `totals`. Before that, dy passes in place through
- * the ReLU whose output is y, or through `act`, whose input is x * scale + shift. `vectors` holds
- * mean, scale and shift. */
-static void NAME(column_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *vectors[3], NAME(activation_t) act,
-                              long rows, long pitch, long cols, double totals[2][COLUMNS]) {
+/* Add the column sums of dy and of dy * (x - mean) to `totals`. Before that, dy passes in place
+ * through the ReLU whose output is y, or through `act`, whose input is x * scale + shift. `vectors`
+ * holds mean, scale and shift. */
+static void NAME(column_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *vectors[3],
+                              NAME(activation_t) act, long rows, long pitch, long cols,
+                              double totals[2][COLUMNS]) {
     REAL sums[2][COLUMNS];
     for (long c = 0; c < PADDED(cols); c++) sums[0][c] = sums[1][c] = 0;
     for (long first = 0; first < rows; first += STRIP) {
         const long end = MIN(first + STRIP, rows);
         for (long c = 0, lanes = cols; lanes > 0; c += LANES, lanes -= LANES) {
             const VEC center = LOAD(vectors[0], c), zero = {0};
-            const VEC scale = act.kind < 0 ? zero : LOAD(vectors[1], c), shift = act.kind < 0 ? zero : LOAD(vectors[2], c);
+            const VEC scale = act.kind < 0 ? zero : LOAD(vectors[1], c),
+                      shift = act.kind < 0 ? zero : LOAD(vectors[2], c);
             VEC a = zero, b = zero;
             for (long r = first, at = r * pitch + c; r < end; r++, at += pitch) {
                 const VEC value = LOAD(x, at);
                 VEC g = LOAD(dy, at);
                 FETCH_AHEAD(x + at, pitch), FETCH_AHEAD(dy + at, pitch);
                 if (y) FETCH_AHEAD(y + at, pitch), g = (VEC)((IVEC)g & (IVEC)(LOAD(y, at) > zero));
-                if (act.kind >= 0) g = NAME(activate_gradient)(g, value * scale + shift, act.kind, act.ramp);
+                if (act.kind >= 0)
+                    g = NAME(activate_gradient)(g, value * scale + shift, act.kind, act.ramp);
                 if (y || act.kind >= 0) NAME(store)(dy + at, g, lanes);
                 a += g, b += g * (value - center);
             }
             *(VEC *)(sums[0] + c) += a, *(VEC *)(sums[1] + c) += b;
         }
-        for (int i = 0; i < 2 && (end % SUM_BLOCK == 0 || end == rows); i++) NAME(carry)(sums[i], totals[i], cols);
+        for (int i = 0; i < 2 && (end % SUM_BLOCK == 0 || end == rows); i++)
+            NAME(carry)(sums[i], totals[i], cols);
     }
 }
 
-static int NAME(dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *given[3], NAME(activation_t) act,
-                      REAL *sum_dy, REAL *sum_dyx, long segments, long rows, long cols) {
-    const long fold = NAME(choose_fold)(rows, cols), parts = NAME(count_parts)(segments, cols, fold), lines = rows / fold;
+static int NAME(dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *given[3],
+                      NAME(activation_t) act, REAL *sum_dy, REAL *sum_dyx, long segments, long rows,
+                      long cols) {
+    const long fold = NAME(choose_fold)(rows, cols),
+               parts = NAME(count_parts)(segments, cols, fold), lines = rows / fold;
     PARALLEL_FOR(segments * rows * cols)
     for (long index = 0; index < segments * parts; index++) {
         const NAME(job_t) job = NAME(find_job)(index, parts, rows, cols);
@@ -133,13 +154,21 @@ static int NAME(dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *given[
         REAL memory[3][COLUMNS];
         const REAL *vectors[3];
         double totals[2][COLUMNS];
-        for (int i = 0; i < 3; i++) vectors[i] = NAME(repeat)(given[i], job.vectors, cols, fold, memory[i]);
+        for (int i = 0; i < 3; i++)
+            vectors[i] = NAME(repeat)(given[i], job.vectors, cols, fold, memory[i]);
         for (long c = 0; c < width; c++) totals[0][c] = totals[1][c] = 0;
-        NAME(column_dots)(dy + job.data, x + job.data, y ? y + job.data : NULL, vectors, act, lines, fold * cols, width, totals);
-        if (rows % fold) NAME(column_dots)(dy + rest, x + rest, y ? y + rest : NULL, vectors, act, 1, 0, rows % fold * cols, totals);
-        for (long c = width - 1; c >= job.cols; c--) totals[0][c - cols] += totals[0][c], totals[1][c - cols] += totals[1][c];
+        NAME(column_dots)
+        (dy + job.data, x + job.data, y ? y + job.data : NULL, vectors, act, lines, fold * cols,
+         width, totals);
+        if (rows % fold)
+            NAME(column_dots)
+            (dy + rest, x + rest, y ? y + rest : NULL, vectors, act, 1, 0, rows % fold * cols,
+             totals);
+        for (long c = width - 1; c >= job.cols; c--)
+            totals[0][c - cols] += totals[0][c], totals[1][c - cols] += totals[1][c];
         for (long c = 0; c < job.cols; c++)
-            sum_dy[job.vectors + c] = (REAL)totals[0][c], sum_dyx[job.vectors + c] = (REAL)totals[1][c];
+            sum_dy[job.vectors + c] = (REAL)totals[0][c],
+                                 sum_dyx[job.vectors + c] = (REAL)totals[1][c];
     }
     return 0;
 }
@@ -148,21 +177,26 @@ static int NAME(dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *given[
  * cols), the sums of dy and of dy * (x - mean). */
 int NAME(segment_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *mean, REAL *sum_dy,
                        REAL *sum_dyx, long segments, long rows, long cols) {
-    return NAME(dots)(dy, x, y, (const REAL *[3]){mean}, NO_ACTIVATION, sum_dy, sum_dyx, segments, rows, cols);
+    return NAME(dots)(dy, x, y, (const REAL *[3]){mean}, NO_ACTIVATION, sum_dy, sum_dyx, segments,
+                      rows, cols);
 }
 
 /* Like segment_dots, but first pass dy through the activation of segment_activate, in place. */
-int NAME(segment_activate_dots)(REAL *dy, const REAL *x, const REAL *scale, const REAL *shift, const REAL *mean, REAL *sum_dy,
-                                REAL *sum_dyx, long segments, long rows, long cols, int kind, double low, double high, double leak) {
-    return NAME(dots)(dy, x, NULL, (const REAL *[3]){mean, scale, shift}, ACTIVATION, sum_dy, sum_dyx, segments, rows, cols);
+int NAME(segment_activate_dots)(REAL *dy, const REAL *x, const REAL *scale, const REAL *shift,
+                                const REAL *mean, REAL *sum_dy, REAL *sum_dyx, long segments,
+                                long rows, long cols, int kind, double low, double high,
+                                double leak) {
+    return NAME(dots)(dy, x, NULL, (const REAL *[3]){mean, scale, shift}, ACTIVATION, sum_dy,
+                      sum_dyx, segments, rows, cols);
 }
 
 /* --- element-wise passes --- */
 
-/* y = act(x * scale + shift + other * factor), where `given` holds scale, shift and factor (segments,
- * cols). `other` may be NULL, and a factor of NULL stands for 1. */
-ALWAYS_INLINE void NAME(combine)(const REAL *x, const REAL *other, const REAL *given[3], NAME(activation_t) act,
-                                 REAL *y, long segments, long rows, long cols) {
+/* y = act(x * scale + shift + other * factor), where `given` holds scale, shift and factor
+ * (segments, cols). `other` may be NULL, and a factor of NULL stands for 1. */
+ALWAYS_INLINE void NAME(combine)(const REAL *x, const REAL *other, const REAL *given[3],
+                                 NAME(activation_t) act, REAL *y, long segments, long rows,
+                                 long cols) {
     const long fold = NAME(choose_fold)(rows, cols), width = fold * cols, size = rows * cols;
     const long lines = CEIL_DIV(rows, fold), parts = segments < mpidl_threads ? mpidl_threads : 1;
     PARALLEL_FOR(segments * size)
@@ -171,12 +205,17 @@ ALWAYS_INLINE void NAME(combine)(const REAL *x, const REAL *other, const REAL *g
         REAL memory[3][COLUMNS];
         const REAL *vectors[3];
         UNROLLED(i, 3) vectors[i] = NAME(repeat)(given[i], segment * cols, cols, fold, memory[i]);
-        for (long start = part * lines / parts * width; start < (part + 1) * lines / parts * width; start += width)
-            for (long c = 0, at = segment * size + start, lanes = MIN(width, size - start); lanes > 0; c += LANES, at += LANES, lanes -= LANES) {
+        for (long start = part * lines / parts * width; start < (part + 1) * lines / parts * width;
+             start += width)
+            for (long c = 0, at = segment * size + start, lanes = MIN(width, size - start);
+                 lanes > 0; c += LANES, at += LANES, lanes -= LANES) {
                 VEC value = LOAD(x, at) * LOAD(vectors[0], c) + LOAD(vectors[1], c);
-                if (other && vectors[2]) value += LOAD(other, at) * LOAD(vectors[2], c);
-                else if (other) value += LOAD(other, at);
-                NAME(store)(y + at, act.kind < 0 ? value : NAME(activate)(value, act.kind, act.ramp), lanes);
+                if (other && vectors[2])
+                    value += LOAD(other, at) * LOAD(vectors[2], c);
+                else if (other)
+                    value += LOAD(other, at);
+                NAME(store)
+                (y + at, act.kind < 0 ? value : NAME(activate)(value, act.kind, act.ramp), lanes);
             }
     }
 }
@@ -190,8 +229,9 @@ int NAME(segment_affine)(const REAL *x, const REAL *scale, const REAL *shift, co
 }
 
 /* y = act(x * scale + shift) for any activation function. The norm's own output is not stored. */
-int NAME(segment_activate)(const REAL *x, const REAL *scale, const REAL *shift, REAL *y, long segments, long rows, long cols,
-                           int kind, double low, double high, double leak) {
+int NAME(segment_activate)(const REAL *x, const REAL *scale, const REAL *shift, REAL *y,
+                           long segments, long rows, long cols, int kind, double low, double high,
+                           double leak) {
     NAME(combine)(x, NULL, (const REAL *[3]){scale, shift}, ACTIVATION, y, segments, rows, cols);
     return 0;
 }
@@ -205,10 +245,11 @@ int NAME(segment_dx)(const REAL *dy, const REAL *x, const REAL *a, const REAL *b
 
 /* --- the per-column vectors between the passes; batch norm has one group per column --- */
 
-/* Compute `vectors` (4, segments, cols), which are center, rstd, scale and shift, from the moments of
- * `rows` rows. Also update the running statistics of a single segment, unless they are NULL. */
-int NAME(norm_vectors)(const REAL *mean, const REAL *m2, const REAL *weight, const REAL *bias, REAL *running_mean, REAL *running_var,
-                       REAL *vectors, long segments, long rows, long cols, long groups, double eps, double momentum) {
+/* Compute `vectors` (4, segments, cols), which are center, rstd, scale and shift, from the moments
+ * of `rows` rows. Also update the running statistics of a single segment, unless they are NULL. */
+int NAME(norm_vectors)(const REAL *mean, const REAL *m2, const REAL *weight, const REAL *bias,
+                       REAL *running_mean, REAL *running_var, REAL *vectors, long segments,
+                       long rows, long cols, long groups, double eps, double momentum) {
     const long width = cols / groups, all = segments * cols;
     const double size = (double)(rows * width);
     for (long segment = 0; segment < all; segment += cols)
@@ -216,35 +257,42 @@ int NAME(norm_vectors)(const REAL *mean, const REAL *m2, const REAL *weight, con
             double center = 0, spread = 0;
             for (long i = first; i < first + width; i++) center += mean[i];
             center /= (double)width;
-            for (long i = first; i < first + width; i++) spread += m2[i] + (double)rows * (mean[i] - center) * (mean[i] - center);
+            for (long i = first; i < first + width; i++)
+                spread += m2[i] + (double)rows * (mean[i] - center) * (mean[i] - center);
             const double rstd = 1 / sqrt(spread / size + eps);
             for (long i = first; i < first + width; i++) {
                 const double scale = weight[i - segment] * rstd;
                 vectors[i] = (REAL)center, vectors[all + i] = (REAL)rstd;
-                vectors[2 * all + i] = (REAL)scale, vectors[3 * all + i] = (REAL)(bias[i - segment] - center * scale);
+                vectors[2 * all + i] = (REAL)scale,
+                                  vectors[3 * all + i] = (REAL)(bias[i - segment] - center * scale);
             }
             if (!running_mean) continue;
             running_mean[first] = (REAL)((1 - momentum) * running_mean[first] + momentum * center);
-            running_var[first] = (REAL)((1 - momentum) * running_var[first] + momentum * spread / MAX(size - 1, 1));
+            running_var[first] =
+                (REAL)((1 - momentum) * running_var[first] + momentum * spread / MAX(size - 1, 1));
         }
     return 0;
 }
 
 /* Compute the gradients of weight and bias from the sums of segment_dots. Overwrite sum_dyx and
  * sum_dy with the arguments b and c of segment_dx; its argument a is the scale. */
-int NAME(norm_slopes)(REAL *sum_dy, REAL *sum_dyx, const REAL *weight, const REAL *vectors, REAL *dweight, REAL *dbias,
-                      long segments, long rows, long cols, long groups) {
+int NAME(norm_slopes)(REAL *sum_dy, REAL *sum_dyx, const REAL *weight, const REAL *vectors,
+                      REAL *dweight, REAL *dbias, long segments, long rows, long cols,
+                      long groups) {
     const long width = cols / groups, all = segments * cols;
     const double inverse = 1 / (double)(rows * width);
     const REAL *center = vectors, *rstd = vectors + all;
     for (long c = 0; c < cols; c++) dweight[c] = dbias[c] = 0;
     for (long segment = 0; segment < all; segment += cols) {
-        for (long c = 0; c < cols; c++) dweight[c] += sum_dyx[segment + c] * rstd[segment + c], dbias[c] += sum_dy[segment + c];
+        for (long c = 0; c < cols; c++)
+            dweight[c] += sum_dyx[segment + c] * rstd[segment + c], dbias[c] += sum_dy[segment + c];
         for (long first = segment; first < segment + cols; first += width) {
             double plain = 0, along = 0;
             for (long i = first; i < first + width; i++)
-                plain += (double)sum_dy[i] * weight[i - segment], along += (double)sum_dyx[i] * weight[i - segment];
-            const double r = rstd[first], b = -r * r * r * along * inverse, c = -r * plain * inverse - b * center[first];
+                plain += (double)sum_dy[i] * weight[i - segment],
+                    along += (double)sum_dyx[i] * weight[i - segment];
+            const double r = rstd[first], b = -r * r * r * along * inverse,
+                         c = -r * plain * inverse - b * center[first];
             for (long i = first; i < first + width; i++) sum_dyx[i] = (REAL)b, sum_dy[i] = (REAL)c;
         }
     }

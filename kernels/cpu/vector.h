@@ -59,7 +59,8 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
 /* Sums over rows read STRIP rows side by side, so that they stay in registers. Hardware prefetchers
  * do not follow that order, so each load also fetches the same column of a later row. */
 #define STRIP 8
-#define FETCH_AHEAD(address, cols) __builtin_prefetch((address) + STRIP * (cols) + 2048 / REAL_BYTES, 0, 2)
+#define FETCH_AHEAD(address, cols) \
+    __builtin_prefetch((address) + STRIP * (cols) + 2048 / REAL_BYTES, 0, 2)
 
 /* Keep the compiler from reloading a vector for each of its uses. */
 #if defined(__AVX__)
@@ -72,7 +73,8 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
 ALWAYS_INLINE REAL NAME(sum_lanes)(VEC x) {
     IVEC lanes;
     UNROLLED(lane, LANES) lanes[lane] = lane;
-    UNROLLED(level, 4) if (LANES >> level > 1) x += __builtin_shuffle(x, lanes ^ (MASK)(LANES >> level >> 1));
+    UNROLLED(level, 4)
+        if (LANES >> level > 1) x += __builtin_shuffle(x, lanes ^ (MASK)(LANES >> level >> 1));
     return x[0];
 }
 
@@ -110,7 +112,10 @@ ALWAYS_INLINE REAL *NAME(scratch)(int slot, long count) {
 }
 
 /* Schedule the prefetch of a submatrix that is contiguous along its rows or its columns. */
-static inline void NAME(expect_matrix)(lookahead *ahead, const REAL *first, long rows, long row, long cols, long col) {
-    if (col == 1) look_ahead(ahead, first, rows, row * REAL_BYTES, cols * REAL_BYTES);
-    else if (row == 1) look_ahead(ahead, first, cols, col * REAL_BYTES, rows * REAL_BYTES);
+static inline void NAME(expect_matrix)(lookahead *ahead, const REAL *first, long rows, long row,
+                                       long cols, long col) {
+    if (col == 1)
+        look_ahead(ahead, first, rows, row * REAL_BYTES, cols * REAL_BYTES);
+    else if (row == 1)
+        look_ahead(ahead, first, cols, col * REAL_BYTES, rows * REAL_BYTES);
 }

@@ -54,21 +54,21 @@ ALWAYS_INLINE void NAME(weight_gradient_line)(const VEC s[6], VEC w[3]) {
     w[2] = (REAL)(1 / 6.0) * (r - p) + s[5];
 }
 
-/* Apply `line`, from `in` to `out` values, to the columns of a square and then to its rows. READ and
- * WRITE refer to the row y and the column x, and WRITE to the result `value`. */
-#define TRANSFORM(line, in, out, READ, WRITE)      \
-    do {                                           \
-        VEC half[out][in], source[in], result[out]; \
-        UNROLLED(x, in) {                          \
-            UNROLLED(y, in) source[y] = READ;      \
-            NAME(line)(source, result);            \
+/* Apply `line`, from `in` to `out` values, to the columns of a square and then to its rows. READ
+ * and WRITE refer to the row y and the column x, and WRITE to the result `value`. */
+#define TRANSFORM(line, in, out, READ, WRITE)        \
+    do {                                             \
+        VEC half[out][in], source[in], result[out];  \
+        UNROLLED(x, in) {                            \
+            UNROLLED(y, in) source[y] = READ;        \
+            NAME(line)(source, result);              \
             UNROLLED(y, out) half[y][x] = result[y]; \
-        }                                          \
-        UNROLLED(y, out) {                         \
-            NAME(line)(half[y], result);           \
-            UNROLLED(x, out) {                     \
-                const VEC value = result[x];       \
-                WRITE;                             \
-            }                                      \
-        }                                          \
+        }                                            \
+        UNROLLED(y, out) {                           \
+            NAME(line)(half[y], result);             \
+            UNROLLED(x, out) {                       \
+                const VEC value = result[x];         \
+                WRITE;                               \
+            }                                        \
+        }                                            \
     } while (0)

@@ -40,6 +40,9 @@ bench train-step 3600 bash -c 'for model in mlp cnn resnet18 gpt; do
 done'
 ranks 2 custom-steps 3600 python scripts/bench/custom_steps.py
 bench first-step 600 python scripts/bench/first_step.py
+bench families 3600 python scripts/bench/kernels/families.py --memory
+bench families-threads 3600 python scripts/bench/kernels/families.py --threads 2
+bench shapes 600 python scripts/bench/kernels/shapes.py
 bench products 300 python scripts/bench/kernels/products.py
 bench zero 900 bash -c 'for ranks in 2 8 16; do
     mpirun -n "$ranks" python scripts/bench/step/zero.py || exit

@@ -184,7 +184,7 @@ class Clip(ShapePreserving):
         return Nonlinearity(low=self.low, high=self.high)
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        return run_ramp(self, x, self.fusable_function)
+        return run_ramp(self, x, Nonlinearity(low=self.low, high=self.high))
 
 
 def run_ramp(layer: Layer, x: Array, ramp: Nonlinearity) -> tuple[Array, Backward]:

@@ -26,7 +26,7 @@ from mpidl.backend import create_ops
 from mpidl.nn.torch.memory import keep_memory
 from mpidl.observe.table import markdown_table
 
-SLOW = 1.0  # shapes that take longer than this, relative to PyTorch, are listed
+SLOW = 1.25  # shapes that take longer than this, relative to PyTorch, are listed
 CHANNELS = 1, 3, 5, 8, 12, 16, 17, 24, 32, 33, 48, 50, 64, 96, 100, 128, 192, 256, 384, 512
 SIZES = {1: (50, 256, 1000, 4096), 2: (4, 7, 14, 28, 33, 56, 128), 3: (4, 8, 15, 32)}
 MOST_FLOPS, MOST_ELEMENTS = 2e9, 4e6

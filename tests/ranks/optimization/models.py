@@ -151,3 +151,10 @@ class Switching(Net):
     def configure_optimizers(self):
         second = optim.LBFGS(self.parameters(), max_iter=3, line_search_fn="strong_wolfe")
         return [optim.Adam(self.parameters(), 0.01), second]
+
+
+class Plain(nn.Sequential):
+    """A module that can be converted to mpidl's layers."""
+
+    def __init__(self):
+        super().__init__(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 1))

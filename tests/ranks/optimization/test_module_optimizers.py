@@ -141,3 +141,18 @@ def test_rejected_before_a_step_is_finished(context, shared_path, module, sectio
 def test_error_of_user_code_reaches_all_ranks(context, shared_path, recipe):
     with raises(MpidlError, match="ZeroDivisionError"):
         Job(context, shared_path, "Configured", model={"recipe": recipe}).train()
+
+
+@pytest.mark.quick("pytorch")
+@pytest.mark.parametrize("before", ["pytorch", "mpidl"])
+def test_auto_kernels_resume_with_the_choice_of_the_checkpoint(
+    context, shared_path, before, monkeypatch
+):
+    """Releases differ in which modules "auto" converts."""
+    Job(context, shared_path, "Plain", model={"kernels": before}).train(steps=2)
+    if before == "mpidl":
+        monkeypatch.setattr("mpidl.nn.torch.convert.speed.supported_levels", list)
+    job = Job(context, shared_path, "Plain", model={"kernels": "auto"})
+    job.train(steps=4, resume=True)
+    assert [record.step for record in job.history.steps] == [3, 4]
+    assert (job.trainer.parts.model.layers[0].kind == "torch") == (before == "pytorch")

@@ -77,6 +77,14 @@ def test_later_time_steps_change_no_bit_of_earlier_outputs(size, rng):
     np.testing.assert_array_equal(*(y.swapaxes(0, time)[:18] for y in (before, after)))
 
 
+def test_tanh_is_accurate_and_reaches_its_limits():
+    x = np.r_[np.linspace(-12, 12, 100_000), np.geomspace(1e-30, 1, 100), np.inf].astype(np.float32)
+    y = np.empty_like(x)
+    NumpyOps().act_forward(x, y, "tanh")
+    np.testing.assert_allclose(y, np.tanh(x.astype(np.float64)), rtol=6e-7)
+    assert y[0] == y.min() == -1 and y[-1] == y.max() == 1
+
+
 def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
     pool, shape = HostPool(), (300, 100)
     first = pool.borrow(shape, np.float32)

@@ -88,7 +88,7 @@ def test_agrees_with_plain_numpy(
 @pytest.mark.quick("embedding_forward")
 @pytest.mark.parametrize(
     "name",
-    sorted(n for n in set(CASES) - PACKED if KERNELS[n].family not in ("optim", "conv2d", "int8")),
+    sorted(n for n in set(CASES) - PACKED if KERNELS[n].family not in ("optim", "int8")),
 )
 @given(
     st.sampled_from([np.float16, ml_dtypes.bfloat16]),

@@ -163,10 +163,19 @@ def residual() -> Any:
     return nn.Sequential(*stem, blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(6, 4))
 
 
+def volumes() -> Any:
+    """Max pooling with overlapping, padded and incomplete windows, and fused activations."""
+    first = nn.Conv3d(2, 4, 3, padding=1), nn.BatchNorm3d(4), nn.LeakyReLU(0.2)
+    pool = nn.MaxPool3d((3, 2, 2), (2, 1, 2), (1, 0, 1), ceil_mode=True)
+    second = nn.Conv3d(4, 4, 1, groups=4), nn.GroupNorm(2, 4), nn.ReLU6(), nn.MaxPool3d(2)
+    return nn.Sequential(*first, pool, *second, nn.Flatten(2), nn.MaxPool1d(2, 1), nn.Flatten())
+
+
 MODULES: dict[str, tuple[Callable[[], Any], tuple[int, ...]]] = {
     "mlp": (lambda: nn.Sequential(nn.Linear(6, 8), nn.GELU(), nn.Linear(8, 3, bias=False)), (6,)),
     "convolutions": (Convolutions, (15, 10, 2)),
     "residual": (residual, (12, 12, 3)),
+    "volumes": (volumes, (6, 5, 7, 2)),
     "unet": (UNet, (8, 6, 2)),
     "gpt": (lambda: GPT(tied=False), (5,)),
     "gpt tied": (lambda: GPT(tied=True), (5,)),
@@ -179,7 +188,7 @@ MODULES: dict[str, tuple[Callable[[], Any], tuple[int, ...]]] = {
 }
 
 
-@pytest.mark.quick("lstm last step", "gated", "upsampled", "attention written out")
+@pytest.mark.quick("lstm last step", "volumes", "gated", "upsampled", "attention written out")
 @pytest.mark.parametrize("name", MODULES)
 def test_a_step_is_that_of_the_module(name: str) -> None:
     """`from_torch` compares outputs and gradients itself; here both take a step of training."""
@@ -240,7 +249,7 @@ def step(module: Any, x: Any) -> None:
         if isinstance(one, nn.RNNBase):
             one.dropout = 0.0
     inputs = torch.from_numpy(x)
-    inputs = inputs.permute(0, 3, 1, 2).contiguous() if x.ndim == 4 else inputs
+    inputs = inputs.movedim(-1, 1).contiguous() if x.ndim >= 4 else inputs
     module.train()
     with DropNothing():
         outputs = module(inputs)

@@ -7,7 +7,22 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.nn import Conv2D, Dense, Flatten, Layer, MaxPool2D, Model, ReLU, Sequential
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.nn import (
+    Activation,
+    BatchNorm,
+    Clip,
+    Conv2D,
+    Dense,
+    Flatten,
+    Layer,
+    MaxPool2D,
+    Model,
+    Recompute,
+    ReLU,
+    Residual,
+    Sequential,
+)
 
 
 def is_fused(layers: list[Layer]) -> bool:
@@ -68,3 +83,42 @@ def test_a_pass_that_ends_before_the_pool_has_the_gradient_of_the_relu(
         backward(y * 0 + 1)
         gradients.append(ops.to_host(model.parameters.gradients).copy())
     np.testing.assert_array_equal(*gradients)
+
+
+class Doubling:
+    def forward(self, x, *, train):
+        y, backward = super().forward(x, train=train)
+        return 2 * y, lambda dy: backward(2 * dy)
+
+
+class DoubledNorm(Doubling, BatchNorm):
+    pass
+
+
+class DoubledClip(Doubling, Clip):
+    pass
+
+
+@pytest.mark.parametrize("norm", [BatchNorm, DoubledNorm])
+@pytest.mark.parametrize("activation", [lambda: Activation("silu"), Clip, DoubledClip])
+def test_fusion_into_a_norm_respects_subclasses_and_the_last_layer(norm, activation, rng):
+    """A norm that is alone in a `Recompute` block cannot be fused with anything."""
+    x, results = rng.standard_normal((9, 4)), []
+    for wrap in (lambda layer: layer, Recompute):
+        layers = [
+            Dense(4),
+            wrap(norm()),
+            activation(),
+            Residual([Dense(4), wrap(norm())], relu=True),
+        ]
+        model = Model(layers, (4,), NumpyOps(), dtype=np.float64)
+        model.parameters.values[...] = np.random.default_rng(0).standard_normal(
+            model.parameters.length
+        )
+        model.parameters.untouched = False
+        before_activation = model.forward(x, train=True, until=layers[1].name)[0].copy()
+        y, backward = model.forward(x, train=True)
+        backward(np.cos(y), None)
+        results.append((before_activation, y, model.parameters.gradients))
+    for fused, apart in zip(*results, strict=True):
+        np.testing.assert_allclose(fused, apart, atol=1e-10)

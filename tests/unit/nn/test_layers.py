@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import mpidl.nn.layers
-from mpidl.backend.contract.basic import ACTIVATIONS
+from mpidl.backend.contract.basic import ACTIVATIONS, Nonlinearity
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn import (
@@ -58,6 +58,14 @@ from mpidl.nn import (
 )
 from mpidl.testing import GradientError, check_gradients
 from tests.unit.nn.joined import JOINED
+
+
+def leaky_relu(slope):
+    """Return the layer to which `from_torch` converts a leaky ReLU."""
+    layer = Residual([ReLU(), Affine(1 - slope)], Affine(slope))
+    layer.ramp = Nonlinearity(leak=slope)
+    return layer
+
 
 Make = Callable[[], Layer | list[Layer]]
 LAYERS: dict[str, tuple[Make, tuple[int, ...]]] = {
@@ -140,6 +148,7 @@ LAYERS: dict[str, tuple[Make, tuple[int, ...]]] = {
     "recompute norm": (lambda: Recompute([BatchNorm(), Dense(5)]), (5,)),
     "pick": (lambda: [Dense(4), Pick(-2), Dense(2)], (3, 5)),
     "class token": (lambda: [Dense(4), ClassToken(), Dense(2)], (3, 5)),
+    "leaky relu": (lambda: [Dense(4), leaky_relu(0.2)], (5,)),
     "clip": (lambda: [Dense(4), Clip(-0.5, 0.5)], (5,)),
     "permute": (lambda: [Dense(4), Permute(1, 0), Dense(2)], (3, 5)),
     "reshape": (lambda: [Reshape(2, 3), LSTM(2)], (6,)),

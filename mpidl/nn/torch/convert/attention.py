@@ -384,7 +384,7 @@ def _project(product: TracedCall, path: list[TracedCall], source: TracedCall) ->
     first_token = columns[0, :, 0]
     if bool((columns != first_token[:, None]).any()):
         product.refuse("all tokens must be split into heads in the same way")
-    return Projection(linear, first_token.reshape(-1).numpy())
+    return Projection(linear, first_token.reshape(-1).numpy().copy())  # frees the batch
 
 
 def _run(call: TracedCall, start: TracedCall, value: Any) -> Any:
@@ -419,7 +419,7 @@ def _follow(
     while actual.shape != wanted.shape or bool((actual != wanted).any()):
         end = _next(product, end, users)
         actual = _run(end, last, rows)
-    return end, last, order[0].numpy()
+    return end, last, order[0].numpy().copy()  # frees the batch
 
 
 def _next(
