@@ -20,6 +20,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -52,22 +53,29 @@ class Contest:
 
         torch.manual_seed(0)
         torch.set_num_threads(threads)
-        self.family, shape = family, family.batch[1:]
-        ops, rng = create_ops("numpy", threads=threads), np.random.default_rng(0)
-        if isinstance(family.make, str):
-            self.model = Model(build_layers(family.make, shape, 1, {}), shape, ops)
-            self.model.parameters.initialize(0)
-            self.module = twin(self.model)
-        else:
-            self.module = family.make()
-            self.model = from_torch(self.module, shape, ops, synchronized=False)
-        outputs = family.batch[0], *self.model.output_shape
+        self.family, self.ops = family, create_ops("numpy", threads=threads)
+        self.module = twin(self.model) if isinstance(family.make, str) else family.make()
+        rng = np.random.default_rng(0)
         self.x: Any = rng.standard_normal(family.batch, np.float32)
-        if self.model.takes_ids:
-            self.x = rng.integers(0, outputs[-1], family.batch)
+        for part in self.module.modules():
+            if isinstance(part, torch.nn.Embedding):
+                self.x = rng.integers(0, part.num_embeddings, family.batch)
+        with torch.no_grad():
+            y = copy.deepcopy(self.module)(_as_tensor(self.x, False))
+        outputs = tuple(y.movedim(1, -1).shape if y.ndim in FORMATS else y.shape)
         self.y: Any = rng.standard_normal(outputs, np.float32)
         if family.classifies:
             self.y = rng.integers(0, outputs[-1], outputs[:-1])
+
+    @cached_property
+    def model(self) -> Model:
+        """The module, converted to mpidl's layers, or the built-in model."""
+        shape = self.family.batch[1:]
+        if not isinstance(self.family.make, str):
+            return from_torch(self.module, shape, self.ops, synchronized=False)
+        model = Model(build_layers(self.family.make, shape, 1, {}), shape, self.ops)
+        model.parameters.initialize(0)
+        return model
 
     def configurations(self) -> list[str]:
         """List the ways to run the module in PyTorch."""
@@ -173,8 +181,7 @@ def print_step_memory(name: str, contender: str) -> None:
     contest = Contest(FAMILIES[name], 1)
     step = contest.mpidl_step() if contender == "mpidl" else contest.torch_step(contender)
     del contest.module
-    if contender != "mpidl":
-        del contest.model
+    vars(contest).pop("model", None)  # the step refers to the model that it needs
     step()
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)

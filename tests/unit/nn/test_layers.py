@@ -19,6 +19,7 @@ from mpidl.nn import (
     GRU,
     LSTM,
     Activation,
+    Affine,
     AvgPool2D,
     BatchNorm,
     ClassToken,
