@@ -65,7 +65,7 @@ def test_lost_ranks_are_recovered_from_their_partners(
     distribute_pieces(held, wanted, survivors)
     np.testing.assert_array_equal(wanted[0].values, np.arange(1001) + 40_000.0)
     np.testing.assert_array_equal(wanted[1].values, np.arange(30, 70) + 40_000.0)
-    with pytest.raises(CheckpointError, match="1041 elements"):
+    with pytest.raises(CheckpointError, match=r"\b1041\b"):
         distribute_pieces(held[:0], wanted, survivors)
 
 

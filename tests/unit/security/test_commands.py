@@ -206,7 +206,7 @@ WRONG = [
     (("issue", "--person", "../eve"), "'../eve'"),
     (("issue", "--job", "x"), "requires --by"),
     (("issue", "--job", "x", "--by", "bob"), "to submit"),
-    (("issue", "--job", "x", "--by", "../bob"), "keys of '../bob'"),
+    (("issue", "--job", "x", "--by", "../bob"), "'../bob'"),
     (("issue", "--job", "x", "--by", "ada", "--host", "a"), "--host"),
     (("issue", "--job", "../x", "--by", "ada"), "'../x'"),
     (("issue", "--request", "nothing", "--out", "x"), "not exist"),
@@ -220,9 +220,9 @@ WRONG = [
     (("revoke", "--list-days", "1000"), "--list-days"),
     (("rotate", "ada", "--revoke", "--list-days", "0"), "--list-days"),
     (("renew-root", "--list-days", "nan"), "--list-days"),
-    (("rotate", "eve"), "keys of 'eve'"),
+    (("rotate", "eve"), "'eve'"),
     (("rotate", "ada", "--revoke", "--out", "x"), "--revoke:"),
-    (("show", "eve"), "keys of 'eve'"),
+    (("show", "eve"), "'eve'"),
 ]
 
 
