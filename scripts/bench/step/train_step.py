@@ -139,6 +139,8 @@ def torch_stepper(context: Context, model: Model, lr: float, configuration: str 
     network = DistributedDataParallel(module, gradient_as_bucket_view=True)
     optimizer = torch.optim.SGD(network.parameters(), lr, MOMENTUM, fused=True)
     if "compile" in configuration:
+        # One graph: split at DDP's buckets, a ResNet exceeds the limit on recompilations.
+        torch._dynamo.config.optimize_ddp = False
         network = torch.compile(network, dynamic=False)
     criterion = torch.nn.CrossEntropyLoss()
 
