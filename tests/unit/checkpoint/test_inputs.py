@@ -214,7 +214,7 @@ def test_other_data_for_a_regression_are_refused() -> None:
     checked = task(found)
     checked.check(targets((6,), (3,), "float64"), "other")
     for other in (targets((6,), (2,)), targets((6,), (3,), "int64"), manifest((6,))):
-        with pytest.raises(DataError, match="'y'.*real"):
+        with pytest.raises(DataError, match=r"'y'.*real"):
             checked.check(other, "other")
 
 
