@@ -13,10 +13,12 @@ import signal
 import socket
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from itertools import takewhile
 from pathlib import Path
 from typing import Annotated, Self
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -179,8 +181,9 @@ STALE_SECONDS = 30.0
 POLL_SECONDS = 0.2
 MAX_BYTES = 1 << 16
 
-_locks: dict[Path, LockFile] = {}  # held by this process, by resolved directory
-_registry_mutex = threading.RLock()  # reentrant: the garbage collector may release a lock
+# The latest lock of this process for each resolved directory; read it through `_held_lock`
+_locks: WeakValueDictionary[Path, LockFile] = WeakValueDictionary()
+_acquire_mutex = threading.RLock()
 _known_stale: dict[Path, bytes] = {}  # so that a check followed by an acquisition waits only once
 
 
@@ -199,11 +202,14 @@ class LockFile:
 
     def __init__(self, directory: Path, launch: str) -> None:
         self.directory = directory
-        self.users = 0
+        self._users = 1
         self._path = directory / LOCK_NAME
         self._created = list(takewhile(_is_missing, (directory, *directory.parents)))
         self._mutex = threading.RLock()
-        self._released = threading.Event()
+        self._released = False
+        # Unlocked to end the heartbeat. `Event.set` would deadlock if called within `Event.wait`.
+        self._stop = threading.Lock()
+        self._stop.acquire()
         self._flock: int | None = None
         self._lost_to = ""
         try:
@@ -220,7 +226,7 @@ class LockFile:
         threading.Thread(target=self._beat, name="mpidl-lock", daemon=True).start()
 
     def _beat(self) -> None:
-        while not self._lost_to and not self._released.wait(HEARTBEAT_SECONDS):
+        while not self._lost_to and not self._stop.acquire(timeout=HEARTBEAT_SECONDS):
             self._refresh()
 
     def _refresh(self) -> None:
@@ -228,7 +234,7 @@ class LockFile:
         # An I/O error says nothing about who owns the lock, and must not end the training.
         with suppress(OSError):
             with self._mutex:
-                if self._lost_to or self._released.is_set():
+                if self._lost_to or self._released:
                     return
                 descriptor = self._write_heartbeat()
             if descriptor is not None:
@@ -313,16 +319,27 @@ class LockFile:
                 remedy="let the other job continue the run; if it has ended, resume the run",
             )
 
+    def retain(self) -> bool:
+        """Add a user, who must call `release`; return False if the lock is already released."""
+        with self._mutex:
+            self._users += 1
+            return not self._released
+
     def release(self) -> None:
-        """Undo one `acquire_lock` call. The last release removes the lock file."""
-        with _registry_mutex:
-            self.users -= 1
-            if self.users or self._released.is_set():
+        """Undo one `acquire_lock` or `retain` call. The last release removes the lock file.
+
+        The garbage collector may call this at any point in any thread. It therefore takes only
+        the mutex of this lock, whose holders never wait for another thread.
+        """
+        if os.getpid() != self._holder.pid:
+            return  # a forked child, perhaps before `disown`
+        with self._mutex:
+            self._users -= 1
+            if self._users or self._released:
                 return
-            if _locks.get(self.directory) is self:
-                del _locks[self.directory]
-            with self._mutex, suppress(OSError):
-                self._released.set()
+            self._released = True
+            self._stop.release()
+            with suppress(OSError):
                 if self._check_owner(_read(self._path), time.monotonic()):
                     self._path.unlink()
             self._close_flock()
@@ -330,14 +347,14 @@ class LockFile:
 
     def disown(self) -> None:
         """Drop the lock in a forked child, which must neither refresh nor delete the lock file."""
-        self._released = threading.Event()  # the parent's may be locked by its heartbeat thread
-        self._released.set()
+        self._mutex = threading.RLock()  # the parent's may be held by its heartbeat thread
+        self._released = True
         self._close_flock()
 
     def _close_flock(self) -> None:
-        if self._flock is not None:
-            os.close(self._flock)
-            self._flock = None
+        descriptor, self._flock = self._flock, None  # first, in case another thread forks
+        if descriptor is not None:
+            os.close(descriptor)
 
     def _remove_created(self) -> None:
         """Remove the directories that were created for the lock, if they are still empty."""
@@ -359,11 +376,16 @@ def acquire_lock(directory: Path, launch: str) -> LockFile:
         OSError: The directory or the lock file cannot be created.
     """
     directory = _resolve(directory)
-    with _registry_mutex:
-        lock = _locks.get(directory)
-        if lock is None or lock.is_lost():
-            lock = _locks[directory] = LockFile(directory, launch)
-        lock.users += 1
+    with _acquire_mutex, _held_lock(directory) as lock:
+        if lock is not None and not lock.is_lost():
+            lock.retain()
+            return lock
+        try:
+            lock = LockFile(directory, launch)
+        except (FileNotFoundError, FileExistsError):
+            # `mkdir` raises either if the release of another lock removes a folder meanwhile.
+            lock = LockFile(directory, launch)
+        _locks[directory] = lock
         return lock
 
 
@@ -374,9 +396,9 @@ def check_unlocked(directory: Path) -> None:
         RunLockError: Another job holds the lock.
     """
     directory = _resolve(directory)
-    lock = _locks.get(directory)
-    if lock is None or lock.is_lost():
-        _wait_until_stale(directory, launch="")
+    with _held_lock(directory) as lock:
+        if lock is None or lock.is_lost():
+            _wait_until_stale(directory, launch="")
 
 
 def verify_lock(path: Path) -> None:
@@ -390,15 +412,29 @@ def verify_lock(path: Path) -> None:
         RunLockError: Another job has taken over the lock.
     """
     for directory in map(_resolve, path.absolute().parents[:2] if _locks else ()):
-        if (lock := _locks.get(directory)) is not None:
-            lock.verify()
-            return
+        with _held_lock(directory) as lock:
+            if lock is not None:
+                lock.verify()
+                return
 
 
 def has_lost_lock(directory: Path) -> bool:
     """Return whether another job has taken over a directory lock that this process held."""
-    lock = _locks.get(_resolve(directory))
-    return lock is not None and lock.is_lost()
+    with _held_lock(_resolve(directory)) as lock:
+        return lock is not None and lock.is_lost()
+
+
+@contextmanager
+def _held_lock(directory: Path) -> Iterator[LockFile | None]:
+    """Yield this process's lock of a resolved directory, if any, and keep it until the exit."""
+    lock = _locks.get(directory)
+    if lock is None or not lock.retain():
+        yield None
+        return
+    try:
+        yield lock
+    finally:
+        lock.release()
 
 
 def _claim(directory: Path, launch: str) -> LockHolder:
@@ -515,10 +551,10 @@ def _resolve(directory: Path) -> Path:
 
 
 def _disown_all() -> None:
-    global _registry_mutex
-    _registry_mutex = threading.RLock()
-    while _locks:
-        _locks.popitem()[1].disown()
+    global _acquire_mutex
+    _acquire_mutex = threading.RLock()
+    for lock in list(_locks.values()):
+        lock.disown()
 
 
 os.register_at_fork(after_in_child=_disown_all)

@@ -2,10 +2,13 @@
 
 import errno
 import fcntl
+import gc
 import hashlib
+import itertools
 import os
 import shutil
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +25,7 @@ from mpidl.checkpoint.lock.file import (
     acquire_lock,
     check_unlocked,
 )
+from mpidl.checkpoint.lock.job import RunLock
 from tests.unit.checkpoint.other_job import local_holder, remote_holder, snapshot, write_lock
 
 
@@ -189,3 +193,69 @@ def test_a_missing_lock_file_is_a_loss_only_after_a_long_silence(run, monkeypatc
     with pytest.raises(RunLockError):
         lock.verify(cached=True)
     lock.release()
+
+
+def drop_locked(directory):
+    """Lock a directory through an object that only the garbage collector can free."""
+    lock = RunLock(directory)
+    lock.acquire_locally()
+    lock.cycle = lock
+
+
+@pytest.fixture
+def manual_collection():
+    gc.collect()
+    gc.freeze()  # makes the collections of the test cheap
+    gc.disable()
+    yield
+    gc.enable()
+    gc.unfreeze()
+
+
+def test_collecting_a_lock_does_not_wait_for_an_acquisition(run, monkeypatch, manual_collection):
+    # `Thread.start` waits for the heartbeat thread, in which a collection may run first.
+    collector, claim = threading.Thread(target=gc.collect, daemon=True), file._claim
+
+    def claim_after_collection(*arguments):
+        collector.start()
+        collector.join(20)
+        assert not collector.is_alive()
+        return claim(*arguments)
+
+    drop_locked(run / "dropped")
+    monkeypatch.setattr(file, "_claim", claim_after_collection)
+    assert_taken_over(run / "next")
+    assert not (run / "dropped").exists()
+
+
+@pytest.mark.quick("acquire")
+@pytest.mark.parametrize("operation", ["acquire", "acquire parent", "check", "verify", "has lost"])
+def test_a_lock_may_be_collected_at_any_call(run, manual_collection, operation):
+    def collect(frame, event, argument):
+        if next(events) == position:
+            gc.collect(0)
+
+    run /= "nested"
+    function = {
+        "acquire": lambda: acquire_lock(run, "next"),
+        "acquire parent": lambda: acquire_lock(run.parent, "next"),
+        "check": lambda: check_unlocked(run),
+        "verify": lambda: file.verify_lock(run / "step.h5"),
+        "has lost": lambda: file.has_lost_lock(run),
+    }[operation]
+    for position in itertools.count():
+        events = itertools.count()
+        drop_locked(run)
+        sys.setprofile(collect)
+        try:
+            lock = function()
+        finally:
+            sys.setprofile(None)
+        gc.collect(0)
+        if lock:
+            assert read_holder(lock.directory).pid == os.getpid()
+            lock.release()
+        assert not list(run.parent.parent.rglob(LOCK_NAME))
+        shutil.rmtree(run.parent, ignore_errors=True)
+        if next(events) <= position:
+            break
