@@ -70,8 +70,8 @@ class Trained:
 
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
-        samples = self._open(Pair(x, None), scored=False)
-        pieces = [self.predictor.predict(arrays) for arrays in self._batches(samples)]
+        with closing(self._open(Pair(x, None), scored=False)) as samples:
+            pieces = [self.predictor.predict(arrays) for arrays in self._batches(samples)]
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
@@ -98,7 +98,11 @@ class Trained:
 
             with _collate_of(objects or {}):
                 return evaluate_custom(self.predictor, _choose(pair), self._context).record()
-        predictor, samples = self.predictor, self._open(pair, scored=True)
+        with closing(self._open(pair, scored=True)) as samples:
+            return self._score(samples)
+
+    def _score(self, samples: SampleSource) -> dict[str, float]:
+        predictor = self.predictor
         task, ops = predictor.task, predictor.ops
         loss = task.loss_of_evaluation(predictor.build_loss(ops))
         sums = np.zeros(task.sums)
@@ -110,9 +114,8 @@ class Trained:
 
     def _batches(self, samples: SampleSource) -> Iterator[Arrays]:
         size = pass_size(self.predictor.model, self.predictor.through)
-        with closing(samples):
-            for low in range(0, len(samples), size):
-                yield samples.read(low, min(low + size, len(samples)))
+        for low in range(0, len(samples), size):
+            yield samples.read(low, min(low + size, len(samples)))
 
     def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
         """Open the samples in the form that the model expects.
