@@ -139,9 +139,12 @@ list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reaso
         awk -F '\t' '{ n[$2] += $1 } END { for (r in n) printf "%6d  %s\n", n[r], r }' | sort -rn
 }
 
-list_failures() {  # print pytest's summary line for each failed test, and mypy's errors
-    find "$logs" -name '*.log' -exec grep -ahE '^(FAILED|ERROR) |^[^ ]+\.py:[0-9]+: error:' {} + |
-        tr -d '\000' | sort -u | cut -c1-300
+list_failures() {  # for each failed section: its failed tests or type errors, else its last lines
+    local name
+    sed -nE 's/^ *[0-9]+ s  FAILED  //p' "$logs/results" | while read -r name; do
+        grep -ahE '^(FAILED|ERROR) |^[^ ]+\.py:[0-9]+: error:' "$logs/$name.log" | sort -u |
+            grep -a . || tail -n 6 "$logs/$name.log"
+    done | tr -d '\000' | cut -c1-300
 }
 
 [ $# != 0 ] || { sed -n '2s/^# /usage: /p' "${BASH_SOURCE[0]}" >&2; exit 2; }
