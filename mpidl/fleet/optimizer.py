@@ -323,7 +323,8 @@ class DistributedOptimizer:
         """Yield step numbers; each worker gets `steps` steps on average. Collective.
 
         With an asynchronous strategy, faster ranks get more steps. Parameter server ranks serve
-        during the loop and get none. The loop may be left with `break`.
+        during the loop and get none. The loop may be left with `break`; if you have stored the
+        iterator in a variable, then also call its `close` method.
         """
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
