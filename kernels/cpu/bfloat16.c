@@ -106,7 +106,7 @@ ALWAYS_INLINE ints16 pairs_across(const float *x, const float *y) {
 #undef PAIR
     shorts32 both;
     ROUND_BF16(both, *(const floats16 *)x, *(const floats16 *)y);
-    return (ints16)__builtin_shuffle(both, mixed);
+    return (ints16)SHUFFLE(both, both, mixed);
 }
 
 /* Pack 16 lines of 32 elements along k as pairs: to[line][pair], or to[pair][line] if `turned`.

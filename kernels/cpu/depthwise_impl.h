@@ -69,7 +69,7 @@ static void NAME(load_planes)(const correlation *p, const NAME(planes_t) * s,
             const VEC a = NAME(load)(from, rest),
                       b = spans_two ? NAME(load)(from + LANES, rest - LANES) : a;
             for (long c = 0; c < in; c++)
-                *(VEC *)((REAL *)(to + q) + c * plane) = __builtin_shuffle(a, b, lanes + (MASK)c);
+                *(VEC *)((REAL *)(to + q) + c * plane) = SHUFFLE(a, b, lanes + (MASK)c);
         }
     }
 }

@@ -41,6 +41,25 @@ extern int mpidl_threads, mpidl_winograd;
 /* Loop over registers: `count` must be a compile-time constant. */
 #define UNROLLED(i, count) PRAGMA(GCC unroll 16) for (int i = 0; i < (count); i++)
 
+/* Return the lanes `indices` of the vectors `a` and `b`, which are numbered consecutively. Indices
+ * wrap around. Clang has no __builtin_shuffle. */
+#ifdef __clang__
+#define SHUFFLE(a, b, indices)                                                 \
+    ({                                                                         \
+        const __typeof__(indices) from_ = (indices);                           \
+        const __auto_type first_ = (a);                                        \
+        const __auto_type second_ = (b);                                       \
+        __typeof__(first_ + first_) result_;                                   \
+        enum { count_ = sizeof(from_) / sizeof(from_[0]) };                    \
+        PRAGMA(unroll)                                                         \
+        for (int i_ = 0; i_ < count_; i_++) result_[i_] =                      \
+            (from_[i_] & count_ ? second_ : first_)[from_[i_] & (count_ - 1)]; \
+        result_;                                                               \
+    })
+#else
+#define SHUFFLE __builtin_shuffle
+#endif
+
 #define MIN(a, b) ((a) < (b) ? (a) : (b))
 #define MAX(a, b) ((a) > (b) ? (a) : (b))
 #define CEIL_DIV(a, b) (((a) + (b)-1) / (b))

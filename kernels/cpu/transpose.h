@@ -15,13 +15,13 @@
 #define LOW(j, s) (j) & s ? LANES + (j)-s : (j)
 #define HIGH(j, s) (j) & s ? LANES + (j) : (j) + s
 /* Swap the elements whose row and column indices differ in bit s. */
-#define SWAP(s)                                                        \
-    if (LANES > s) PRAGMA(GCC unroll 16)                               \
-    for (int i = 0; i < LANES; i++)                                    \
-        if (!(i & s)) {                                                \
-            const VEC a = x[i], b = x[i + s];                          \
-            x[i] = __builtin_shuffle(a, b, (IVEC){EACH(LOW, s)});      \
-            x[i + s] = __builtin_shuffle(a, b, (IVEC){EACH(HIGH, s)}); \
+#define SWAP(s)                                                \
+    if (LANES > s) PRAGMA(GCC unroll 16)                       \
+    for (int i = 0; i < LANES; i++)                            \
+        if (!(i & s)) {                                        \
+            const VEC a = x[i], b = x[i + s];                  \
+            x[i] = SHUFFLE(a, b, ((IVEC){EACH(LOW, s)}));      \
+            x[i + s] = SHUFFLE(a, b, ((IVEC){EACH(HIGH, s)})); \
         }
 
 /* Transpose LANES vectors, taken as the rows of a square, in place. */

@@ -74,7 +74,7 @@ ALWAYS_INLINE REAL NAME(sum_lanes)(VEC x) {
     IVEC lanes;
     UNROLLED(lane, LANES) lanes[lane] = lane;
     UNROLLED(level, 4)
-        if (LANES >> level > 1) x += __builtin_shuffle(x, lanes ^ (MASK)(LANES >> level >> 1));
+        if (LANES >> level > 1) x += SHUFFLE(x, x, lanes ^ (MASK)(LANES >> level >> 1));
     return x[0];
 }
 

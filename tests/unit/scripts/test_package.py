@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import platform
+import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -65,3 +68,17 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
     built = sorted(path.stem.rpartition("_")[2] for path in tmp_path.rglob("libmpidl_cpu_*.so"))
     assert (built if done.returncode == 0 else None) == levels, done.stderr
     assert ("MPIDL_KERNELS" in done.stderr) == (levels is None)
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not shutil.which("clang"), reason="Clang is not installed")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the levels are those of x86-64")
+@pytest.mark.parametrize("level", ["v2", "v3", "v4"])
+def test_clang_builds_the_kernels(tmp_path, monkeypatch, level):
+    """The compilers of Cray, AMD and Intel are based on Clang, which lacks some GCC builtins."""
+    monkeypatch.setenv("CC", "clang")
+    with mock.patch("setuptools.setup"):
+        setup = runpy.run_path(str(ROOT / "setup.py"))
+    flags = [*setup["FLAGS"], *setup["X86_LEVELS"][level][-1], "-O0", "-Wl,--no-undefined"]
+    setup["build_library"](tmp_path / "kernels.so", flags)
+    assert b"mpidl_convolve_f32" in (tmp_path / "kernels.so").read_bytes()
