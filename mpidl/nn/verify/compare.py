@@ -18,6 +18,7 @@ Draw = Callable[[np.random.Generator, int, float], Batch]  # takes a batch size 
 MAX_SAMPLES = 32
 MAX_ELEMENTS = 1 << 20  # of a batch of real samples, unless it has only `MIN_SAMPLES`
 MIN_SAMPLES = 2
+BLOCK_ELEMENTS = 1 << 16
 RANDOM_BATCHES = ((3, 1.0), (1, 1.0), (5, 0.05), (4, 20.0))  # batch size and scale
 FLOAT32_TOLERANCE = 1e-4
 ROUNDING = 1e-6  # relative error that float32 arithmetic accumulates in a layer
@@ -67,10 +68,20 @@ def relative_error(actual: Any, expected: Any, scale: float = 0.0) -> float:
     if actual.shape != expected.shape:
         return math.inf
     dtype = np.result_type(actual, expected, np.float64)
-    finite = np.isfinite(expected)
-    actual, expected = actual[finite].astype(dtype), expected[finite].astype(dtype)
-    scale = scale or float(np.abs(expected).max(initial=0)) or 1.0
-    error = float(np.abs(actual - expected).max(initial=0)) / scale
+    largest = difference = 0.0
+    # In blocks, because the logits of a language model can take gigabytes.
+    blocks = np.nditer(
+        (actual, expected),
+        flags=("buffered", "external_loop", "zerosize_ok"),
+        op_dtypes=(dtype, dtype),
+        buffersize=BLOCK_ELEMENTS,
+    )
+    for actual_block, expected_block in blocks:
+        finite = np.isfinite(expected_block)
+        reference = expected_block[finite]
+        largest = np.abs(reference).max(initial=largest)
+        difference = np.abs(actual_block[finite] - reference).max(initial=difference)
+    error = float(difference) / (scale or float(largest) or 1.0)
     return math.inf if math.isnan(error) else error
 
 
@@ -102,6 +113,7 @@ def find_mismatch(
             continue
         if mismatch := _compare_probe(original, result, probe, expected, tolerance):
             return mismatch
+        del expected  # before the next one is computed
     if failures and len(failures) == len(probes):
         raise failures[0]
     return ""
@@ -111,7 +123,7 @@ def _compare_probe(
     original: Function, result: Function, probe: Probe, expected: NDArray[Any], tolerance: float
 ) -> str:
     try:
-        actual = np.array(result(probe.batch))
+        actual = np.asarray(result(probe.batch))
     except Exception as error:
         return f"fails on {probe.title} ({explain(error)[:200]})"
     if actual.shape != expected.shape:

@@ -1,7 +1,9 @@
 """`from_torch` converts operations by their formula, and rejects what Python code decides."""
 
+import gc
 import math
 import random
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -10,9 +12,11 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights import load_weights, save_tensors, save_weights
 from mpidl.nn import Model, from_torch, to_torch
+from mpidl.nn.verify.compare import relative_error
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")
+from mpidl.nn.torch.convert.check import check_agreement  # noqa: E402
 from mpidl.nn.torch.convert.conversion import Conversion  # noqa: E402
 from mpidl.nn.torch.convert.factory import OwnCounterpart  # noqa: E402
 
@@ -213,3 +217,32 @@ def test_fused_projections_are_frozen_together():
     assert [name.split(".")[1] for name in model.parameters.slots] == ["out", "out"]
     with raises(ConfigError, match=r"k\.weight", setting="model.frozen"):
         Model(make_layers(), (3, 4), NumpyOps(), frozen=["q"])
+
+
+def test_verification_frees_its_float64_model_without_a_collection():
+    module = nn.Sequential(nn.Linear(1000, 1000), nn.Tanh(), nn.Linear(1000, 2))
+    conversion = Conversion(module, (1000,))
+    check_agreement(conversion, module, (1000,), "warm-up")  # imports modules
+    gc.disable()
+    tracemalloc.start()
+    try:
+        check_agreement(conversion, module, (1000,), "module")
+        left, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert left < 1e6 and peak > 16e6  # the parameters and gradients take 8 MB each
+
+
+@pytest.mark.parametrize("dtype", [np.int32, np.float32, np.complex128])
+@pytest.mark.parametrize("shape", [(), (0, 3), (700, 300)])
+def test_the_error_of_outputs_is_computed_over_all_blocks(rng, dtype, shape):
+    actual, expected = (np.array(rng.normal(0, 100, shape)).astype(dtype) for _ in range(2))
+    wide = expected.astype(np.complex128)
+    error = np.abs(actual - wide).max(initial=0) / np.abs(wide).max(initial=1e-9)
+    assert relative_error(actual, np.asarray(expected, order="F")) == pytest.approx(error)
+    if actual.size > 1 and dtype != np.int32:
+        actual[0, 0] = np.nan
+        assert relative_error(actual, expected) == math.inf
+        expected[0, 0] = np.inf
+        assert relative_error(actual, expected) == pytest.approx(error)
