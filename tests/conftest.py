@@ -37,7 +37,8 @@ hypothesis.settings.load_profile("mpidl")
 # and makes a test's inputs depend on which tests ran before it. There is no setting for it.
 providers._get_local_constants = providers.Constants
 if os.environ.get("MPIDL_TEST_POOL") != "0":  # `make test-fresh` has no shortcuts
-    os.fsync = os.fstat  # no test outlives a power cut; this still rejects a closed descriptor
+    # No test outlives a power cut; fstat still rejects a closed descriptor.
+    os.fsync = os.fdatasync = os.fstat
 
 
 @pytest.hookimpl(wrapper=True)
@@ -50,6 +51,17 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _ignore_finalizers_at_the_recursion_limit() -> None:
+    """Keep a garbage collection from failing a test that parses deeply nested input.
+
+    A finalizer or a callback of the collector cannot run at the recursion limit, and pytest fails
+    the test if it has no stack left to report that either.
+    """
+    report = sys.unraisablehook
+    sys.unraisablehook = lambda event: event.exc_type is RecursionError or report(event)
 
 
 @pytest.fixture(autouse=True)
