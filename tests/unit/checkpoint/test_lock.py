@@ -205,11 +205,9 @@ def drop_locked(directory):
 @pytest.fixture
 def manual_collection():
     gc.collect()
-    gc.freeze()  # makes the collections of the test cheap
     gc.disable()
     yield
     gc.enable()
-    gc.unfreeze()
 
 
 def test_collecting_a_lock_does_not_wait_for_an_acquisition(run, monkeypatch, manual_collection):
