@@ -47,7 +47,7 @@ while [ "$1" != -o ]; do shift; done; : >"$2"
 
 
 @pytest.mark.full
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="the levels are those of x86-64")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize(
     ("rejected", "kernels", "levels"),
     [
@@ -72,10 +72,10 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
 
 @pytest.mark.full
 @pytest.mark.skipif(not shutil.which("clang"), reason="Clang is not installed")
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="the levels are those of x86-64")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])
 def test_clang_builds_the_kernels(tmp_path, monkeypatch, level):
-    """The compilers of Cray, AMD and Intel are based on Clang, which lacks some GCC builtins."""
+    # The compilers of Cray, AMD and Intel are based on Clang, which lacks some GCC builtins.
     monkeypatch.setenv("CC", "clang")
     with mock.patch("setuptools.setup"):
         setup = runpy.run_path(str(ROOT / "setup.py"))
