@@ -59,3 +59,10 @@ def test_each_sample_is_drawn_with_the_same_probability() -> None:
     sizes = np.array([len(batch) for batch in drawn])
     assert abs(sizes.std() / np.sqrt(BATCH * (1 - BATCH / SAMPLES)) - 1) < 0.1
     assert all((np.diff(batch) > 0).all() for batch in drawn)
+
+
+def test_epochs_draw_independent_batches() -> None:
+    """Privacy accounting assumes it. Two independent batches share BATCH^2 / SAMPLES samples."""
+    pairs = zip(batches(0, 1, epoch=0), batches(0, 1, epoch=1), strict=True)
+    shared = [len(np.intersect1d(first, second)) for first, second in pairs]
+    assert np.mean(shared) == pytest.approx(BATCH**2 / SAMPLES, abs=0.75)  # 4 standard errors
