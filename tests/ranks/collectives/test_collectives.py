@@ -269,6 +269,14 @@ def test_overflow_is_an_error_on_every_rank(context: Any, algorithm: str) -> Non
 
 
 @pytest.mark.ranks(2, 3)
+def test_an_integer_mean_rejects_negative_overflow(context: Any) -> None:
+    """The sum of the first elements is below -128, and would wrap around."""
+    with pytest.raises(CollectiveError, match="overflow") as caught:
+        all_reduce(np.array([-100, 1], np.int8), comm=context.comm, op="mean")
+    assert caught.value.agreed
+
+
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.float16])
 def test_a_message_in_memory_that_all_map_is_reduced_where_it_lies(
     context: Any, dtype: Any

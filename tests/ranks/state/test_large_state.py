@@ -60,3 +60,15 @@ def test_windows_are_read_and_changed_in_pieces(
     np.testing.assert_array_equal(out, np.arange(5, LENGTH) + (context.rank - 1) % context.size)
     context.barrier()
     window.free()
+
+
+@pytest.mark.ranks(2, 3)
+def test_windows_accumulate_at_an_offset(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "MOST", 2)
+    window = Window(context.comm, 8, np.float64)
+    window.accumulate((context.rank + 1) % context.size, np.array([1.0, 2.0, 3.0]), offset=4)
+    context.barrier()
+    out = np.empty(8)
+    window.get(context.rank, out)
+    window.free()
+    np.testing.assert_array_equal(out, [0, 0, 0, 0, 1, 2, 3, 0])

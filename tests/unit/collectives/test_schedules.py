@@ -230,6 +230,17 @@ def test_sixteen_bit_floats_are_rounded_once(dtype: type) -> None:
     )
 
 
+@pytest.mark.parametrize("op", ["sum", "mean"])
+@pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
+def test_tree_reduce_accumulates_sixteen_bit_floats_in_float32(dtype: type, op: str) -> None:
+    """Shared-memory collectives use it if the C kernels are missing."""
+    parts = draw(8, 64, dtype, seed=0, peak=4000)  # the sums are exact in float32, not in 16 bits
+    exact = getattr(np, op)(np.array(parts, np.float64), axis=0)
+    result = tree_reduce(parts, op)
+    assert result.dtype == dtype
+    np.testing.assert_array_equal(result, exact.astype(dtype))
+
+
 def broken(step: Exchange) -> Iterator[Round]:
     yield step
 
