@@ -113,7 +113,6 @@ def test_group_without_parameters_is_rejected(context, shared_path, patterns):
         Job(context, shared_path, optim={"groups": groups}).train()
 
 
-@pytest.mark.full
 def test_model_parallel_prediction_uses_the_average(context, shared_path):
     last = Job(
         context, shared_path, model={"name": "mlp", "hidden": [6, 5]}, optim={"ema": 0.9}
