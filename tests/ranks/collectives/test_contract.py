@@ -298,6 +298,17 @@ def test_a_mean_of_16_bit_floats_is_divided_before_its_one_rounding(
     )
 
 
+@pytest.mark.ranks(3, 4)
+@pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
+def test_reduce_scatter_rounds_a_16_bit_sum_once(context: Any, group: Group, dtype: Any) -> None:
+    """Sums of these integers are exact in float32, but partial sums are not exact in 16 bits."""
+    parts = np.random.default_rng(0).integers(1024, 2048, (context.size, context.size, 64))
+    parts = parts.astype(dtype)  # (source rank, destination rank, element)
+    block = collectives.reduce_scatter(parts[context.rank].flatten(), comm=group)
+    expected = parts[:, context.rank].astype(np.float64).sum(axis=0).astype(dtype)
+    np.testing.assert_array_equal(block.astype(np.float64), expected.astype(np.float64))
+
+
 @pytest.mark.full
 @pytest.mark.ranks(2, 3)
 def test_a_mean_has_the_bits_of_sum_and_division(context: Any, group: Group) -> None:
