@@ -88,6 +88,16 @@ def test_deadlines_of_what_a_lost_rank_had(action: Any) -> None:
     assert queue.expire(99 * US) == [] and queue.rows == 0
 
 
+def test_requeued_requests_keep_their_arrival_order() -> None:
+    queue = RequestQueue(settings())
+    requests = [request() for _ in range(4)]
+    for now, pending in enumerate(requests):
+        queue.push(pending, now)
+    queue.give_back(queue.take(3))
+    assert queue.oldest() == 0
+    assert queue.take(4) == requests
+
+
 def test_a_request_may_not_say_its_timeout_where_that_is_off() -> None:
     queue = RequestQueue(settings(allow_timeout_override=False))
     queue.push(request(timeout=1), 0)
