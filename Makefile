@@ -44,7 +44,7 @@ train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
 # The longest sections come first
-test: setup-torch ## the quick tier: every feature once, in about 7 minutes (SEED=N: random order)
+test: setup-torch ## the quick tier: every feature once, in about 9 minutes (SEED=N: random order)
 	@scripts/test.sh --tier quick jobs unit mpi cuda slurm style
 
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
