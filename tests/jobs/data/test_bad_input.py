@@ -185,10 +185,12 @@ def test_disk_full_while_checkpointing(run_folder: Path, ranks: int) -> None:
 
 
 LIMITED = """
-import resource, sys, mpidl.cli.main
+import atexit, resource, sys, mpidl.cli.main
 from mpidl.comm.context import init
 init()  # MPI makes large files of its own
-resource.setrlimit(resource.RLIMIT_FSIZE, (40_000, 40_000))
+limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+atexit.register(resource.setrlimit, resource.RLIMIT_FSIZE, limits)  # coverage.py writes at exit
+resource.setrlimit(resource.RLIMIT_FSIZE, (40_000, limits[1]))
 sys.exit(mpidl.cli.main.main(sys.argv[1:]))
 """
 
