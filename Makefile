@@ -61,7 +61,7 @@ coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tier
 	  $(TRACED) $(MAKE) --no-print-directory $$tier && \
 	  coverage combine -q --append --data-file=build/coverage/data && \
 	  echo "after make $$tier: $$(coverage report --data-file=build/coverage/data \
-	    --format=total --precision=1) % of lines" || exit 1; \
+	    --include='mpidl/*' --format=total --precision=1) % of lines" || exit 1; \
 	done
 
 test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
