@@ -173,9 +173,7 @@ class ListingFinder:
 def reduce_path_lookups() -> None:
     """Install a `ListingFinder` if a launcher has started this process as a rank of a job."""
     ranks = {rank for name, rank in os.environ.items() if name.endswith(RANK_SUFFIXES)}
-    # `import torch` imports `mpidl.autoload`, also in programs that have nothing to do with mpidl
-    is_autoloaded = getattr(getattr(sys.modules.get("torch"), "__spec__", None), "_initializing", 0)
-    if not ranks or is_autoloaded or machinery.PathFinder not in sys.meta_path:
+    if not ranks or machinery.PathFinder not in sys.meta_path:
         return
     bundle = BytecodeBundle(cache_from_source(__file__, optimization="bundle"))
     # Just before `PathFinder`, so that other import hooks keep their priority

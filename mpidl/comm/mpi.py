@@ -205,9 +205,12 @@ def load() -> Any:
         try:
             import mpi4py
 
-            mpi4py.rc.initialize = False
-            mpi4py.rc.finalize = False
-            import mpi4py.MPI
+            options = mpi4py.rc.initialize, mpi4py.rc.finalize
+            mpi4py.rc.initialize = mpi4py.rc.finalize = False
+            try:
+                import mpi4py.MPI
+            finally:  # mpi4py reads them only during that import
+                mpi4py.rc.initialize, mpi4py.rc.finalize = options
         except (ImportError, RuntimeError, OSError) as error:
             _failure = error
     if _failure is not None:
