@@ -1,0 +1,8 @@
+"""Everything in mpidl that depends on PyTorch's internals or changes PyTorch.
+
+* `private`: PyTorch's private names. Importing this module imports PyTorch.
+* `replace`: the attributes of PyTorch and of `builtins` that mpidl replaces.
+* `lookup`: finds names, and raises a clear error if the installed PyTorch lacks one.
+
+`tests/patch_rule.py` rejects private names and such assignments in all other packages.
+"""

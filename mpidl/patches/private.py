@@ -1,0 +1,135 @@
+"""The private names of PyTorch that mpidl uses, each with its purpose.
+
+Functions and classes are PyTorch's own objects, and attribute readers are `operator.attrgetter`s,
+so neither adds a Python call. A name that this PyTorch lacks raises an error when it is used.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Any
+
+import torch
+
+from mpidl.patches.lookup import MissingName
+from mpidl.patches.lookup import find_name as _find
+
+_MODULE = torch.nn.Module()
+
+
+def _reader(example: Any, name: str, purpose: str) -> Any:
+    """Return a function that reads the attribute `name` of objects like `example`."""
+    kind = example if isinstance(example, type) else type(example)
+    is_present = hasattr(example, name)
+    return attrgetter(name) if is_present else MissingName(f"{kind.__name__}.{name}", purpose)
+
+
+# Tensors and storages
+tensor_version = _reader(torch.Tensor, "_version", "detect in-place changes")
+tensor_hooks = _reader(torch.Tensor, "_backward_hooks", "find gradient hooks")  # or None
+is_view = _find("torch.Tensor._is_view", "tell views from tensors that own their memory")
+sparse_indices = _find("torch.Tensor._indices", "read sparse tensors without coalescing them")
+sparse_values = _find("torch.Tensor._values", "read sparse tensors without coalescing them")
+storage_id = _find("torch._C._storage_id", "find tensors that share memory")
+has_storage = _find("torch._C._has_storage", "skip tensors without memory")
+storage_handle = _reader(torch.UntypedStorage, "_cdata", "count the views of a gradient")
+storage_use_count = _find("torch._C._storage_Use_Count", "count the views of a gradient")
+swap_storage = _find("torch.UntypedStorage._swap_data_ptr_", "move a gradient out of its buffer")
+VERSION_ATTRIBUTE = "_version"
+
+# Modules. The public iterators skip None and duplicates, are slower, and cannot be written to.
+parameter_table = _reader(_MODULE, "_parameters", "list the parameters of a module")
+buffer_table = _reader(_MODULE, "_buffers", "list and replace the buffers of a module")
+submodule_table = _reader(_MODULE, "_modules", "list the submodules of a module")
+non_persistent_names = _reader(_MODULE, "_non_persistent_buffers_set", "restore buffers")
+forward_pre_hooks = _reader(_MODULE, "_forward_pre_hooks", "find weight norm and pruning")
+BatchNormBase = _find("torch.nn.modules.batchnorm._BatchNorm", "recognize batch norm layers")
+# Keys of `vars(module)`, for code that walks over a module's attributes
+PARAMETERS_KEY, BUFFERS_KEY, SUBMODULES_KEY = "_parameters", "_buffers", "_modules"
+COMPILED_CALL_KEY = "_compiled_call_impl"  # set by `Module.compile`
+HOOK_KEYS = {
+    "_forward_pre_hooks": "forward pre-hook",
+    "_forward_hooks": "forward hook",
+    "_backward_pre_hooks": "backward pre-hook",
+    "_backward_hooks": "backward hook",
+}
+LAZY_AND_RNN_KEYS = ("_initialize_hook", "_load_hook", "_flat_weights", "_flat_weight_refs")
+COMPILER_PACKAGE = "torch._dynamo"
+
+
+def uncompiled(module: Any) -> Any:
+    """Return the module that `torch.compile` has wrapped, or `module` if it is no such wrapper."""
+    return getattr(module, "_orig_mod", module)
+
+
+def pruned_name(hook: Any) -> str | None:
+    """Return the name of the tensor that a pruning hook masks, or None for any other hook."""
+    return getattr(hook, "_tensor_name", None)
+
+
+# Operators and dispatch
+TorchDispatchMode = _find("torch.utils._python_dispatch.TorchDispatchMode", "observe operators")
+no_torch_function = _find("torch._C.DisableTorchFunction", "inspect sharded tensors")
+no_subclass_function = _find("torch._C.DisableTorchFunctionSubclass", "inspect sharded tensors")
+tree_leaves = _find("torch.utils._pytree.tree_leaves", "find tensors in nested values")
+tree_map = _find("torch.utils._pytree.tree_map", "replace tensors in nested values")
+reduction_code = _find("torch.nn._reduction.get_enum", "read the reduction of a loss")
+legacy_reduction = _find("torch.nn._reduction.legacy_get_string", "read the reduction of a loss")
+operator_schema = _reader(torch.ops.aten.relu.default, "_schema", "read operator signatures")
+
+
+def find_schema(target: Any) -> Any:
+    """Return the schema of an ATen operator, or None if `target` is another kind of function."""
+    return getattr(target, "_schema", None)
+
+
+def operator_name(target: Any) -> str | None:
+    """Return the name of an ATen operator without its overload, or None for another function."""
+    return getattr(target, "_opname", None)
+
+
+# Autograd
+graph_task_id = _find("torch._C._current_graph_task_id", "identify the running backward pass")
+running_node = _find("torch._C._current_autograd_node", "recognize nested backward passes")
+queue_callback = _find(
+    "torch.autograd.Variable._execution_engine.queue_callback", "act after a backward pass"
+)
+is_plain_backward = _find("torch.autograd._is_checkpoint_valid", "tell `backward` from `grad`")
+
+
+def saved_argument(node: Any, name: str) -> Any:
+    """Return the argument `name` that an autograd node has saved, or None if it has none."""
+    return getattr(node, f"_saved_{name}", None)
+
+
+def keep_backward_buffers() -> Any:
+    """Return a context in which a compiled backward pass can run twice."""
+    config, purpose = "torch._functorch.config", "repeat a compiled backward pass"
+    donates = not isinstance(_find(f"{config}.donated_buffer", purpose), MissingName)  # since 2.5
+    return _find(f"{config}.patch", purpose)({"donated_buffer": False} if donates else {})
+
+
+# Optimizers
+def has_step_hooks(optimizer: Any) -> bool:
+    """Return whether an optimizer accepts step hooks, which a wrapper around another may not."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def mark_step_called(optimizer: Any) -> None:
+    """Keep schedulers from warning that they step before the optimizer."""
+    optimizer._opt_called = True
+
+
+def mark_step_wrapped(step: Any) -> None:
+    """Keep PyTorch from wrapping a `step` method that calls an already wrapped one."""
+    step._wrapped_by_lr_sched = True  # else schedulers warn that `step` was overridden
+    step.hooked = True  # else the step hooks run twice
+
+
+# torch.distributed
+c10d_bindings = _find("torch._C._distributed_c10d", "implement a process group")
+work_from_future = _find("torch._C._distributed_c10d._create_work_from_future", "return a Work")
+group_store = _find(
+    "torch.distributed.distributed_c10d._get_process_group_store", "find the store of a group"
+)
+set_future_unwrap = _find("torch.futures.Future._set_unwrap_func", "pass an error to a future")

@@ -1,0 +1,61 @@
+"""The attributes of PyTorch and of `builtins` that mpidl replaces, each with its purpose.
+
+docs/reference/process.md lists them for users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from mpidl.patches.lookup import MissingName, find_name
+
+_INHERITED = object()
+
+
+class Patch:
+    """An attribute of a module or class that mpidl may replace.
+
+    Uses may overlap and end in any order. The newest one applies, and the original returns after
+    the last one.
+
+    Args:
+        path: The dotted path of the attribute.
+        purpose: Completes the sentence "mpidl replaces it to ...".
+    """
+
+    def __init__(self, path: str, purpose: str) -> None:
+        self.path, self.purpose = path, purpose
+        self._original: Any = None
+        self._replacements: dict[object, Any] = {}
+
+    @contextmanager
+    def replaced(self, replacement: Any) -> Iterator[None]:
+        """Replace the attribute in a `with` block.
+
+        Raises:
+            PlatformError: This version of PyTorch does not have the attribute.
+        """
+        if isinstance(current := find_name(self.path, self.purpose), MissingName):
+            current()
+        parent, _, name = self.path.rpartition(".")
+        owner, use = find_name(parent, self.purpose), object()
+        if not self._replacements:
+            self._original = vars(owner).get(name, _INHERITED)
+        self._replacements[use] = replacement
+        setattr(owner, name, replacement)
+        try:
+            yield
+        finally:
+            del self._replacements[use]
+            previous = next(reversed(self._replacements.values()), self._original)
+            if previous is _INHERITED:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, previous)
+
+
+LEN = Patch("builtins.len", "find out whether a module branches on `len(batch)`")
+ONNX_LOG = Patch("torch._C._jit_onnx_log", "keep the ONNX exporter from printing its whole graph")
+PARAMETER_DATA = Patch("torch.nn.Parameter.data", "detect changes of parameters through `.data`")
