@@ -25,6 +25,7 @@ from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
 from mpidl.torch.resume.contents import LoopContents, listed
 from mpidl.torch.resume.position import EpochPosition, Epochs
+from mpidl.usercode.generators import Generators, capture, fingerprint
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
@@ -97,7 +98,7 @@ class State:
     def _context(self) -> Context:
         return job.init()
 
-    def _generators(self) -> sources.Generators:
+    def _generators(self) -> Generators:
         contents = self._contents
         values = {name: vars(self)[name] for name in contents.values}
         return sources.find(values | contents.parts | contents.loaders)
@@ -143,7 +144,7 @@ class State:
             generators = self._generators()
             position = self._epochs.current or self._epochs.restored
             trees = {
-                GENERATORS: sources.capture(generators),
+                GENERATORS: capture(generators),
                 EXCHANGES: exchanges.capture(active),
                 POSITION: position and vars(position),
             }
@@ -154,7 +155,7 @@ class State:
         files.write(path, step, entries, self._keep, context)
         return path
 
-    def _warn_of_omissions(self, generators: sources.Generators) -> None:
+    def _warn_of_omissions(self, generators: Generators) -> None:
         contents = self._contents
         if names := self._unsaved.advanced(generators):
             self._warn(
@@ -259,8 +260,7 @@ class State:
 
     def _shared_generators(self) -> set[str]:
         """Return the paths of the generators that are in the same state as on rank 0."""
-        states = sources.capture(self._generators())
-        digests = {path: sources.digest(state) for path, state in states.items()}
+        digests = {path: fingerprint(generator) for path, generator in self._generators().items()}
         first = self._context.bcast_object(digests, dict[str, bytes])
         return {path for path, digest in digests.items() if first.get(path) == digest}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -10,16 +9,14 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-import numpy as np
+from mpidl.usercode.generators import Seeding
 
 Reseed = Callable[[int], None]
 # Streams of seeds, so that a read and a collate call never draw the same numbers
 READ, COLLATE, CONSTRUCT = range(3)
 
 _MASK = 2**64 - 1
-_NUMPY: Any = np.random  # its type stubs omit the functions that exchange the bit generator
-_unused: list[Any] = []  # bit generators, which are slow to construct
-_in_use: list[Any] = []
+_in_use: list[Seeding] = []
 
 
 def mix_seed(state: int, value: int) -> int:
@@ -52,27 +49,12 @@ def private_generators() -> Iterator[Reseed]:
     Saving the generator states costs twice as much as seeding, so use one `with` block for many
     reads.
     """
-    generators = _torch_generators()
-    states = [generator.get_state() for generator in generators]
-    python, numpy = random.getstate(), _NUMPY.get_bit_generator()
-    private = _unused.pop() if _unused else np.random.MT19937(0)
-    _NUMPY.set_bit_generator(private)
-    _in_use.append(private)
-
-    def reseed(seed: int) -> None:
-        for generator in generators:
-            generator.manual_seed(seed >> 1)
-        _NUMPY.seed(seed >> 32)  # PyTorch's Mersenne Twister takes the low bits
-        random.seed(seed)
-
-    try:
-        yield reseed
-    finally:
-        for generator, state in zip(generators, states, strict=True):
-            generator.set_state(state)
-        random.setstate(python)
-        _NUMPY.set_bit_generator(numpy)
-        _unused.append(_in_use.pop())
+    with Seeding(_torch_generators()) as seeding:
+        _in_use.append(seeding)
+        try:
+            yield lambda seed: seeding.reseed(seed >> 1, seed)
+        finally:
+            _in_use.pop()
 
 
 def is_reading() -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import hashlib
-import random
 import types
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
@@ -19,6 +18,7 @@ import torch
 
 from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.usercode import generators
 from mpidl.usercode.local import is_installed
 
 HOOKS = {
@@ -37,7 +37,6 @@ BOOKKEEPING = frozenset(
 MAX_DEPTH = 5  # of nested containers and objects
 SCALARS = (type(None), bool, int, float, complex, str, bytes, Enum, np.generic, range, slice)
 TORCH_VALUES = (torch.dtype, torch.device)
-GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 Snapshot = dict[str, Any]  # a description such as "the attribute body.scale" -> comparable value
 
 
@@ -110,8 +109,8 @@ def freeze_value(value: Any, depth: int = 0) -> Any:
         return repr(value)
     if isinstance(value, torch.Tensor | np.ndarray):
         return _hash_array(value)
-    if isinstance(value, GENERATORS):
-        return freeze_value(get_generator_state(value))
+    if generators.kind_of(value):
+        return generators.fingerprint(value)
     if isinstance(value, type | types.ModuleType):
         return value.__name__
     if isinstance(value, torch.nn.Module) or depth == MAX_DEPTH:
@@ -166,23 +165,6 @@ def _closure(function: types.FunctionType) -> dict[str, Any]:
         except ValueError:  # not assigned yet
             continue
     return values
-
-
-def get_generator_state(generator: Any) -> Any:
-    """Return the state of a random number generator of Python, NumPy or PyTorch."""
-    if isinstance(generator, np.random.Generator):
-        return generator.bit_generator.state
-    if isinstance(generator, random.SystemRandom):
-        return None
-    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
-
-
-def set_generator_state(generator: Any, state: Any) -> None:
-    """Restore what `get_generator_state` has returned."""
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif state is not None:
-        (generator.setstate if isinstance(generator, random.Random) else generator.set_state)(state)
 
 
 def find_variables(module: Any) -> dict[str, Any]:
@@ -265,11 +247,9 @@ def sandbox(module: Any) -> Iterator[Any]:
         return
     layers = [layer for layer in module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
     originals = [(layer, type(layer), vars(layer)) for layer in layers]
-    generators = [
-        (value, get_generator_state(value))
-        for value in find_variables(module).values()
-        if isinstance(value, GENERATORS)
-    ]
+    variables = find_variables(module).items()
+    shared = {name: value for name, value in variables if generators.kind_of(value)}
+    states = generators.capture(shared)
     memo: dict[int, Any] = {id(layer): layer for layer in layers}
     with _DetachOnCopy():
         copies = [_copy_attributes(layer, memo) for layer in layers]
@@ -282,8 +262,7 @@ def sandbox(module: Any) -> Iterator[Any]:
         for layer, kind, attributes in originals:
             object.__setattr__(layer, "__dict__", attributes)
             object.__setattr__(layer, "__class__", kind)  # a lazy layer changes its class
-        for generator, state in generators:
-            set_generator_state(generator, state)
+        generators.restore(shared, states)
 
 
 def _copy_attributes(layer: Any, memo: dict[int, Any]) -> dict[str, Any]:

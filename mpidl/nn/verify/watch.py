@@ -6,7 +6,6 @@ import ast
 import builtins
 import linecache
 import operator
-import random
 import re
 import sys
 import types
@@ -17,12 +16,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpidl.nn.verify.attributes import find_differences, find_variables, freeze_value, take_snapshot
+from mpidl.usercode.generators import host_fingerprints
 
 BATCH = 5  # of a watched pass; the first axis of a tensor is the batch if it is a multiple
 LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[2]}/")
@@ -88,23 +87,18 @@ class Findings:
 
 def watch_pass(module: Any, run: Callable[[Any], Any], x: Any) -> Findings:
     """Run `run(x)`, a forward pass of `module`, and return what tracing would fail to capture."""
-    watch, before, states = ForwardWatch(x), _python_state(module), _global_generators()
+    watch, before, states = ForwardWatch(x), _python_state(module), host_fingerprints()
     discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: None)
     with torch.enable_grad(), discard, watch.tracking_len(), watch:
         run(x)
     watch.findings.changed = find_differences(before, _python_state(module))
-    watch.findings.generators = find_differences(states, _global_generators())
+    watch.findings.generators = find_differences(states, host_fingerprints())
     return watch.findings
 
 
 def _python_state(module: Any) -> dict[str, Any]:
     variables = find_variables(module).items()
     return take_snapshot(module) | {name: freeze_value(value) for name, value in variables}
-
-
-def _global_generators() -> dict[str, Any]:
-    legacy = np.random.get_state(legacy=False)  # noqa: NPY002
-    return {"random": random.getstate(), "numpy.random": freeze_value(legacy)}
 
 
 class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]

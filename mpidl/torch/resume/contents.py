@@ -15,12 +15,13 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from mpidl import distributed as dist
 from mpidl.comm import context as job
 from mpidl.errors import CheckpointError
-from mpidl.nn.torch.snapshot import codec, generators
+from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item, undo_casts
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.resume.files import Entries
+from mpidl.usercode import generators
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:

@@ -8,9 +8,10 @@ from itertools import islice
 from operator import length_hint
 from typing import Any, TypeVar
 
-from mpidl.nn.torch.snapshot import generators
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.resume import sources
+from mpidl.usercode import generators
+from mpidl.usercode.generators import Generators
 
 T = TypeVar("T")
 
@@ -43,7 +44,7 @@ class Epochs:
         self.current: EpochPosition | None = None
         self.restored: EpochPosition | None = None
 
-    def iterate(self, loader: Iterable[T], find: Callable[[], sources.Generators]) -> Iterator[T]:
+    def iterate(self, loader: Iterable[T], find: Callable[[], Generators]) -> Iterator[T]:
         """Yield the batches of an epoch, or the batches after the restored position.
 
         Args:
@@ -59,17 +60,16 @@ class Epochs:
             )
             position = None
         if position is None:
-            position, batches = EpochPosition(0, length, sources.capture(by_path)), iter(loader)
+            position, batches = EpochPosition(0, length, generators.capture(by_path)), iter(loader)
         else:
             # Replaying the epoch's start reproduces its order and the seeds of worker processes.
-            committed = sources.capture(by_path)
+            committed = generators.capture(by_path)
             sources.load(by_path, position.start)
             batches = iter(loader)
             for _ in islice(batches, position.batches):
                 pass
             batch_weights.consume(is_mean=True, is_applied=True)  # no gradient comes from these
-            for path, state in committed.items():
-                generators.load_state(by_path[path], state)
+            generators.restore(by_path, committed)
         outer, self.current = self.current, position
         try:
             for batch in batches:

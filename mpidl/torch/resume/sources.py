@@ -4,23 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import random
-import sys
-import types
 import weakref
-from collections import Counter, deque
+from collections import Counter
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from mpidl.nn.torch.snapshot import codec, generators
+from mpidl.nn.torch.snapshot import codec
+from mpidl.usercode import generators
+from mpidl.usercode.generators import CUDA, Generators
 
-Generators = dict[str, Any]
-CUDA = "torch.cuda"
-MAX_DEPTH = 8
-MAX_ITEMS = 256  # longer containers hold samples, which are not searched
 _loaders: list[weakref.ref[Any]] = []
 
 
@@ -44,66 +38,16 @@ def registered_loaders() -> dict[str, Any]:
 
 def find(roots: dict[str, Any]) -> Generators:
     """Return {path: generator} for the global RNGs and all RNGs reachable from `roots`."""
-    by_path: Generators = {
-        "torch": torch.default_generator,
-        "numpy.random": np.random.mtrand._rand,
-        "random": vars(random)["_inst"],
-    }
-    if torch.cuda.is_initialized():
-        by_path[CUDA] = torch.cuda.default_generators[torch.cuda.current_device()]
-    seen = {id(generator) for generator in by_path.values()}
-    queue = deque((f"<{name}>", root, 0) for name, root in (roots | registered_loaders()).items())
-    while queue:
-        path, value, depth = queue.popleft()
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        if generators.kind_of(value):
-            by_path[path] = value
-            continue
-        if isinstance(value, torch.nn.Module):
-            queue += [(f"{path}.{name}", child, depth) for name, child in value.named_children()]
-        if depth < MAX_DEPTH:
-            queue += [(f"{path}.{key}", child, depth + 1) for key, child in _children(value)]
-    return by_path
-
-
-def _children(value: Any) -> list[tuple[Any, Any]]:
-    if isinstance(value, dict | list | tuple):
-        if len(value) > MAX_ITEMS:
-            return []
-        items = value.items() if isinstance(value, dict) else enumerate(value)
-        return [(key, item) for key, item in items if type(key) in (str, int)]
-    module = str(type(value).__module__)
-    if module.partition(".")[0] in sys.stdlib_module_names:
-        if type(value).__name__ not in ("SimpleNamespace", "Namespace"):
-            return []
-    elif module.startswith("mpidl.") and not module.startswith("mpidl.torch."):
-        return []
-    if isinstance(value, torch.Tensor | type | types.ModuleType):
-        return []
-    attributes = getattr(value, "__dict__", {})
-    return [(name, item) for name, item in attributes.items() if name != "_modules"]
-
-
-def capture(by_path: Generators) -> dict[str, Any]:
-    """Return a copy of each random generator's state, keyed by its path."""
-    return {path: generators.state_of(generator) for path, generator in by_path.items()}
-
-
-def digest(state: Any) -> bytes:
-    """Return a checksum of the state of a generator."""
-    return hashlib.sha256(codec.encode(state, "generator").data).digest()
+    named = {f"<{name}>": root for name, root in (roots | registered_loaders()).items()}
+    return generators.global_generators() | generators.find(named)
 
 
 def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
     """Restore random generator states; return the paths that only one of the arguments has."""
     if CUDA in states and CUDA not in by_path and torch.cuda.is_available():
         torch.cuda.init()
-        by_path = by_path | {CUDA: find({})[CUDA]}
-    for path in by_path.keys() & states.keys():
-        generators.load_state(by_path[path], states[path])
-    return sorted((by_path.keys() ^ states.keys()) - {CUDA})
+        by_path = by_path | generators.global_generators()
+    return [path for path in generators.restore(by_path, states) if path != CUDA]
 
 
 def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> dict[str, Any]:
@@ -117,7 +61,8 @@ def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> d
     states = dict(first)
     for path in first.keys() - shared:
         if path != CUDA or torch.cuda.is_available():
-            material = hashlib.sha256(digest(first[path]) + rank.to_bytes(8)).digest()
+            digest = hashlib.sha256(codec.encode(first[path], "generator").data).digest()
+            material = hashlib.sha256(digest + rank.to_bytes(8)).digest()
             states[path] = generators.reseeded(first[path], int.from_bytes(material[:7]))
     return states
 
@@ -138,7 +83,7 @@ class Unsaved:
             for generator in find({name: value}).values():
                 if id(generator) not in covered:
                     covered.add(id(generator))
-                    state = digest(generators.state_of(generator))
+                    state = generators.fingerprint(generator)
                     now[id(generator)] = generator, state
                     if self._before.get(id(generator), (None, state))[1] != state:
                         names.append(name)

@@ -25,7 +25,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.nn.torch.snapshot import generators, nodes
+from mpidl.nn.torch.snapshot import nodes
 from mpidl.nn.torch.snapshot.known import (
     KnownCode,
     attributes_of,
@@ -34,6 +34,7 @@ from mpidl.nn.torch.snapshot.known import (
     loaded_class,
 )
 from mpidl.nn.torch.snapshot.nodes import Node
+from mpidl.usercode import generators
 
 MAX_DEPTH = 64
 _SUPPORTED = (
@@ -134,11 +135,8 @@ class NodeEncoder:
             return self._sequence(value, path)
         if nodes.MAPPINGS.get(kind.__name__) is kind:
             return self._mapping(value, path)
-        if generators.kind_of(value):
-            try:
-                return nodes.Generator(self.encode(generators.state_of(value), path))
-            except TypeError as error:
-                raise _rejected(path, f"this generator: {error}") from error
+        if generators.can_create(value):
+            return nodes.Generator(self.encode(generators.state_of(value), path))
         if is_function_or_class(value):
             if not (name := self._known.name_of(value)):
                 raise _rejected(path, f"the function or class {value.__qualname__}", _AT_START)

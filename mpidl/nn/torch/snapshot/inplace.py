@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from mpidl.nn.torch.snapshot import generators
+from mpidl.usercode import generators
 
 
 def restore_into(present: Any, saved: Any) -> Any:

@@ -20,8 +20,9 @@ import numpy as np
 import torch
 
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.nn.torch.snapshot import codec, generators
+from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.known import KnownCode, attributes_of, is_function_or_class
+from mpidl.usercode import generators
 from mpidl.usercode.python_state import Export
 
 Path = tuple[str | int, ...]

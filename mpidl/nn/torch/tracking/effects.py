@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from mpidl.nn.torch.snapshot import generators
 from mpidl.nn.torch.tracking.attributes import (
     EXTRA_STATE,
     Attributes,
@@ -20,6 +19,7 @@ from mpidl.nn.torch.tracking.attributes import (
     display_name,
     is_buffer,
 )
+from mpidl.usercode import generators
 
 
 @dataclass(frozen=True)
