@@ -22,7 +22,7 @@ from mpidl.modeling.build import build_strategy
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
-from mpidl.train.step.accumulation import TreeSum
+from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.engine import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
@@ -59,7 +59,7 @@ class BackwardPasses:
                 where="mpidl.fleet",
                 remedy="change micro_batches, or use the strategy 'zero'",
             )
-        self._tree = TreeSum(strategy.parameters, leaves)
+        self._accumulator = GradientAccumulator(strategy.parameters, leaves, self._send)
         self._share: float | None = None  # local samples relative to an even split
         self.done = 0
         self.samples: int | None = None
@@ -70,13 +70,14 @@ class BackwardPasses:
         if self.done == self.count:
             raise self._miscounted(self.done + 1)
         self._weigh(self.samples)
-        self._tree.add_part(start, stop)
-        if self._tree.at_last:
-            self._scale(start, stop)
-            self.strategy.on_gradients_ready(start, stop)
+        self._accumulator.on_gradients_ready(start, stop)
         if start == 0:  # the first layer comes last
-            self._tree.advance()
+            self._accumulator.advance()
             self.done += 1
+
+    def _send(self, start: int, stop: int) -> None:
+        self._scale(start, stop)
+        self.strategy.on_gradients_ready(start, stop)
 
     def finish(self, count: int) -> None:
         """Finish accumulating and scaling the gradients, before the optimizer step.
@@ -85,7 +86,7 @@ class BackwardPasses:
             count: The local sample count. A rank without samples need not have run a pass.
         """
         if not count and not self.done:
-            self._stand_in()
+            self._send_zeros()
         elif self.done < self.count > 1:
             raise self._miscounted(self.done)
         elif not self.done:  # `backward` had no callback, so nothing has been sent yet
@@ -94,7 +95,7 @@ class BackwardPasses:
         self.done = 0
         self._share = None
 
-    def _stand_in(self) -> None:
+    def _send_zeros(self) -> None:
         """Send zero gradients if this rank has no samples, so that the other ranks do not hang."""
         if self.model.needs_collective or self.model.parameters.gathers_in_passes:
             raise ConfigError(
@@ -397,8 +398,8 @@ class DistributedOptimizer:
         differ |= isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
         state = checkpoints.state()
         self.synchronize()
-        at = self.context.bcast_object(self._step if step is None else step, int)
-        file = checkpoints.write(Path(path), at, state, self._step, values, keep)
+        saved_step = self.context.bcast_object(self._step if step is None else step, int)
+        file = checkpoints.write(Path(path), saved_step, state, self._step, values, keep)
         if differ:
             checkpoints.load_state(state)
         return file

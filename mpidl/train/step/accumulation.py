@@ -10,7 +10,8 @@ two ranks, every all-reduce does). The result is bitwise identical on 1, 2, 4, .
 from __future__ import annotations
 
 from mpidl.backend import Array
-from mpidl.nn import FlatParameters
+from mpidl.nn import FlatParameters, GradientsReady
+from mpidl.optim import LossScaler
 
 
 class TreeSum:
@@ -40,7 +41,7 @@ class TreeSum:
         ]
 
     @property
-    def at_last(self) -> bool:
+    def is_last(self) -> bool:
         """Whether the current micro-batch is the last one of the step."""
         return self._seen == self._count - 1
 
@@ -61,7 +62,7 @@ class TreeSum:
             level += 1
             bits >>= 1
         # Park the subtree until its sibling is finished. The final sum stays in the message.
-        if not self.at_last:
+        if not self.is_last:
             self._partial[level][start:stop] = gradients
 
     def advance(self) -> None:
@@ -71,3 +72,53 @@ class TreeSum:
     def reset(self) -> None:
         """Discard the partial sums of an unfinished step."""
         self._seen = 0
+
+
+class GradientAccumulator(TreeSum):
+    """Unscales and sums the gradients of a step's micro-batches, and sends the sum.
+
+    Pass `callback` to each backward pass, then call `end_micro_batch`. The last backward pass sends
+    each range as soon as it is final, so that communication overlaps with computation.
+
+    Args:
+        send: Called with each range [start, stop) of the flat buffer whose sum is complete.
+        scaler: Divides the gradients by the loss scale before they are summed. None leaves them
+            scaled.
+    """
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        count: int,
+        send: GradientsReady,
+        scaler: LossScaler | None = None,
+        part: tuple[int, int] | None = None,
+    ) -> None:
+        super().__init__(parameters, count, part)
+        self.send = send
+        self._parameters = parameters
+        self._scaler = scaler
+
+    @property
+    def callback(self) -> GradientsReady | None:
+        """The `ready` argument of the current backward pass: None unless it is the last one."""
+        return self.on_gradients_ready if self.is_last else None
+
+    def accumulate(self, start: int, stop: int) -> None:
+        """Unscale the gradients [start, stop) of the current micro-batch, and add them."""
+        if self._scaler is not None and self._scaler.scale != 1:
+            self._scaler.unscale(*self._parameters.storage.gradient_range(start, stop))
+        if self._count > 1:
+            self.add_part(start, stop)
+
+    def on_gradients_ready(self, start: int, stop: int) -> None:
+        """Accumulate the gradients [start, stop), and send them if the sum is complete."""
+        self.accumulate(start, stop)
+        if self.is_last:
+            self.send(start, stop)
+
+    def end_micro_batch(self) -> None:
+        """Accumulate the gradients, unless `callback` has, and move on to the next micro-batch."""
+        if not self.is_last:
+            self.accumulate(self.start, self.stop)
+        self.advance()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from mpidl.comm import phases
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
-from mpidl.train.step.engine import Taken
+from mpidl.train.step.engine import PendingResult
 
 Report = Callable[[int, StepScalars, float, int], None]
 
@@ -61,9 +61,9 @@ class PendingSteps:
     def __init__(self, report: Report, lag: int) -> None:
         self._report = report
         self._lag = lag
-        self._waiting: deque[tuple[int, Taken, float, int]] = deque()
+        self._waiting: deque[tuple[int, PendingResult, float, int]] = deque()
 
-    def add(self, step: int, taken: Taken, lr: float, samples: int) -> StepScalars:
+    def add(self, step: int, result: PendingResult, lr: float, samples: int) -> StepScalars:
         """Append a step, and read all but the last `lag` steps.
 
         Args:
@@ -73,15 +73,15 @@ class PendingSteps:
         Returns:
             The sum of the scalars of the steps that were read.
         """
-        self._waiting.append((step, taken, lr, samples))
+        self._waiting.append((step, result, lr, samples))
         return self.read(self._lag)
 
     def read(self, left: int = 0) -> StepScalars:
         """Wait for all but the last `left` steps, and return the sum of their scalars."""
         total = StepScalars()
         while len(self._waiting) > left:
-            step, taken, lr, samples = self._waiting.popleft()
-            sums = taken()
+            step, result, lr, samples = self._waiting.popleft()
+            sums = result()
             self._report(step, sums, lr, samples)
             total.add(sums)
         return total

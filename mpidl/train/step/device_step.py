@@ -27,7 +27,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.observers.events import Observers
-from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, Taken, TrainingStep
+from mpidl.train.step.engine import MicroBatch, PendingResult, StepBatch, StepOptions, TrainingStep
 from mpidl.train.step.passes import GraphCache, located
 
 SCALARS = StepScalars.NUMBER
@@ -52,6 +52,7 @@ class DeviceStep(TrainingStep):
     """
 
     strategy: SynchronousStrategy
+    _unscales = False
 
     def __init__(
         self,
@@ -130,7 +131,7 @@ class DeviceStep(TrainingStep):
         *,
         step: int = 0,
         flags: StepScalars | None = None,
-    ) -> Taken:
+    ) -> PendingResult:
         """Enqueue a step, and return a function that waits for its result."""
         phases.enter("read", step + 1)
         self._upload_state()
@@ -149,7 +150,7 @@ class DeviceStep(TrainingStep):
         except Exception as error:
             self._raise_if_ranks_wait(error)
             self._error = self._error or error
-            self._tree.reset()
+            self._accumulator.reset()
             # Still join the all-reduce, with the failure flag set, so that no rank hangs.
             self._ops.write(StepScalars(failed=1.0).row(float), self._flags)
             self._finish_step()
@@ -238,24 +239,22 @@ class DeviceStep(TrainingStep):
 
     def _work(self, staged: Staged, divisor: int) -> None:
         """Enqueue the passes of all micro-batches, the all-reduce and the update."""
-        parameters, runtime = self.model.parameters, self.model.runtime
-        self._tree.reset()
+        runtime, accumulator = self.model.runtime, self._accumulator
+        accumulator.reset()
         self.strategy.begin_step()
         self.loss.gradient_scale = self.scaler.scale
         runtime.sample_weight = self.scaler.scale / max(divisor, 1)
-        length = parameters.length
+        length = self.model.parameters.length
         try:
             for index, pair in enumerate(staged):
                 runtime.held_key = self._keys[index]
                 runtime.key = tuple(self._host_keys[index].tolist())
-                last = self._tree.at_last
-                result = self._run_pass(pair, divisor, self._on_final if last else None)
-                self._write_scalars(result, index)
-                # The scalars follow the gradients in the message. In the last micro-batch,
-                # `_on_final` has already added the gradients.
-                self._tree.add_part(length if last else 0, length + 2)
-                self._tree.add_part(length + SCALARS - 1, length + SCALARS)
-                self._tree.advance()
+                self._write_scalars(self._run_pass(pair, divisor, accumulator.callback), index)
+                # The scalars follow the gradients in the message, so one kernel adds both. In the
+                # last micro-batch, the callback has already added the gradients.
+                accumulator.add_part(length if accumulator.is_last else 0, length + 2)
+                accumulator.add_part(length + SCALARS - 1, length + SCALARS)
+                accumulator.advance()
         finally:
             runtime.held_key = None
         self._finish_step()
@@ -273,9 +272,6 @@ class DeviceStep(TrainingStep):
                 if index:
                     spare += total[part]
                 total[part] = spare
-
-    def _unscale(self, start: int, stop: int) -> None:
-        """Do nothing: the update kernel divides by the loss scale."""
 
     def _finish_step(self) -> None:
         """Enqueue the all-reduce and the update, and collect the results in `_outcome`."""

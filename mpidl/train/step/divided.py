@@ -22,7 +22,7 @@ from mpidl.parallel.ranks import Division
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.task import Task
 from mpidl.train.observers.events import Observers
-from mpidl.train.step.accumulation import TreeSum
+from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
 
 
@@ -110,9 +110,10 @@ class DividedStep(TrainingStep):
         # Whether gradients are sent only at the schedule's "exchange" actions.
         self._waits = self.apart and not strategy.reduces_micro_batches
         self._check_passes()
-        self._trees = self._make_trees()
+        self._send, self._accumulator.send = self._accumulator.send, self._complete_and_send
+        self._accumulators = self._make_accumulators()
         self._kept = most_in_flight(self.plan)
-        self._at = 0  # the micro-batch whose gradients are computed
+        self._micro_batch = 0  # the micro-batch whose gradients are computed
         self._space = model.ops.workspace()
         model.runtime.seed += division.sequence.rank << 32  # different dropout masks per position
 
@@ -132,16 +133,17 @@ class DividedStep(TrainingStep):
                 gathers=self.model.parameters.gathers_in_passes,
             )
 
-    def _make_trees(self) -> list[TreeSum]:
+    def _make_accumulators(self) -> list[GradientAccumulator]:
         """Return one gradient accumulator per local pipeline stage, as each runs separately."""
         if len(self.model.chunks) == 1:
-            return [self._tree]
+            return [self._accumulator]
         parameters, edges = self.model.parameters, []
         for chunk in self.model.chunks:
             named = [names for names in self.model.ranges[slice(*chunk.layers)] if names]
             edges.append(parameters.slots[named[0][0]].start)
         parts = pairwise([*edges, parameters.length])
-        return [TreeSum(parameters, self.micro_batches, part) for part in parts]
+        count, send = self.micro_batches, self._complete_and_send
+        return [GradientAccumulator(parameters, count, send, self.scaler, part) for part in parts]
 
     def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         self.loss.gradient_scale = self.scaler.scale
@@ -165,10 +167,10 @@ class DividedStep(TrainingStep):
                 flights[index, chunk] = given and self._forward(*given, action, divisor)
                 self._prepare(next(forwards, None), staged, samples)
                 continue
-            flight, self._at = flights[index, chunk], index
+            flight, self._micro_batch = flights[index, chunk], index
             if what == "backward":
                 self._backward(flight, action)
-                if chunk == len(self._trees) - 1:
+                if chunk == len(self._accumulators) - 1:
                     leaves.append(flight.scalars if flight is not None else StepScalars())
             if what == "weights" or not self.apart:
                 del flights[index, chunk]
@@ -198,14 +200,14 @@ class DividedStep(TrainingStep):
 
     def _keep(self, given: MicroBatch | None) -> MicroBatch | None:
         """Copy the targets if a later stage on this rank needs them, as buffers are reused."""
-        if given is None or len(self._trees) == 1:
+        if given is None or len(self._accumulators) == 1:
             return given
         return given[0], given[1].copy()
 
     def _stage(self, chunk: int) -> tuple[int, int]:
         """Return the global index of this rank's `chunk`-th pipeline stage, and the last index."""
         size = self.stages.size
-        return chunk * size + self.stages.rank, size * len(self._trees) - 1
+        return chunk * size + self.stages.rank, size * len(self._accumulators) - 1
 
     def _message_id(self, stage: int, micro_batch: int) -> int:
         """Return the id of the message that carries a micro-batch to a stage."""
@@ -255,11 +257,11 @@ class DividedStep(TrainingStep):
         if stage < last:
             number = self._message_id(stage, index)
             self.neighbors.take(flight.gradient, (stage + 1) % ranks, GRADIENTS, number)
-        whole = not self.apart and self._trees[chunk].at_last
+        ready = None if self.apart else self._accumulators[chunk].callback
         runtime = self.model.runtime
         runtime.later = flight.later if self.apart else None
         try:
-            gradient = flight.backward(flight.gradient, self._on_final if whole else None)
+            gradient = flight.backward(flight.gradient, ready)
         finally:
             runtime.later = None
         if stage and gradient is not None:
@@ -268,35 +270,31 @@ class DividedStep(TrainingStep):
 
     def _add_gradients(self, flight: _Flight | None, chunk: int) -> None:
         """Accumulate the parameter gradients of a micro-batch."""
-        parameters, tree = self.model.parameters, self._trees[chunk]
-        start, stop = tree.start, tree.stop
+        accumulator = self._accumulators[chunk]
+        start, stop = accumulator.start, accumulator.stop
         if flight is None:  # a replica without samples
-            parameters.gradients[start:stop] = 0
+            self.model.parameters.gradients[start:stop] = 0
         for work in flight.later if flight is not None else ():
             work()
-        if self._waits or not tree.at_last:
-            self._unscale(start, stop)
-            tree.add_part(start, stop)
+        if self._waits or not accumulator.is_last:
+            accumulator.accumulate(start, stop)
         elif self.apart or flight is None:
-            self._on_final(start, stop)
-        tree.advance()
+            accumulator.on_gradients_ready(start, stop)
+        accumulator.advance()
 
     def _exchange(self, chunk: int) -> None:
         """Start the all-reduce of a stage's gradients, unless its backward pass has done so."""
         self.lending.give_back(chunk, self.scaler.unscale)
-        tree = self._trees[chunk]
         if self._waits:
-            self._complete(tree.start, tree.stop)
-            self.strategy.on_gradients_ready(tree.start, tree.stop)
+            accumulator = self._accumulators[chunk]
+            self._complete_and_send(accumulator.start, accumulator.stop)
 
-    def _add_leaf(self, start: int, stop: int) -> None:
-        tree = next(tree for tree in self._trees if tree.start <= start < tree.stop)
-        tree.add_part(start, stop)
-
-    def _complete(self, start: int, stop: int) -> None:
-        if self._at == self.micro_batches - 1:
+    def _complete_and_send(self, start: int, stop: int) -> None:
+        """Sum the gradients [start, stop) over model-parallel ranks, and start their all-reduce."""
+        if self._micro_batch == self.micro_batches - 1:
             self.lending.collect(start, stop)
         self.division.sum_gradients(self.model.parameters, start, stop)
+        self._send(start, stop)
 
     def _buffer(
         self, name: str, action: Action, shape: tuple[int, ...], dtype: DTypeLike | None = None

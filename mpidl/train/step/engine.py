@@ -29,7 +29,7 @@ from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.optim import LossScaler, Optimizer, Parameters, Stateful, clip_by_global_norm
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.train.observers.events import Observers
-from mpidl.train.step.accumulation import TreeSum
+from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.full_memory import explain_memory
 from mpidl.train.step.passes import TrainingPasses
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from mpidl.privacy.steps import GaussianNoise, PrivateSteps
 
 MicroBatch = tuple[Array, Array]  # inputs (n, ...) and targets (n, ...), on the device
-Taken = Callable[[], StepScalars]  # waits for a step, then returns its result or raises
+PendingResult = Callable[[], StepScalars]  # waits for a step; returns its result or raises
 
 
 @dataclass(frozen=True)
@@ -202,6 +202,7 @@ class TrainingStep:
     stateful: Mapping[str, Stateful] = MappingProxyType({})
     probe: Callable[[Context], None] | None = None
     division: Division | None = None
+    _unscales = True  # False if the update divides by the loss scale
 
     def __init__(
         self,
@@ -236,10 +237,14 @@ class TrainingStep:
         self._passes = self._make_passes(options)
         # Some strategies (ZeRO-2 and ZeRO-3) reduce every micro-batch, so nothing accumulates here.
         leaves = 1 if strategy.reduces_micro_batches else options.micro_batches
-        self._tree = TreeSum(model.parameters, leaves)
-        self._error: Exception | None = None  # this rank's error, kept until all ranks know of it
         send = strategy.on_gradients_ready
-        self._send = send if options.timed is None else options.timed(send)
+        self._accumulator = GradientAccumulator(
+            model.parameters,
+            leaves,
+            send if options.timed is None else options.timed(send),
+            self.scaler if self._unscales else None,
+        )
+        self._error: Exception | None = None  # this rank's error, kept until all ranks know of it
 
     def _make_passes(self, options: StepOptions) -> TrainingPasses | ClippedPasses:
         if options.private:
@@ -288,7 +293,7 @@ class TrainingStep:
             self._raise_if_ranks_wait(error)
             # Join the all-reduce with a failure flag, so that no rank hangs and all of them raise.
             self._error = self._error or error
-            self._tree.reset()
+            self._accumulator.reset()
             local = StepScalars(failed=1.0)
         if flags is not None:
             local.stop, local.written, local.due = flags.stop, flags.written, flags.due
@@ -312,7 +317,7 @@ class TrainingStep:
         *,
         step: int = 0,
         flags: StepScalars | None = None,
-    ) -> Taken:
+    ) -> PendingResult:
         """Start a step like `run`, and return a function that waits for the step's result.
 
         Call each returned function exactly once, in step order, and before reading the model or
@@ -363,7 +368,6 @@ class TrainingStep:
         return local
 
     def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
-        parameters = self.model.parameters
         # Each micro-batch is divided by the size of the global batch, so the plain sum over micro-
         # batches and ranks is the mean gradient, even if their sizes differ.
         divisor = batch.count if self.strategy.averages_locally else batch.global_count
@@ -374,10 +378,7 @@ class TrainingStep:
         current = next(staged)
         for index in range(self.micro_batches):
             self.shared.begin(step, index, self.micro_batches)
-            last = self._tree.at_last  # gradients can be sent only in the last backward pass
-            result = self._run_pass(current, divisor, self._on_final if last else None)
-            if not last:
-                self._unscale(0, parameters.length)
+            result = self._run_pass(current, divisor, self._accumulator.callback)
             count = len(current[1]) if current is not None else 0
             # Stage the next micro-batch now, because reading `result` waits for the device.
             current = next(staged) if index + 1 < self.micro_batches else None
@@ -386,10 +387,8 @@ class TrainingStep:
                 scalars.loss, scalars.correct = result.total, float(result.correct)
                 scalars.present = result.present
             leaves.append(scalars)
-            if not last:
-                self._tree.add_part(0, parameters.length)
-            self._tree.advance()
-        return StepScalars.tree_sum(leaves, parameters.dtype)
+            self._accumulator.end_micro_batch()
+        return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
 
     def _run_pass(
         self, micro_batch: MicroBatch | None, divisor: int, ready: GradientsReady | None
@@ -401,24 +400,6 @@ class TrainingStep:
         if ready is not None:
             ready(0, self.model.parameters.length)
         return None
-
-    def _on_final(self, start: int, stop: int) -> None:
-        """Accumulate and send gradients [start, stop) during the step's last backward pass."""
-        self._unscale(start, stop)
-        if self.micro_batches > 1:
-            self._add_leaf(start, stop)
-        self._complete(start, stop)
-        self._send(start, stop)
-
-    def _add_leaf(self, start: int, stop: int) -> None:
-        self._tree.add_part(start, stop)
-
-    def _complete(self, start: int, stop: int) -> None:
-        """Sum gradients [start, stop) over model-parallel ranks. `DividedStep` overrides this."""
-
-    def _unscale(self, start: int, stop: int) -> None:
-        if self.scaler.scale != 1:
-            self.scaler.unscale(*self.model.parameters.storage.gradient_range(start, stop))
 
     def _raise_failures(self, sums: StepScalars, local: StepScalars, step: int) -> None:
         """Raise on all ranks if any rank has failed in this step or the loss is not finite."""

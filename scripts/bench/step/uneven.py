@@ -66,7 +66,8 @@ def train(
     trainer = Trainer(config, context, observers=[clock], say=print if context.is_root else _quiet)
     slow_down(trainer, args.slower if context.rank == context.size - 1 else 1, args.sample_ms / 1e3)
     meter, step = Speedometer(trainer.parts.strategy), trainer.parts.step
-    step.observers, step._send = [*step.observers, meter], meter.time(step._send)
+    step.observers = [*step.observers, meter]
+    step._accumulator.send = meter.time(step._accumulator.send)
     trainer.prepare(overwrite=True)
     trainer.run()
     trainer.close()

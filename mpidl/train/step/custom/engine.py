@@ -206,7 +206,7 @@ class CustomStep(TrainingStep):
             with self.model.parameters.storage.serving("training"):
                 return super()._compute(batches, step)
         except PeerFailure:
-            self._tree.reset()
+            self._accumulator.reset()
             return StepScalars(failed=1.0)
         except Exception as error:
             if isinstance(error, MpidlError) and error.agreed:
@@ -332,8 +332,7 @@ class CustomStep(TrainingStep):
         self, micro_pass: MicroPass | None, roots: Roots, counts: Sequence[float], samples: int
     ) -> StepScalars:
         """Run the backward pass of a micro-batch, and return its loss and sample count."""
-        parameters, last = self.model.parameters, self._tree.at_last
-        ready = self._on_final if last else None
+        ready = self._accumulator.callback
         phases.enter("backward")
         scalars = StepScalars()
         if micro_pass is None:
@@ -341,10 +340,7 @@ class CustomStep(TrainingStep):
         else:
             scalars = _scalars(micro_pass, counts, samples)
             self.layer.backward(micro_pass.step_pass, roots.tensors, roots.slopes, ready)
-        if not last:
-            self._unscale(0, parameters.length)
-            self._tree.add_part(0, parameters.length)
-        self._tree.advance()
+        self._accumulator.end_micro_batch()
         self._named.append(_named_terms(micro_pass))
         return scalars
 
