@@ -8,32 +8,25 @@ into the environment.
 
 from __future__ import annotations
 
-import atexit
 import filecmp
-import marshal
 import os
 import sys
-from contextlib import suppress
 from importlib import machinery
 from importlib.machinery import ModuleSpec
-from importlib.util import MAGIC_NUMBER, cache_from_source, spec_from_file_location
-from typing import TYPE_CHECKING, Any
-from zlib import crc32
+from importlib.util import spec_from_file_location
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
 SOURCES = ("*.h", "cpu/*.[ch]", "cuda/*.cu*", "python/*.c")
 
-# The top-level modules in the `BytecodeBundle`, and all that `ListingFinder` handles
-BUNDLED = sys.stdlib_module_names | {
-    *("mpidl", "numpy", "h5py", "mpi4py", "msgspec", "ml_dtypes", "threadpoolctl"),
-    "typing_extensions",
+# The top-level modules that `ListingFinder` handles
+LIBRARIES = sys.stdlib_module_names | {
+    *("mpidl", "numpy", "h5py", "mpi4py", "msgspec", "ml_dtypes", "threadpoolctl", "cupy", "cupyx"),
+    *("typing_extensions", "torch", "sympy", "tensorboardX", "google", "matplotlib"),
 }
-# Not bundled: they are large, or few ranks import them
-LIBRARIES = BUNDLED | {"cupy", "cupyx", "torch", "sympy", "tensorboardX", "google", "matplotlib"}
-MAX_BUNDLE_BYTES = 16 << 20
 # Of `mpidl.environment.RANK_VARIABLES`; that module's imports would come before the finder
 RANK_SUFFIXES = ("_RANK", "_RANKID", "_PROCID")
 _SUFFIXES = (
@@ -41,68 +34,6 @@ _SUFFIXES = (
     *machinery.SOURCE_SUFFIXES,
     *machinery.BYTECODE_SUFFIXES,
 )
-
-
-class BytecodeBundle:
-    """A single cache file with the bytecode of many modules, so that ranks open fewer files.
-
-    The file is in mpidl's `__pycache__`. Like a .pyc file, an entry is used only if it has the
-    modification time and size of its source file. A missing or corrupt bundle counts as empty.
-    """
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._entries: dict[str, bytes] = {}
-        self._used: dict[str, bytes] = {}
-        self._is_outdated = False
-        with suppress(OSError, EOFError, ValueError, TypeError), open(path, "rb") as file:
-            checksum, content = file.read(4), file.read()
-            if checksum == crc32(content).to_bytes(4):
-                self._entries = dict(marshal.loads(content))
-
-    def read(self, path: str, header: bytes, read_file: Callable[[str], bytes]) -> bytes:
-        """Return a .pyc file's contents, from this cache if its copy starts with `header`."""
-        content = self._entries.get(path, b"")
-        if not content.startswith(header):
-            content = read_file(path)
-            self._is_outdated |= content.startswith(header)
-        if content.startswith(header):
-            self._used[path] = content
-        return content
-
-    def save(self) -> None:
-        """Rewrite the cache file if it lacked modules that were imported. Ignore write errors."""
-        if not self._is_outdated or sys.dont_write_bytecode:
-            return
-        entries = self._entries | self._used
-        if sum(map(len, entries.values())) > MAX_BUNDLE_BYTES:  # such as of other environments
-            entries = dict(self._used)
-        content, partial = marshal.dumps(entries), f"{self._path}.{os.urandom(4).hex()}"
-        with suppress(OSError):
-            try:
-                with open(partial, "xb") as file:
-                    file.write(crc32(content).to_bytes(4) + content)
-                os.replace(partial, self._path)
-            except OSError:
-                os.unlink(partial)
-
-
-class _BundleLoader(machinery.SourceFileLoader):
-    """Loads a source module as usual, but reads its bytecode through a `BytecodeBundle`."""
-
-    bundle: BytecodeBundle
-    _header = b""  # that valid bytecode begins with (PEP 552)
-
-    def path_stats(self, path: str) -> Mapping[str, Any]:
-        stats = super().path_stats(path)
-        numbers = 0, int(stats["mtime"]), stats["size"]
-        self._header = MAGIC_NUMBER + b"".join((n % 2**32).to_bytes(4, "little") for n in numbers)
-        return stats
-
-    def get_data(self, path: str) -> bytes:
-        if self._header and str(path).endswith(".pyc"):
-            return self.bundle.read(path, self._header, super().get_data)
-        return super().get_data(path)
 
 
 class ListingFinder:
@@ -115,8 +46,7 @@ class ListingFinder:
     against its source file.
     """
 
-    def __init__(self, bundle: BytecodeBundle) -> None:
-        self._bundle = bundle
+    def __init__(self) -> None:
         self._listings: dict[str, frozenset[str] | None] = {}
 
     def invalidate_caches(self) -> None:
@@ -143,16 +73,8 @@ class ListingFinder:
             package = os.path.join(folder, last)
             file = self._find_file(package, "__init__") if last in names else None
             if file := file or self._find_file(folder, last):
-                return spec_from_file_location(name, file, loader=self._loader(name, file))
+                return spec_from_file_location(name, file)
         return None
-
-    def _loader(self, name: str, file: str) -> _BundleLoader | None:
-        """Return the loader for a bundled module, or None for Python's default loader."""
-        if not file.endswith(".py") or name.partition(".")[0] not in BUNDLED:
-            return None
-        loader = _BundleLoader(name, file)
-        loader.bundle = self._bundle
-        return loader
 
     def _find_file(self, folder: str, stem: str) -> str | None:
         names = self._list(folder) or ()
@@ -172,14 +94,10 @@ class ListingFinder:
 
 def reduce_path_lookups() -> None:
     """Install a `ListingFinder` if a launcher has started this process as a rank of a job."""
-    ranks = {rank for name, rank in os.environ.items() if name.endswith(RANK_SUFFIXES)}
-    if not ranks or machinery.PathFinder not in sys.meta_path:
-        return
-    bundle = BytecodeBundle(cache_from_source(__file__, optimization="bundle"))
-    # Just before `PathFinder`, so that other import hooks keep their priority
-    sys.meta_path.insert(sys.meta_path.index(machinery.PathFinder), ListingFinder(bundle))
-    if ranks == {"0"}:
-        atexit.register(bundle.save)
+    is_rank = any(name.endswith(RANK_SUFFIXES) for name in os.environ)
+    if is_rank and machinery.PathFinder in sys.meta_path:
+        # Just before `PathFinder`, so that other import hooks keep their priority
+        sys.meta_path.insert(sys.meta_path.index(machinery.PathFinder), ListingFinder())
 
 
 def find_kernels() -> ModuleSpec | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import py_compile
 import shutil
 import sys
 from importlib.machinery import PathFinder
@@ -12,7 +11,7 @@ import pytest
 
 from mpidl import installed
 from mpidl.environment import RANK_VARIABLES
-from mpidl.installed import BytecodeBundle, ListingFinder, find_kernels
+from mpidl.installed import ListingFinder, find_kernels
 from tests.paths import ROOT
 
 
@@ -44,8 +43,8 @@ def test_a_clone_hides_no_package_of_others() -> None:
     assert found is None or found.loader is None
 
 
-def test_the_listing_finder_agrees_with_python(tmp_path: Path) -> None:
-    finder, compared = ListingFinder(BytecodeBundle(str(tmp_path / "bundle"))), 0
+def test_the_listing_finder_agrees_with_python() -> None:
+    finder, compared = ListingFinder(), 0
     for name in sorted(sys.modules):
         path = getattr(sys.modules.get(name.rpartition(".")[0]), "__path__", None)
         if (spec := finder.find_spec(name, path)) is not None:
@@ -56,29 +55,3 @@ def test_the_listing_finder_agrees_with_python(tmp_path: Path) -> None:
     assert compared > 100
     assert finder.find_spec("pytest") is None
     assert all(name.endswith(installed.RANK_SUFFIXES) for name in RANK_VARIABLES)
-
-
-def test_the_bundle_replaces_bytecode_files_until_the_source_changes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    source, file = tmp_path / "wave.py", tmp_path / "bundle"
-
-    def run_job() -> int:
-        bundle, names = BytecodeBundle(str(file)), {}
-        spec = ListingFinder(bundle).find_spec("wave", [str(tmp_path)])
-        exec(spec.loader.get_code("wave"), names)
-        bundle.save()
-        return names["value"]
-
-    source.write_text("value = 1")
-    mode = py_compile.PycInvalidationMode.TIMESTAMP
-    bytecode = Path(py_compile.compile(str(source), invalidation_mode=mode))
-    assert run_job() == 1
-    bytecode.unlink()
-    assert run_job() == 1 and not bytecode.exists()
-    file.write_bytes(file.read_bytes()[:-1] + b"?")
-    assert run_job() == 1 and bytecode.exists()
-    assert run_job() == 1
-    source.write_text("value = 22")
-    assert run_job() == 22
