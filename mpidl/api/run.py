@@ -21,10 +21,10 @@ from mpidl.comm import launcher
 from mpidl.comm.context import current, single_rank
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import find_final_test, name_split
-from mpidl.observe.plot import check_plot, plot_run
+from mpidl.observe.plot import check_plot
 from mpidl.paths import expand_path
+from mpidl.report.charts import plot_run
 from mpidl.storage import Operation
-from mpidl.task import is_share
 from mpidl.task.metrics import describe_metrics
 
 if TYPE_CHECKING:
@@ -296,10 +296,9 @@ class Run:
                 remedy = "load the folder of the run, not a checkpoint"
                 raise ConfigError("there are no metrics", file=self.path, remedy=remedy)
             check_plot(file)
-            metric = self._metric()
             title = f"{self.settings['model']['name']}, {self.path}"
             with Operation():  # its only input is metrics.jsonl, which is not encrypted
-                plot_run(self._records, file, title, metric, percent=is_share(metric))
+                plot_run(self._records, file, title, self._metric())
         display = notebook()
         if display is not None and file.suffix == ".png":
             display.display(display.Image(filename=str(file)))

@@ -68,15 +68,18 @@ class RunsCommand(Command, frozen=True):
 
 def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path: Path) -> None:
     """Draw the curves of all runs, the best ones first."""
-    from mpidl.observe.plot import plot_runs
-    from mpidl.task import is_larger_better, is_share
+    from mpidl.observe.plot import plot_charts
+    from mpidl.report.charts import comparison_charts
+    from mpidl.report.facts import RunFacts
+    from mpidl.task import is_larger_better
 
     metric = runs[0].metric
     sign = -1 if is_larger_better(metric) else 1
     pairs = list(zip(runs, differing, strict=True))
     pairs.sort(key=lambda pair: sign * float(pair[0].best.get(metric, math.inf * sign)))
-    curves = {_name(run, settings): run.records for run, settings in pairs}
-    plot_runs(curves, path, metric, percent=is_share(metric))
+    facts = [RunFacts(r.folder, {}, r.records, metric=metric, best=r.best) for r, _ in pairs]
+    labels = [_name(run, settings) for run, settings in pairs]
+    plot_charts(list(comparison_charts(facts, labels)), path, "")
 
 
 def _row(run: TrainingRun, settings: dict[str, Any]) -> dict[str, str]:

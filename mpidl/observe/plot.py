@@ -1,13 +1,9 @@
-"""Write plots as image files (PNG, PDF and others). Requires matplotlib.
-
-The charts of report.html are drawn by `mpidl.report.charts` instead, because every run writes a
-report even if matplotlib is not installed.
-"""
+"""Write plots as image files (PNG, PDF and others). Requires matplotlib."""
 
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +13,14 @@ from numpy.typing import NDArray
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files import check_folder
-from mpidl.observe.metrics import metric_series, name_split
+from mpidl.observe.chart import Chart, Line
+from mpidl.observe.metrics import name_split
 from mpidl.storage import open_output
 
 NUMBERED = 20  # maximum number of classes for which cells show their counts
 NAMED = 60  # maximum number of classes for which the axes show class names
+DASHES = ("-", "--", ":", "-.")
+LONG_LABEL = 30  # a legend with a longer label is placed below the charts
 
 
 def plot_confusion(
@@ -57,103 +56,58 @@ def plot_confusion(
     finish(figure, path, textwrap.fill(title, int(10 * (side + 1))))
 
 
-MOST_LABELS = 10  # maximum number of labeled lines
+def plot_charts(charts: Sequence[Chart], path: Path, title: str) -> None:
+    """Plot charts side by side. The suffix of `path` selects the format."""
+    finish(_draw_charts(charts, height=4, width=5), path, title)
 
 
-def plot_run(
-    records: list[dict[str, Any]],
-    path: Path,
-    title: str,
-    metric: str = "accuracy",
-    *,
-    percent: bool = True,
-) -> None:
-    """Plot the training and validation loss and one metric over steps.
-
-    Args:
-        records: The result of `read_metrics`.
-        path: The output file; its suffix selects the format.
-        metric: The name of the metric, or "loss" to plot only the loss.
-        percent: Whether to show the metric as a percentage.
-
-    Raises:
-        PlatformError: matplotlib is missing.
-        OSError: The file cannot be written.
-    """
-    steps = [r for r in records if r["kind"] == "step"]
-    tests = [r for r in records if r["kind"] == "evaluation"]
-    unit = " (%)" if percent else ""
-    labels = {"loss": "loss"} | {metric: metric.replace("_", " ") + unit}
-    names = [name for name in labels if any(name in record for record in (*steps, *tests))]
-    count = max(len(names), 1)
-    figure, (axes,) = subplots(count, size=(5 * count, 4))
-    for axis, name in zip(axes, names, strict=False):
-        is_percent = percent and name == metric != "loss"
-        x, y = metric_series(steps, name, percent=is_percent)
-        if x:
-            axis.plot(x, y, marker=_marker(x), color="0.6", lw=1, label="training batches")
-        if tests:
-            x, y = metric_series(tests, name, percent=is_percent)
-            axis.plot(x, y, "o-", color="tab:blue", label=f"{name_split(tests)} set")
-        axis.set(xlabel="step", ylabel="loss" if name == "loss" else labels[name])
+def _draw_charts(charts: Sequence[Chart], *, height: float = 5, width: float = 6) -> Any:
+    """Return a figure with two charts per row, each of the given size in inches."""
+    labels = [line.name for line in charts[0].lines if line.name]
+    is_outside = any(len(label) > LONG_LABEL for label in labels)
+    columns, rows = min(len(charts), 2), (len(charts) + 1) // 2
+    size = width * columns, height * rows + 0.2 * len(labels) * is_outside
+    figure, axes = subplots(columns, rows, size)
+    for axis, chart in zip(axes.flat, charts, strict=True):
+        lines = [line for line in chart.lines if line.x]
+        for line in lines:
+            axis.plot(
+                line.x,
+                line.y,
+                label=line.name,
+                color="0.75" if line.color is None else f"C{line.color}",
+                linestyle=DASHES[line.dash],
+                linewidth=1.5 if line.marked else 1,
+                marker="o" if line.marked or len(line.x) == 1 else "",
+                markersize=4,
+            )
+        axis.set(xlabel=chart.x_label, ylabel=chart.y_label)
         axis.grid(alpha=0.3)
-        axis.legend()
-    set_log(axes[0].yaxis)
-    finish(figure, path, title)
+        if chart.log and lines:
+            set_log(axis.yaxis)
+        if not is_outside and any(line.name for line in lines):
+            axis.legend(fontsize=8)
+    if is_outside:
+        figure.legend(*axes[0, 0].get_legend_handles_labels(), loc="outside lower left", fontsize=8)
+    return figure
 
 
-def plot_runs(
-    runs: Mapping[str, Sequence[dict[str, Any]]], path: Path, metric: str, *, percent: bool
-) -> None:
-    """Plot the validation loss and one metric over steps, with one line per run.
-
-    Args:
-        runs: The records of each run, by legend label. Only the first `MOST_LABELS` runs get a
-            color and a label.
-        metric: The name of the metric, or "loss" to plot only the loss.
-        percent: Whether to show the metric as a percentage.
-    """
-    names = dict.fromkeys(("loss", metric))
-    split = name_split(record for records in runs.values() for record in records)
-    labeled = min(len(runs), MOST_LABELS)
-    figure, (axes,) = subplots(len(names), size=(5 * len(names), 4 + 0.2 * labeled))
-    for axis, name in zip(axes, names, strict=True):
-        is_percent = percent and name == metric
-        for number, (label, records) in enumerate(runs.items()):
-            tests = [r for r in records if r["kind"] == "evaluation"]
-            style: dict[str, Any] = {"label": label, "ms": 3}
-            if number >= MOST_LABELS:
-                first = number == MOST_LABELS
-                rest = f"{len(runs) - MOST_LABELS} others" if first else None
-                style = {"label": rest, "color": "0.8", "lw": 0.7, "ms": 1, "zorder": 1}
-            axis.plot(*metric_series(tests, name, percent=is_percent), marker="o", **style)
-        unit = " (%)" if is_percent else ""
-        axis.set(xlabel="step", ylabel=f"{split} {name.replace('_', ' ')}{unit}")
-        axis.grid(alpha=0.3)
-    set_log(axes[0].yaxis)
-    lines, labels = axes[0].get_legend_handles_labels()
-    figure.legend(lines, labels, loc="outside lower left", fontsize=8)
-    finish(figure, path, "")
+def _columns(rows: Sequence[Mapping[str, Any]], x: str, y: str) -> tuple[list[Any], list[Any]]:
+    return [row[x] for row in rows], [row[y] for row in rows]
 
 
 def plot_collectives(results: Sequence[dict[str, Any]], path: Path, title: str) -> None:
     """Plot time and bus bandwidth over message size, from the rows of `mpidl bench collectives`."""
-    figure, (axes,) = subplots(2)
-    for name in dict.fromkeys(row["algorithm"] for row in results):
+    times, rates = [], []
+    for color, name in enumerate(dict.fromkeys(row["algorithm"] for row in results)):
         rows = [row for row in results if row["algorithm"] == name]
-        style: dict[str, Any] = {"lw": 2.5, "color": "black"} if name == "auto" else {"lw": 1.2}
-        style["ls"] = "--" if name in ("native", "gloo") else "-"
-        for axis, key in zip(axes, ("median_us", "bus_gb_s"), strict=True):
-            axis.plot(
-                [row["bytes"] for row in rows], [row[key] for row in rows], label=name, **style
-            )
-    for axis, label in zip(
-        axes, ("time of the slowest rank, median (us)", "bus bandwidth (GB/s)"), strict=True
-    ):
-        axis.set(xlabel="message (bytes)", ylabel=label, xscale="log")
-        axis.grid(alpha=0.3)
-    axes[0].set_yscale("log")
-    axes[0].legend()
+        style = color, name == "auto", int(name in ("native", "gloo"))
+        times.append(Line(name, *_columns(rows, "bytes", "median_us"), *style))
+        rates.append(Line("", *_columns(rows, "bytes", "bus_gb_s"), *style))
+    time = Chart("time of the slowest rank, median (us)", times, "message (bytes)", log=True)
+    figure = _draw_charts([time, Chart("bus bandwidth (GB/s)", rates, time.x_label)])
+    for axis in figure.axes:
+        axis.set_xscale("log")
     finish(figure, path, title)
 
 
@@ -165,26 +119,22 @@ def plot_plan(
     Args:
         ranges: The lowest and highest likely efficiency of each step, drawn as a band.
     """
-    figure, ((left, right),) = subplots(2)
-    ranks = [step.ranks for step in steps]
-    left.plot(ranks, [100 * step.efficiency for step in steps], "o-", color="black")
+    ranks, times = [step.ranks for step in steps], []
+    efficiency = Line("", ranks, [100 * step.efficiency for step in steps], marked=True)
+    for color, name in enumerate(sorted({name for step in steps for name in step.algorithms})):
+        timed = [step for step in steps if step.algorithms.get(name)]  # not those of one rank
+        milliseconds = [1e3 * step.algorithms[name] for step in timed]
+        times.append(Line(name, [step.ranks for step in timed], milliseconds, color, marked=True))
+    scaling = Chart("predicted weak-scaling efficiency (%)", [efficiency], "ranks")
+    buckets = Chart("all-reduce of one bucket (ms)", times, "ranks", log=True)
+    figure = _draw_charts([scaling, buckets])
+    left = figure.axes[0]
     if ranges:
-        lows, highs = [100 * low for low, _ in ranges], [100 * high for _, high in ranges]
-        left.fill_between(ranks, lows, highs, color="0.85")
+        left.fill_between(ranks, *(100 * np.transpose(ranges)), color="0.85")
     left.axhline(90, color="0.7", ls=":")
-    left.set(
-        xlabel="ranks", ylabel="predicted weak-scaling efficiency (%)", xscale="log", ylim=(0, 104)
-    )
-    for name in sorted({name for step in steps for name in step.algorithms}):
-        rows = [(s.ranks, 1e3 * s.algorithms[name]) for s in steps if s.algorithms.get(name)]
-        if rows:  # a single rank has no all-reduce
-            right.plot(*zip(*rows, strict=True), "o-", ms=3, label=name)
-    right.set(xlabel="ranks", ylabel="all-reduce of one bucket (ms)", xscale="log", yscale="log")
-    if right.has_data():
-        right.legend()
-    for axis in (left, right):
+    left.set_ylim(0, 104)
+    for axis in figure.axes:
         axis.set_xscale("log", base=2)
-        axis.grid(alpha=0.3)
     finish(figure, path, title)
 
 
@@ -196,30 +146,24 @@ def plot_load(
     Args:
         measured: Pairs of a row of `mpidl bench serve` and its request latencies in seconds.
     """
-    figure, ((left, right),) = subplots(2)
-    for row, seconds in measured:
-        closed = row["loop"] == "closed"
-        label = f"{row['clients']} client(s)" if closed else f"{row['rate']:g} requests/s"
-        shares = [1 - (k + 0.5) / len(seconds) for k in range(len(seconds))]
-        times = [1e3 * t for t in sorted(seconds, reverse=True)]
-        left.plot(shares, times, "-" if closed else "--", label=label)
-    left.set(xlabel="percentile", ylabel="latency (ms)")
+    by_percentile, by_throughput = [], []
+    for color, (row, seconds) in enumerate(measured):
+        is_open = row["loop"] != "closed"
+        label = f"{row['rate']:g} requests/s" if is_open else f"{row['clients']} client(s)"
+        fractions = [(k + 0.5) / len(seconds) for k in range(len(seconds))]
+        milliseconds = [1e3 * time for time in sorted(seconds)]
+        by_percentile.append(Line(label, fractions, milliseconds, color, dash=int(is_open)))
+    for dash, loop in enumerate(("closed", "open")):
+        rows = [row for row, seconds in measured if row["loop"] == loop and len(seconds)]
+        for color, name in enumerate(("p50", "p95", "p99")):
+            points = _columns(rows, "samples_per_second", f"{name}_ms")
+            by_throughput.append(Line(f"{name}, {loop} loop", *points, color, True, dash))
+    charts = {"percentile": by_percentile, "throughput (samples/s)": by_throughput}
+    figure = _draw_charts([Chart("latency (ms)", charts[x], x, log=True) for x in charts])
+    left = figure.axes[0]
     left.set_xscale("function", functions=(_nines, lambda x: 1 - 10.0**-x))
     left.set_xlim(0, 0.9995)
     left.set_xticks([0, 0.5, 0.9, 0.95, 0.99, 0.999], ["0", "50 %", "90", "95", "99", "99.9"])
-    for loop, style in (("closed", "o-"), ("open", "s--")):
-        rows = [r for r, seconds in measured if r["loop"] == loop and len(seconds)]
-        for number, name in enumerate(("p50", "p95", "p99")):
-            pairs = [(r["samples_per_second"], r[f"{name}_ms"]) for r in rows]
-            if pairs:
-                x, y = zip(*pairs, strict=True)
-                right.plot(x, y, style, ms=4, color=f"C{number}", label=f"{name}, {loop} loop")
-    right.set(xlabel="throughput (samples/s)", ylabel="latency (ms)")
-    for axis in (left, right):
-        axis.grid(alpha=0.3)
-        set_log(axis.yaxis)
-        if axis.has_data():
-            axis.legend()
     finish(figure, path, title)
 
 
@@ -228,60 +172,38 @@ def _nines(share: Any) -> Any:
     return -np.log10(np.maximum(1 - share, 1e-9))
 
 
-def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
-    """Plot the results of `mpidl compare`: loss over time, samples and traffic, and staleness."""
-    figure, axes = subplots(2, 2, size=(12, 8))
-    *by_cost, staleness = axes.flat
-    split = name_split(record for row in rows for record in row["records"])
-    for axis, (key, label) in zip(by_cost, _COSTS.items(), strict=True):
-        for number, row in enumerate(rows):
-            _draw_loss(axis, row, key, f"C{number}")
-        axis.set(xlabel=label, ylabel=f"loss ({split} set; thin: training batches)")
-        set_log(axis.yaxis)
-    by_cost[-1].set_xscale("symlog", linthresh=1e4)  # bytes: some strategies send next to nothing
-    by_cost[-1].set_xlim(left=0)
-    for number, row in enumerate(rows):
-        _draw_staleness(staleness, row, f"C{number}")
-    staleness.set(
-        xlabel="staleness (updates by other ranks between read and write)",
-        ylabel="share of updates",
-    )
-    for axis in axes.flat:
-        axis.grid(alpha=0.3)
-        if axis.has_data():
-            axis.legend(fontsize=8)
-    finish(figure, path, title)
-
-
 _COSTS = {"seconds": "wall time (s)", "seen": "samples", "sent_bytes": "bytes sent by a rank"}
 
 
-def _draw_loss(axis: Any, row: dict[str, Any], key: str, color: str) -> None:
-    steps = [r for r in row["records"] if r["kind"] == "step" and "seconds" in r]
-    tests = [r for r in row["records"] if r["kind"] == "evaluation" and "loss" in r]
-    losses = _running_mean([r["loss"] for r in steps])
-    axis.plot([r[key] for r in steps], losses, _marker(steps), color=color, alpha=0.35, lw=1)
-    axis.plot(
-        [r[key] for r in tests],
-        [r["loss"] for r in tests],
-        "o-",
-        color=color,
-        ms=4,
-        label=row["name"],
-    )
+def plot_comparison(rows: Sequence[dict[str, Any]], path: Path, title: str) -> None:
+    """Plot the results of `mpidl compare`: loss over time, samples and traffic, and staleness."""
+    split = name_split(record for row in rows for record in row["records"])
+    loss = f"loss ({split} set; dotted: training batches)"
+    charts = [Chart(loss, list(_losses(rows, cost)), x, log=True) for cost, x in _COSTS.items()]
+    staleness = "staleness (updates by other ranks between read and write)"
+    charts.append(Chart("fraction of updates", list(_staleness(rows)), staleness))
+    figure = _draw_charts(charts, height=4)
+    by_bytes = figure.axes[2]
+    by_bytes.set_xscale("symlog", linthresh=1e4)  # some strategies send next to nothing
+    by_bytes.set_xlim(left=0)
+    finish(figure, path, title)
 
 
-def _marker(points: Sequence[Any]) -> str:
-    """Return a marker for a single point, which would be invisible as a line."""
-    return "." if len(points) == 1 else ""
+def _losses(rows: Sequence[dict[str, Any]], cost: str) -> Iterator[Line]:
+    for color, row in enumerate(rows):
+        steps = [r for r in row["records"] if r["kind"] == "step" and "seconds" in r]
+        tests = [r for r in row["records"] if r["kind"] == "evaluation" and "loss" in r]
+        costs, losses = _columns(steps, cost, "loss")
+        yield Line("", costs, _running_mean(losses), color, dash=2)
+        yield Line(row["name"], *_columns(tests, cost, "loss"), color, marked=True)
 
 
-def _draw_staleness(axis: Any, row: dict[str, Any], color: str) -> None:
-    counts = {int(k): v for k, v in row["report"].get("staleness", {}).items()}
-    total = sum(counts.values())
-    if total:
-        shares = [count / total for count in counts.values()]
-        axis.plot(list(counts), shares, "o-", color=color, label=row["name"])
+def _staleness(rows: Sequence[dict[str, Any]]) -> Iterator[Line]:
+    for color, row in enumerate(rows):
+        counts = row["report"].get("staleness", {})
+        if total := sum(counts.values()):
+            fractions = [count / total for count in counts.values()]
+            yield Line(row["name"], list(map(int, counts)), fractions, color, marked=True)
 
 
 def _running_mean(values: list[float], width: int = 9) -> list[float]:

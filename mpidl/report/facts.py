@@ -21,7 +21,7 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
-from mpidl.observe.metrics import History, Repeat, read_history, read_metrics
+from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
 from mpidl.task import TASKS, is_larger_better
 
@@ -312,7 +312,7 @@ class RunFacts:
     @property
     def split(self) -> str:
         """Return the split that is evaluated after each epoch: "validation" or "test"."""
-        return "validation" if self.settings.get("data.validation") else "test"
+        return "validation" if self.settings.get("data.validation") else name_split(self.records)
 
     @property
     def is_custom(self) -> bool:

@@ -24,8 +24,9 @@ from mpidl.errors import MpidlError
 from mpidl.options import full_names
 from mpidl.report import BASE
 from mpidl.report.advice import Advice, advise
-from mpidl.report.charts import draw_bars, draw_comparison, draw_run
+from mpidl.report.charts import comparison_charts, run_charts
 from mpidl.report.facts import PARTS, STEP, Rank, RunFacts, differences, newest_speed, total_seconds
+from mpidl.report.svg import draw_bars, draw_chart
 from mpidl.storage import write_output
 from mpidl.task import format_metric
 from mpidl.usercode.allowed import distrust
@@ -225,7 +226,7 @@ def _status(facts: RunFacts) -> str:
 def _body(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
     yield _card("Recommendations", _advice_list(advice, begun=facts.last_step > 0))
     yield f'<section class="figures">{"".join(_figures(facts))}</section>'
-    yield f'<section class="charts">{"".join(draw_run(facts))}</section>'
+    yield f'<section class="charts">{"".join(map(draw_chart, run_charts(facts)))}</section>'
     yield _card("Time breakdown", describe_parts(facts))
     yield _card("Communication", describe_exchanges(facts))
     yield _card("Interruptions", _interruptions(facts))
@@ -348,7 +349,8 @@ def _comparison(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) ->
     runs, advice = [runs[number] for number in order], [advice[number] for number in order]
     names = [f"{number}: {name}" for number, name in enumerate(_short_names(runs), 1)]
     yield f"<header><h1>{len(runs)} runs</h1></header><main>"
-    yield f'<section class="charts">{"".join(draw_comparison(runs, names))}</section>'
+    charts = comparison_charts(runs, [name[: 28 if len(runs) <= 4 else 16] for name in names])
+    yield f'<section class="charts">{"".join(map(draw_chart, charts))}</section>'
     rows = [
         {"run": name, **_result(run), **{key: plain_value(value) for key, value in details.items()}}
         for name, run, details in zip(names, runs, differences(runs), strict=True)

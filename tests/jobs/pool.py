@@ -255,7 +255,7 @@ def exported(variables: Variables) -> Iterator[None]:
 @contextmanager
 def drawing(curves: bool) -> Iterator[None]:
     """Without curves: drawing them takes longer than most runs of the tests."""
-    from mpidl.observe.plot import plot_run
+    from mpidl.report.charts import plot_run
     from mpidl.train.observers import metrics as observers
 
     drawn = observers.plot_run

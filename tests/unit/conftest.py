@@ -15,6 +15,6 @@ def _without_curves():
 @pytest.fixture
 def curves(monkeypatch):
     """Let the runs of this test draw training.png."""
-    from mpidl.observe.plot import plot_run
+    from mpidl.report.charts import plot_run
 
     monkeypatch.setattr("mpidl.train.observers.metrics.plot_run", plot_run)

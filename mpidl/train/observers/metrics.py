@@ -12,9 +12,9 @@ from mpidl.comm import losses
 from mpidl.errors import PlatformError, wrap
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog, read_metrics
-from mpidl.observe.plot import plot_run
 from mpidl.observe.progress import Progress
-from mpidl.task import format_metric, is_share
+from mpidl.report.charts import plot_run
+from mpidl.task import format_metric
 from mpidl.train.observers.events import (
     EvaluationRecord,
     Observer,
@@ -155,7 +155,6 @@ class CurvesObserver(Observer):
         """Plot the curves. A failure is only logged, because the run is already saved."""
         try:
             records = read_metrics(self._folder / METRICS)
-            path, percent = self._folder / "training.png", is_share(result.metric)
-            plot_run(records, path, self._title, result.metric, percent=percent)
+            plot_run(records, self._folder / "training.png", self._title, result.metric)
         except (OSError, PlatformError) as error:
             logger.info(f"the curves could not be drawn: {wrap(error, 'drawing')}")

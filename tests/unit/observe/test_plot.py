@@ -14,6 +14,8 @@ from mpidl.observe import plot
 from mpidl.observe.plot import plot_confusion
 from mpidl.performance.machine import Machine
 from mpidl.performance.step import Work, plan_step
+from mpidl.report.charts import comparison_charts, plot_run
+from mpidl.report.facts import RunFacts
 
 RECORDS: list[dict[str, Any]] = [
     {"kind": kind, "step": step, "loss": 1 / step, "accuracy": 0.5, "seconds": step, "seen": step}
@@ -21,6 +23,7 @@ RECORDS: list[dict[str, Any]] = [
     for step in (1, 2, 3)
     for kind in ("step", "evaluation")
 ]
+RUNS = [RunFacts(Path(), {}, records) for records in (RECORDS, [])]
 OUTCOME = {"name": "gossip", "records": RECORDS, "report": {"staleness": {"0": 3, "2": 1}}}
 BENCH = [
     {"algorithm": name, "bytes": size, "median_us": 3.0, "bus_gb_s": 1.0}
@@ -34,9 +37,9 @@ def plans() -> list[Any]:
 
 
 KINDS: dict[str, Callable[[Path], None]] = {
-    "run": lambda path: plot.plot_run(RECORDS, path, "title"),
-    "run without a test set": lambda path: plot.plot_run(RECORDS[::2], path, "title"),
-    "runs": lambda path: plot.plot_runs({"a": RECORDS, "b": []}, path, "accuracy", percent=True),
+    "run": lambda path: plot_run(RECORDS, path, "title", "accuracy"),
+    "run without a test set": lambda path: plot_run(RECORDS[::2], path, "title", "accuracy"),
+    "runs": lambda path: plot.plot_charts(list(comparison_charts(RUNS, ["a", "b" * 50])), path, ""),
     "collectives": lambda path: plot.plot_collectives(BENCH, path, "title"),
     "plan": lambda path: plot.plot_plan(plans(), path, "title"),
     "comparison": lambda path: plot.plot_comparison([OUTCOME, OUTCOME], path, "title"),
@@ -68,17 +71,17 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def test_a_run_of_few_steps_is_seen(drawn: list[Any], tmp_path: Path) -> None:
-    plot.plot_run(RECORDS[:1], tmp_path, "title")
+    plot_run(RECORDS[:1], tmp_path, "title", "accuracy")
     plot.plot_comparison([OUTCOME | {"records": RECORDS[:1]}], tmp_path, "title")
     lines = [line for figure in drawn for axis in figure.axes[:2] for line in axis.lines]
     seen = [line.get_marker() for line in lines if len(line.get_xdata())]
-    assert len(seen) == 4 and set(seen) == {"."}
+    assert len(seen) == 4 and set(seen) == {"o"}
 
 
 @pytest.mark.parametrize(("low", "high"), [(0.9, 1.2), (0.9, 2.3), (0.04, 0.07), (1e-4, 3.0)])
 def test_a_loss_can_be_read(drawn: list[Any], tmp_path: Path, low: float, high: float) -> None:
     records = [RECORDS[0] | {"step": step, "loss": loss} for step, loss in ((1, high), (2, low))]
-    plot.plot_run(records, tmp_path, "title")
+    plot_run(records, tmp_path, "title", "accuracy")
     axis = drawn[0].axes[0]
     bottom, top = axis.get_ylim()
     assert axis.get_yscale() == "log"
@@ -86,7 +89,7 @@ def test_a_loss_can_be_read(drawn: list[Any], tmp_path: Path, low: float, high: 
 
 
 def test_a_loss_of_zero_is_seen(drawn: list[Any], tmp_path: Path) -> None:
-    plot.plot_run([RECORDS[0], RECORDS[2] | {"loss": 0.0}], tmp_path, "title")
+    plot_run([RECORDS[0], RECORDS[2] | {"loss": 0.0}], tmp_path, "title", "accuracy")
     assert drawn[0].axes[0].get_yscale() == "linear"
 
 

@@ -16,10 +16,11 @@ from hypothesis import strategies as st
 
 from mpidl.cli.main import main
 from mpidl.errors import DataError
+from mpidl.observe.chart import Chart, Line
 from mpidl.report import page
 from mpidl.report.advice import advise, explain, slow_rank
-from mpidl.report.charts import Line, draw_lines, thin
 from mpidl.report.facts import Rank, RunFacts, read_facts
+from mpidl.report.svg import draw_chart, thin
 from tests.raising import raises
 from tests.unit.report.folder import write_run
 
@@ -267,8 +268,8 @@ def test_the_command_says_where_the_page_is(
     st.booleans(),
 )
 def test_any_numbers_can_be_drawn(values: list[float], log: bool) -> None:
-    line = Line("a", np.arange(len(values), dtype=np.float64), np.array(values))
-    figure = draw_lines([line], "title", log=log)
+    line = Line("a", range(len(values)), values)
+    figure = draw_chart(Chart("title", [line], log=log))
     assert not Page(figure).open and "nan" not in figure and "inf" not in figure
 
 
