@@ -1,7 +1,8 @@
 """Select the tests of a tier and of the current number of ranks.
 
-`--tier quick` is `make test`, and `--tier rest` is what `make test-full` adds. Without the option,
-pytest runs whatever it is given. tests/README.md describes the markers.
+`--tier quick` is `make test`, and `--tier rest` is what `make test-full` adds. `--tier both` is
+their union. `--tier exhaustive` is what `make test-all` adds, which CI does not run. Without the
+option, pytest runs whatever it is given. tests/README.md describes the markers.
 """
 
 from collections import defaultdict
@@ -14,7 +15,8 @@ DEFAULT_RANKS = (2,)
 
 
 def pytest_addoption(parser):
-    parser.addoption("--tier", choices=("quick", "rest", "both"), help="see tests/README.md")
+    tiers = "quick", "rest", "both", "exhaustive"
+    parser.addoption("--tier", choices=tiers, help="see tests/README.md")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -34,14 +36,19 @@ def _select(cases, tier, ranks):
     """Return the cases of one test function that a run of `tier` on `ranks` ranks includes."""
     if tier is None:
         return [case for case in cases if ranks in _rank_counts(case, default=(ranks,))]
-    _check_quick_ids(cases)
+    _check_ids(cases)
     seen = defaultdict(list)
-    return [
-        case
-        for case in cases
-        if _runs_on(case, ranks, seen)
-        and tier in ("both", "quick" if _is_quick(case, ranks) else "rest")
-    ]
+    wanted = ("quick", "rest") if tier == "both" else (tier,)
+    return [case for case in cases if _runs_on(case, ranks, seen) and _tier(case, ranks) in wanted]
+
+
+def _tier(item, ranks):
+    """Return the tier of a case on this number of ranks."""
+    if _is_quick(item, ranks):
+        return "quick"
+    marker = item.get_closest_marker("exhaustive")
+    is_kept = marker is None or (marker.args and item.callspec.id in marker.args)
+    return "rest" if is_kept else "exhaustive"
 
 
 def _rank_counts(item, default=DEFAULT_RANKS):
@@ -59,15 +66,15 @@ def _is_quick(item, ranks):
     marker = item.get_closest_marker("quick")
     if marker is not None:
         return not marker.args or item.callspec.id in marker.args
-    return item.get_closest_marker("full") is None
+    return not any(map(item.get_closest_marker, ("full", "exhaustive")))
 
 
-def _check_quick_ids(cases):
-    """Reject an id in `quick` that no case has: the test would leave the quick tier unnoticed."""
-    marker = cases[0].get_closest_marker("quick")
+def _check_ids(cases):
+    """Reject an id in a marker that no case has: the test would leave its tier unnoticed."""
     ids = {case.callspec.id for case in cases if hasattr(case, "callspec")}
-    if marker is not None and (unknown := set(marker.args) - ids):
-        raise pytest.UsageError(f"{cases[0].nodeid}: no case has the id {sorted(unknown)}")
+    for marker in filter(None, map(cases[0].get_closest_marker, ("quick", "exhaustive"))):
+        if unknown := set(marker.args) - ids:
+            raise pytest.UsageError(f"{cases[0].nodeid}: no case has the id {sorted(unknown)}")
 
 
 def _runs_on(item, ranks, seen):
