@@ -10,9 +10,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from mpidl.compat.moved import MOVED_IN_FOURTH
+from mpidl.compat.moved import MOVED_IN_FIFTH, MOVED_IN_FOURTH, current_path
 from mpidl.compat.names import warn
-from mpidl.compat.rows import FOURTH, SECOND, THIRD, find
+from mpidl.compat.rows import FIFTH, FOURTH, SECOND, THIRD, find
 from mpidl.compat.tables import names_of
 
 Table = tuple[tuple[str, str, str], ...]
@@ -167,13 +167,14 @@ def every_module(table: Table = MOVED_IN_SECOND + MOVED_IN_THIRD) -> Iterator[tu
         for name in names.split():
             former, _, present = name.partition(">")
             target = f"{new}.{present or former}"
-            yield f"{old}.{former}", MOVED_IN_FOURTH.get(target, target)
+            yield f"{old}.{former}", current_path(target)
 
 
 def find_module(name: str) -> ModuleSpec | None:
     """Return the import spec (PEP 451) of a deprecated module name, or None."""
-    if name in MOVED_IN_FOURTH:
-        return ModuleSpec(name, _Loader([MOVED_IN_FOURTH[name]], FOURTH), is_package=True)
+    for since, moved in ((FOURTH, MOVED_IN_FOURTH), (FIFTH, MOVED_IN_FIFTH)):
+        if name in moved:
+            return ModuleSpec(name, _Loader([current_path(name)], since), is_package=True)
     for since, table in ((SECOND, MOVED_IN_SECOND), (THIRD, MOVED_IN_THIRD)):
         if parts := [new for old, new in every_module(table) if old == name]:
             return ModuleSpec(name, _Loader(parts, since), is_package=True)

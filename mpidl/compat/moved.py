@@ -1,6 +1,6 @@
-"""Module paths of release 0.3.0 that 0.4.0 has moved or merged."""
+"""Module paths of earlier releases that have been moved or merged."""
 
-# One row for each module: its deprecated path and its current path
+# One row for each module: its deprecated path and its path in the release that moved it
 _ROWS = """
 mpidl.api.inputs.columns mpidl.api.inputs.arrays
 mpidl.api.inputs.ranks mpidl.api.inputs.storing
@@ -382,4 +382,15 @@ mpidl.train.state.folder mpidl.train.state.saver
 mpidl.train.step.rates mpidl.train.optimization.build
 """
 
+_FIFTH_ROWS = """
+mpidl.backend.cuda.checks.ways mpidl.backend.cuda.checks.fast_paths
+"""
+
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())
+MOVED_IN_FIFTH: dict[str, str] = dict(row.split() for row in _FIFTH_ROWS.strip().splitlines())
+
+
+def current_path(module: str) -> str:
+    """Return the current path of a module of release 0.3.0 or later."""
+    module = MOVED_IN_FOURTH.get(module, module)
+    return MOVED_IN_FIFTH.get(module, module)

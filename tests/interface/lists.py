@@ -11,7 +11,7 @@ from tests.interface.compare import compare
 FOLDER = Path(__file__).parent / "lists"
 PRESENT = FOLDER / "present.txt"
 LEFT_OUT = FOLDER / "left_out.txt"
-NAMES = ("0.1.0", "0.2.0", "0.3.0", "present")
+NAMES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "present")
 
 
 @cache

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.compat.modules import every_module
-from mpidl.compat.moved import MOVED_IN_FOURTH
+from mpidl.compat.moved import current_path
 from mpidl.compat.rows import find
 from tests.paths import ROOT
 
@@ -23,9 +23,9 @@ def test_each_has_a_present_module() -> None:
     assert here == []
 
 
-def test_every_module_path_of_the_last_release_leads_to_a_module() -> None:
-    released = Path(__file__).with_name("modules-0.3.0.txt").read_text().split()
-    paths = [ROOT / MOVED_IN_FOURTH.get(name, name).replace(".", "/") for name in released]
+def test_every_module_path_of_a_release_leads_to_a_module() -> None:
+    released = Path(__file__).with_name("released-modules.txt").read_text().split()
+    paths = [ROOT / current_path(name).replace(".", "/") for name in released]
     files = [(path.with_suffix(".py"), path / "__init__.py") for path in paths]
     assert [module for module, package in files if not module.exists() | package.exists()] == []
 
