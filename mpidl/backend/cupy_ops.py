@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
-from mpidl.backend.cuda.checks.ways import ways_of
+from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
 from mpidl.backend.cuda.compress import DeviceCompressOps
 from mpidl.backend.cuda.conv import DeviceConvOps
 from mpidl.backend.cuda.graphs import Graphs
@@ -96,8 +96,8 @@ class CupyOps(
         self.capability = divmod(int(cp.cuda.Device(self.device).compute_capability), 10)
         self.half_types = half_types(self.capability)
         self._launcher = KernelLauncher()
-        self.ways = ways_of(self.device)
-        self.tf32 = tf32 and self.ways["tf32"]
+        self.fast_paths = enabled_fast_paths(self.device)
+        self.tf32 = tf32 and self.fast_paths["tf32"]
         self._products = make_products(tf32=self.tf32)
         self._stacks = None if self._products is None else StackedProducts(self._products)
         self._staging = PinnedStaging()
@@ -140,7 +140,7 @@ class CupyOps(
         self._numbers.write(numbers, array)
 
     def capture(self, work: Callable[[], None]) -> Callable[[], None]:
-        if self.ways["graphs"]:
+        if self.fast_paths["graphs"]:
             return self._graphs.capture(work)
         return super().capture(work)
 

@@ -33,7 +33,7 @@ FEW_CHANNELS = 32  # with fewer channels, im2col costs more than the matmul
 
 
 @dataclass(frozen=True)
-class ProductWay:
+class Bfloat16Kernel:
     """An implementation of bfloat16 matmul in kernels/cpu/bfloat16.c.
 
     Attributes:
@@ -50,15 +50,15 @@ class ProductWay:
     by_columns: bool = False
 
 
-EMULATED = ProductWay("plain", 1, "emulated (slower than float32)")
-WAYS = (
-    ProductWay("amx", 3, "by AMX", by_columns=True),
-    ProductWay("avx512", 2, "by AVX512-BF16"),
+EMULATED = Bfloat16Kernel("plain", 1, "emulated (slower than float32)")
+BFLOAT16_KERNELS = (
+    Bfloat16Kernel("amx", 3, "by AMX", by_columns=True),
+    Bfloat16Kernel("avx512", 2, "by AVX512-BF16"),
     EMULATED,
 )
 
 
-def find_way(library: ctypes.CDLL | None) -> ProductWay:
+def find_bfloat16_kernel(library: ctypes.CDLL | None) -> Bfloat16Kernel:
     """Return the fastest bfloat16 matmul of this processor, or the one that MPIDL_BFLOAT16 selects.
 
     Args:
@@ -68,9 +68,9 @@ def find_way(library: ctypes.CDLL | None) -> ProductWay:
         BackendError: The processor does not support the selected implementation.
     """
     wanted = environment.BFLOAT16.value
-    for way in WAYS:
-        if wanted in ("", way.name) and _is_supported(library, way):
-            return way
+    for kernel in BFLOAT16_KERNELS:
+        if wanted in ("", kernel.name) and _is_supported(library, kernel):
+            return kernel
     raise BackendError(
         f"this processor does not support the bfloat16 instructions {wanted!r}",
         where=environment.BFLOAT16.name,
@@ -78,8 +78,12 @@ def find_way(library: ctypes.CDLL | None) -> ProductWay:
     )
 
 
-def _is_supported(library: ctypes.CDLL | None, way: ProductWay) -> bool:
-    return way is EMULATED if library is None else library.mpidl_find_bfloat16(way.code) == way.code
+def _is_supported(library: ctypes.CDLL | None, kernel: Bfloat16Kernel) -> bool:
+    return (
+        kernel is EMULATED
+        if library is None
+        else library.mpidl_find_bfloat16(kernel.code) == kernel.code
+    )
 
 
 def round_factor(x: Array) -> Array:
@@ -180,7 +184,7 @@ class NumpyOps(FastPaths):
         self.has_c_kernels = self.activates_in_norms = loaded is not None
         self._column_memory = self.workspace()
         self._pool = HostPool()
-        self._bfloat16: ProductWay | None = None
+        self._bfloat16: Bfloat16Kernel | None = None
         self._settings: tuple[int, bool, int] | None = None
         if threads is not None:
             self._settings = threads, environment.WINOGRAD.value != "off", 0
@@ -189,12 +193,12 @@ class NumpyOps(FastPaths):
         self._recorder = CallRecorder(partial(_raise_out_of_memory, "a recorded pass"))
 
     def rounding(self, dtype: DTypeLike) -> Self:
-        way = find_way(self._library)
+        kernel = find_bfloat16_kernel(self._library)
         ops = copy(self)
-        ops._bfloat16, ops._column_memory = way, ops.workspace()
+        ops._bfloat16, ops._column_memory = kernel, ops.workspace()
         ops.rounds_operands = True
         if self._settings is not None:
-            ops._settings = *self._settings[:2], way.code
+            ops._settings = *self._settings[:2], kernel.code
         return ops
 
     def _product_addresses(self) -> dict[np.dtype[Any], int | None]:

@@ -314,7 +314,7 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
     """Select a backend from the GPU's self-test results, running the self-test if needed."""
     from cupy.cuda import Device, runtime
 
-    from mpidl.backend.cuda.checks.ways import take_ways
+    from mpidl.backend.cuda.checks.fast_paths import disable_fast_paths
 
     if environment.GPU_TRIALS.value == "off":
         return ChosenBackend("cupy")
@@ -336,9 +336,9 @@ def _try_gpu(local_rank: int) -> ChosenBackend:
         if mixed:
             problem, remedy = f"{problem}; {mixed.what}", mixed.remedy
         return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
-    take_ways(device, verdict.unused)
+    disable_fast_paths(device, verdict.unused)
     hint = f"; {mixed.what}, see 'mpidl doctor'" if mixed else ""
-    return ChosenBackend("cupy", unused={way: why + hint for way, why in verdict.unused.items()})
+    return ChosenBackend("cupy", unused={path: why + hint for path, why in verdict.unused.items()})
 
 
 def _skip_self_test(device: int) -> ChosenBackend:
@@ -346,14 +346,14 @@ def _skip_self_test(device: int) -> ChosenBackend:
 
     This is for a GPU in exclusive mode that this process has already opened.
     """
-    from mpidl.backend.cuda.checks.ways import WAYS, take_ways
+    from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, disable_fast_paths
 
     reason = (
         "the self-test cannot run, because this program has already opened the GPU in exclusive "
         "mode; run 'mpidl doctor --gpu' once on such a node"
     )
-    unused = dict.fromkeys(WAYS, reason)
-    take_ways(device, unused)
+    unused = dict.fromkeys(FAST_PATHS, reason)
+    disable_fast_paths(device, unused)
     return ChosenBackend("cupy", unused=unused)
 
 
@@ -409,8 +409,8 @@ def settle(name: str, choice: ChosenBackend, *, speaks: bool) -> str:
     if speaks:
         _report_cpu(choice)
         for reason in dict.fromkeys(choice.unused.values()):
-            ways = ", ".join(way for way in choice.unused if choice.unused[way] == reason)
-            logger.notice(f"the GPU is used without {ways}: {reason}")
+            fast_paths = ", ".join(path for path in choice.unused if choice.unused[path] == reason)
+            logger.notice(f"the GPU is used without {fast_paths}: {reason}")
     return choice.backend
 
 

@@ -47,13 +47,13 @@ def run(
     from mpidl.performance.split import compare_meshes
 
     job, check = read_job(load_config(find_config(args), args.overrides), spread)
-    ways = compare_meshes(job, machine, ranks, args.memory_gib * GIB, check)
-    possible = [way for way in ways if not way.refused]
+    plans = compare_meshes(job, machine, ranks, args.memory_gib * GIB, check)
+    possible = [plan for plan in plans if not plan.refused]
     if not quiet:
-        _print_ways(ways, possible, args.rows)
+        _print_plans(plans, possible, args.rows)
     return {
         "machine": machine.to_json(),
-        "ways": [_to_json(way) for way in ways],
+        "ways": [_to_json(plan) for plan in plans],
         "best": vars(possible[0].mesh) if possible else None,
     }
 
@@ -70,28 +70,28 @@ def find_config(args: SplitOptions) -> str:
     return args.config
 
 
-def _to_json(way: MeshPlan) -> dict[str, Any]:
+def _to_json(plan: MeshPlan) -> dict[str, Any]:
     """Convert a layout to a dict. An infinite time becomes None, as JSON has no infinity."""
-    return asdict(way) | {"seconds": way.seconds if math.isfinite(way.seconds) else None}
+    return asdict(plan) | {"seconds": plan.seconds if math.isfinite(plan.seconds) else None}
 
 
-def _print_ways(ways: list[MeshPlan], possible: list[MeshPlan], rows: int) -> None:
+def _print_plans(plans: list[MeshPlan], possible: list[MeshPlan], rows: int) -> None:
     """Print the feasible layouts, the reasons for the rejected ones, and the best layout."""
     if possible:
         axes = " ".join(f"{axis:>8}" for axis in AXES)
         print(f"{axes}  {'step':>10} {'idle':>5}  {'memory':>10}  a rank sends in a step")
-    for way in possible[:rows]:
-        sizes = " ".join(f"{getattr(way.mesh, axis):>8}" for axis in AXES)
-        sent = ", ".join(f"{size(count)} ({axis})" for axis, count in way.sent.items() if count)
-        memory = size(way.memory.total)
-        step = f"{1e3 * way.seconds:>7.1f} ms {100 * way.bubble:>4.0f}%"
+    for plan in possible[:rows]:
+        sizes = " ".join(f"{getattr(plan.mesh, axis):>8}" for axis in AXES)
+        sent = ", ".join(f"{size(count)} ({axis})" for axis, count in plan.sent.items() if count)
+        memory = size(plan.memory.total)
+        step = f"{1e3 * plan.seconds:>7.1f} ms {100 * plan.bubble:>4.0f}%"
         print(f"{sizes}  {step}  {memory:>10}  {sent or 'nothing'}")
     if len(possible) > rows:
         print(f"{len(possible) - rows} slower layout(s) are not shown: see --rows")
-    for reason, count in Counter(way.refused for way in ways if way.refused).most_common(rows):
+    for reason, count in Counter(plan.refused for plan in plans if plan.refused).most_common(rows):
         print(f"{count} impossible: {reason}")
     if possible:
-        _print_best(ways, possible[0])
+        _print_best(plans, possible[0])
     else:
         print("no layout fits: use more ranks, a smaller batch or activation checkpointing")
 
@@ -105,7 +105,7 @@ def size(count: float) -> str:
     return f"{count:.3g} {unit}"
 
 
-def _print_best(ways: list[MeshPlan], best: MeshPlan) -> None:
+def _print_best(plans: list[MeshPlan], best: MeshPlan) -> None:
     """Print the time and memory of the best layout, and its [parallel] settings."""
     parts = ", ".join(f"{1e3 * seconds:.1f} ms {name}" for name, seconds in best.parts.items())
     memory = best.memory
@@ -114,15 +114,15 @@ def _print_best(ways: list[MeshPlan], best: MeshPlan) -> None:
         f"  {size(memory.parameters)} of parameters and gradients, {size(memory.state)} of "
         f"optimizer state, {size(memory.activations)} of activations on a rank;"
     )
-    print(f"  {_compare_with_replicas(ways, best)}\n\n[parallel]")
+    print(f"  {_compare_with_replicas(plans, best)}\n\n[parallel]")
     for axis in AXES:
         if getattr(best.mesh, axis) > 1 or axis == "data":
             print(f"{axis} = {getattr(best.mesh, axis)}")
 
 
-def _compare_with_replicas(ways: list[MeshPlan], best: MeshPlan) -> str:
+def _compare_with_replicas(plans: list[MeshPlan], best: MeshPlan) -> str:
     """Describe the gain of the best layout over pure data parallelism."""
-    replicas = next(way for way in ways if way.mesh.model == 1)
+    replicas = next(plan for plan in plans if plan.mesh.model == 1)
     if replicas is best:
         return "model parallelism would only add communication: the model fits on each rank"
     if replicas.refused:

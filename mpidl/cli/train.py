@@ -181,8 +181,8 @@ def _describe_layout(trainer: Trainer) -> str:
 
 def _describe_transport(trainer: Trainer) -> str:
     """Describe how gradients are sent between GPUs, or return "" if that does not apply."""
-    way = trainer.parts.strategy.way
-    return f"; gradients: {way}" if way else ""
+    transport = trainer.parts.strategy.transport
+    return f"; gradients: {transport}" if transport else ""
 
 
 def _describe_channel(channel: str) -> str:

@@ -95,6 +95,6 @@ def agree(name: str, context: Context, gpu: int) -> str:
 
 
 def _take(joined: ChosenBackend, gpu: int) -> None:
-    from mpidl.backend.cuda.checks.ways import take_ways
+    from mpidl.backend.cuda.checks.fast_paths import disable_fast_paths
 
-    take_ways(gpu, joined.unused)
+    disable_fast_paths(gpu, joined.unused)

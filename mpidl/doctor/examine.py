@@ -14,7 +14,7 @@ from typing import Any
 
 import mpidl
 from mpidl.backend import kernels
-from mpidl.backend.numpy_ops import find_way
+from mpidl.backend.numpy_ops import find_bfloat16_kernel
 from mpidl.backend.select import find_mixed_versions, find_other_gpus, find_problem
 from mpidl.comm import binding, launcher, vendor
 from mpidl.doctor.finding import Finding
@@ -50,7 +50,7 @@ def check_kernels() -> list[Finding]:
     if loaded:
         value = (
             f"level {loaded[1]} (of {', '.join(kernels.supported_levels())}); bfloat16 matmuls "
-            f"{find_way(loaded[0]).text}"
+            f"{find_bfloat16_kernel(loaded[0]).text}"
         )
         return [Finding("C kernels", value)]
     advice = (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.backend.cuda.checks.verdict import COMPILING, GpuVerdict, TrialResult
-from mpidl.backend.cuda.checks.ways import WAYS
 from mpidl.backend.select import explain, find_problem
 from mpidl.doctor.examine import check_cuda_versions
 from mpidl.doctor.finding import Finding
@@ -41,9 +41,9 @@ def describe(verdict: GpuVerdict) -> list[Finding]:
     for trial in verdict.findings:
         if trial.name == COMPILING:
             continue
-        name, is_way = trial.name.removeprefix("way "), trial.name.startswith("way ")
-        if is_way:
-            lines.append(_describe_way(name, trial))
+        name, is_fast_path = trial.name.removeprefix("way "), trial.name.startswith("way ")
+        if is_fast_path:
+            lines.append(_describe_fast_path(name, trial))
         elif trial.reason:
             advice = "mpidl computes on the CPU here; another driver or CuPy may help"
             lines.append(Finding(name, trial.reason, "problem", advice))
@@ -52,11 +52,11 @@ def describe(verdict: GpuVerdict) -> list[Finding]:
     return lines
 
 
-def _describe_way(name: str, trial: TrialResult) -> Finding:
-    way = WAYS[name]
+def _describe_fast_path(name: str, trial: TrialResult) -> Finding:
+    path = FAST_PATHS[name]
     if trial.reason:
-        return Finding(name, trial.reason, "note", f"fallback: {way.instead}")
+        return Finding(name, trial.reason, "note", f"fallback: {path.instead}")
     if not trial.seconds:
-        return Finding(name, f"{way.meaning}: agree with plain NumPy")
-    times = f"{trial.seconds * 1e3:.3g} ms; {way.instead}: {trial.without * 1e3:.3g} ms"
-    return Finding(name, f"{way.meaning}: {times}")
+        return Finding(name, f"{path.meaning}: agree with plain NumPy")
+    times = f"{trial.seconds * 1e3:.3g} ms; {path.instead}: {trial.without * 1e3:.3g} ms"
+    return Finding(name, f"{path.meaning}: {times}")

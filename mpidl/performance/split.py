@@ -236,7 +236,7 @@ def plan_mesh(
             remedy=f"use at most {job.global_batch} replicas, or larger batches",
         )
     stages = (divider or Divider(job.blueprint)).stages(mesh)
-    return _Plan(job, machine, mesh, stages).way()
+    return _Plan(job, machine, mesh, stages).estimate()
 
 
 class _Plan:
@@ -252,7 +252,7 @@ class _Plan:
         self.micro_batches = 1 if rest else each  # per replica, as in `Feed`
         self.samples = job.global_batch / replicas / self.micro_batches
 
-    def way(self) -> MeshPlan:
+    def estimate(self) -> MeshPlan:
         """Return the predicted time, memory use and communication volume."""
         compute = [self._compute(stage) for stage in self.stages]
         traffic = [self._communication(stage) for stage in self.stages]

@@ -88,10 +88,12 @@ def _sequence_messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
         heads = layer.group.size if isinstance(layer, DividedHeads) else 1
         yield LayerMessage("sequence", "pass", 2 * inputs / heads, size - 1, 2 * size - 1)
     elif isinstance(layer, Halo):  # the size of a halo does not depend on the size of the shard
-        ways = int(layer.before > 0) + int(layer.behind > 0)
-        rows = (layer.before + layer.behind) / max(ways, 1)
+        directions = int(layer.before > 0) + int(layer.behind > 0)
+        rows = (layer.before + layer.behind) / max(directions, 1)
         elements = rows * math.prod(shape[1:]) * layer.group.size
-        yield LayerMessage("sequence", "pass", elements, ways, ways * layer.needs_input_gradient)
+        yield LayerMessage(
+            "sequence", "pass", elements, directions, directions * layer.needs_input_gradient
+        )
     elif isinstance(layer, MeanOverParts):
         yield LayerMessage("sequence", "sum", math.prod(layer.output_shape(shape)), 1, 1)
     elif isinstance(layer, DividedGroupNorm):

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import mpidl  # noqa: F401  (loads MPI first)
-from mpidl.backend.cuda.checks import ways
+from mpidl.backend.cuda.checks import fast_paths
 from mpidl.collectives import backend
 from tests.standin import device, fake_cupy
 from tests.standin.settings import settings
@@ -41,17 +41,17 @@ def main(args: list[str]) -> int:
     return status
 
 
-def leave_slow_ways() -> None:
+def disable_slow_paths() -> None:
     """Disable float32 on tensor cores, which takes seconds per step here and has unit tests."""
-    taken = ways.ways_of
-    ways.ways_of = lambda device: (
+    taken = fast_paths.enabled_fast_paths
+    fast_paths.enabled_fast_paths = lambda device: (
         taken(device) | {"exact_convolution": False, "exact_attention": False}
     )
 
 
 if __name__ == "__main__":
     fake_cupy.install()
-    leave_slow_ways()
+    disable_slow_paths()
     if Path(sys.argv[1]).is_dir():
         from tests.jobs.pool import serve
 

@@ -68,16 +68,16 @@ def main() -> int:
     CupyOps.launch = faulty(CupyOps.launch, faults)  # type: ignore[method-assign]
     trials.CASES = {name: trials.CASES[name] for name in KERNELS}
     trials.OPERATIONS = {"sums": operations.whole_sum}
-    trials.WAYS = {
-        name: replace(way, trial=operations.whole_sum, others=())
-        for name, way in trials.WAYS.items()
+    trials.FAST_PATHS = {
+        name: replace(path, trial=operations.whole_sum, others=())
+        for name, path in trials.FAST_PATHS.items()
     }
     trials.compile_all = lambda ops: {}
-    trials.list_variants = lambda ops, way=None: [trials.KernelVariant(np.dtype(np.float32))]
+    trials.list_variants = lambda ops, path=None: [trials.KernelVariant(np.dtype(np.float32))]
     if "cublaslt" in faults:  # the library kills the process whenever it is enabled
-        try_way = trials._try_way
-        trials._try_way = lambda ops, *way: (
-            os.abort() if ops.ways["cublaslt"] else try_way(ops, *way)
+        try_fast_path = trials._try_fast_path
+        trials._try_fast_path = lambda ops, *path: (
+            os.abort() if ops.fast_paths["cublaslt"] else try_fast_path(ops, *path)
         )
     if "exclusive" in faults:
         CupyOps.synchronize = unavailable  # type: ignore[method-assign]

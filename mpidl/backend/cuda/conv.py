@@ -70,12 +70,12 @@ class DeviceConvOps(ConvOps):
         capability: The compute capability of the device, (major, minor).
         tf32: Whether float32 operands may be rounded to TF32.
         large_tiles: Whether small convolutions use the tiles of large ones, for the self-test.
-        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
+        fast_paths: Which fast paths are enabled; see `mpidl.backend.cuda.checks.fast_paths`.
     """
 
     capability: tuple[int, int] = (0, 0)
     tf32 = large_tiles = False
-    ways: dict[str, bool]
+    fast_paths: dict[str, bool]
 
     def conv_forward(
         self,
@@ -188,15 +188,15 @@ class DeviceConvOps(ConvOps):
         self, g: ConvGeometry, direction: Direction, *arrays: Any
     ) -> GroupedTiling | None:
         """Return the tiling for the direct grouped kernels, or None if they do not apply."""
-        if g.groups == 1 or not self.ways["grouped_convolution"]:
+        if g.groups == 1 or not self.fast_paths["grouped_convolution"]:
             return None
         if any(array.data.ptr % 16 for array in arrays):
             return None
         return tile_grouped(g, len(arrays[0]), arrays[0].itemsize, direction)
 
     def _is_implicit(self, x: Array) -> bool:
-        way = "exact_convolution" if self._is_exact(x) else "implicit_convolution"
-        return x.itemsize <= 4 and self.ways[way] and self.capability >= (8, 0)
+        path = "exact_convolution" if self._is_exact(x) else "implicit_convolution"
+        return x.itemsize <= 4 and self.fast_paths[path] and self.capability >= (8, 0)
 
     def _is_exact(self, x: Array) -> bool:
         return x.dtype == np.float32 and not self.tf32

@@ -59,12 +59,12 @@ class DeviceAttentionOps(SequenceOps):
     Attributes:
         capability: The compute capability of the device, (major, minor).
         tf32: Whether float32 operands may be rounded to TF32.
-        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
+        fast_paths: Which fast paths are enabled; see `mpidl.backend.cuda.checks.fast_paths`.
     """
 
     capability: tuple[int, int] = (0, 0)
     tf32 = False
-    ways: dict[str, bool]
+    fast_paths: dict[str, bool]
 
     def attention_forward(
         self, q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, causal: bool
@@ -111,8 +111,8 @@ class DeviceAttentionOps(SequenceOps):
         """Return whether flash.cu supports the dtype, head size and alignment."""
         first = arrays[0]
         dim, item = first.shape[-1], first.dtype.itemsize
-        way = "exact_attention" if self._splits_floats(first) else "flash_attention"
-        if not (self.ways[way] and self.capability >= (8, 0) and scale > 0):
+        path = "exact_attention" if self._splits_floats(first) else "flash_attention"
+        if not (self.fast_paths[path] and self.capability >= (8, 0) and scale > 0):
             return False
         return (
             dim % 16 == 0

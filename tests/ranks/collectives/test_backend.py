@@ -48,7 +48,7 @@ def test_a_rank_without_a_gpu_is_named_once(
 def test_a_way_that_one_gpu_leaves_aside_is_taken_by_none(context: Any, last_differs: Any) -> None:
     last_differs(ChosenBackend("cupy", unused={"graphs": "they lose"}))
     ops: Any = backend.create_ops_together("auto", context)
-    assert ops.name == "cupy" and ops.ways["graphs"] is False
+    assert ops.name == "cupy" and ops.fast_paths["graphs"] is False
 
 
 def test_parts_of_a_model_have_activations_of_one_type(context: Any, last_differs: Any) -> None:

@@ -148,9 +148,9 @@ def test_what_tensor_cores_do_not_take_goes_the_other_way(tensor_ops: Any) -> No
     assert has(np.float16, 80) and has(np.float32, 96)
     assert not has(np.float16, 72) and not has(np.float16, 144) and not has(np.float64, 64)
     assert has(np.float32, 64, tf32=False) and has(np.float16, 64)
-    assert not has(np.float32, 64, ways={"exact_attention": False})
-    assert not has(np.float16, 64, ways={"flash_attention": False})
-    assert not has(np.float16, 64, ways={"flash_attention": True}, capability=(7, 5))
+    assert not has(np.float32, 64, fast_paths={"exact_attention": False})
+    assert not has(np.float16, 64, fast_paths={"flash_attention": False})
+    assert not has(np.float16, 64, fast_paths={"flash_attention": True}, capability=(7, 5))
 
 
 @pytest.mark.full

@@ -139,8 +139,8 @@ def test_layers_with_an_odd_number_of_outputs(
     from mpidl.backend.cuda.matmul import gemm
     from mpidl.nn import Dense, Embedding, Model
 
-    for name in gpu_ops.ways:
-        monkeypatch.setitem(gpu_ops.ways, name, epilogues or not name.startswith("epilogue"))
+    for name in gpu_ops.fast_paths:
+        monkeypatch.setitem(gpu_ops.fast_paths, name, epilogues or not name.startswith("epilogue"))
     tokens = gpu_ops.to_device(np.arange(64).reshape(8, 8) % 37)
     found = []
     for least in (1 << 30, 1000):

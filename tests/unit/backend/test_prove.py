@@ -14,9 +14,9 @@ import pytest
 
 from mpidl.backend import create_ops
 from mpidl.backend.contract.conv import ConvGeometry
-from mpidl.backend.cuda.checks import prove, verdict, ways
+from mpidl.backend.cuda.checks import fast_paths, prove, verdict
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, GpuFastPath
 from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
-from mpidl.backend.cuda.checks.ways import WAYS, GpuWay
 from mpidl.backend.examples import FREE, operations
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
@@ -35,7 +35,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.setenv("MPIDL_BACKEND", "auto")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setattr(prove, "COMMAND", (sys.executable, "-m", "tests.standin.trials"))
-    monkeypatch.setattr(ways, "_taken", {})
+    monkeypatch.setattr(fast_paths, "_enabled", {})
 
     def set_faults(faults: str = "") -> None:
         monkeypatch.setenv("MPIDL_TEST_FAULTS", faults)
@@ -109,11 +109,11 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu: Any, fault: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name = "graphs"
-    way = GpuWay("tiles", "windows", operations.whole_sum, ("pool2d",))
-    monkeypatch.setitem(WAYS, name, way)
+    path = GpuFastPath("tiles", "windows", operations.whole_sum, ("pool2d",))
+    monkeypatch.setitem(FAST_PATHS, name, path)
     gpu(fault)
     ops = create_ops("auto")
-    assert ops.name == "cupy" and ops.ways[name] is False  # type: ignore[attr-defined]
+    assert ops.name == "cupy" and ops.fast_paths[name] is False  # type: ignore[attr-defined]
     assert re.search(f"without .*{name}", capsys.readouterr().err)
 
 
@@ -146,10 +146,10 @@ def test_what_a_verdict_says() -> None:
     assert GpuVerdict("gpu", (TrialResult(name="kernel adam_step", problem="lost"),)).problem
 
 
-def test_all_ways_of_the_sources_have_a_line() -> None:
+def test_all_fast_paths_of_the_sources_have_a_line() -> None:
     text = "".join(path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
-    asked = re.findall(r'ways(?:", \{\}\))?(?:\.get\(|\[)"(\w+)"', text)
-    assert set(asked) - {"NAME"} <= set(WAYS)
+    asked = re.findall(r'fast_paths(?:", \{\}\))?(?:\.get\(|\[)"(\w+)"', text)
+    assert asked and set(asked) - {"NAME"} <= set(FAST_PATHS)
 
 
 @pytest.mark.full
@@ -171,13 +171,13 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(trials, "DRAWS", trials.DRAWS[-1:])
     ops = CupyOps()
     variants = [trials.KernelVariant(dtype) for dtype in (np.dtype("f4"), ops.half_types[-1])]
-    monkeypatch.setattr(trials, "list_variants", lambda ops, way=None: variants)
+    monkeypatch.setattr(trials, "list_variants", lambda ops, path=None: variants)
     for name, trial in trials.trials(ops):
         if not name.startswith(("way", "compiling")):
             assert trial()["gap"] <= 1, name
-    for name, way in WAYS.items():
+    for name, path in FAST_PATHS.items():
         if name != "graphs":
-            assert trials._compare(ops, way.trial, variants[-1]) <= 1, name
+            assert trials._compare(ops, path.trial, variants[-1]) <= 1, name
     cuda = {name for name, kernel in KERNELS.items() if CUDA in kernel.backends}
     packages = (ROOT / "mpidl" / "backend").rglob("*.py")
     text = "".join(path.read_text() for path in packages if "table" not in path.name)
@@ -200,8 +200,10 @@ def test_only_a_repeated_deterministic_failure_is_cached(gpu, fault, finally_use
 @pytest.mark.full
 def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
     gpu("cublaslt=crash")
-    ways = create_ops("cupy").ways
-    assert ways == {name: "cublaslt" not in (name, *way.needs) for name, way in WAYS.items()}
+    fast_paths = create_ops("cupy").fast_paths
+    assert fast_paths == {
+        name: "cublaslt" not in (name, *path.needs) for name, path in FAST_PATHS.items()
+    }
 
 
 @pytest.mark.full
@@ -224,7 +226,7 @@ def test_cache_key_has_library_versions_and_no_host_name(gpu, monkeypatch):
 def test_exclusive_gpu_of_this_process_is_used_without_fast_paths(gpu, capsys):
     gpu("exclusive=1")
     ops = create_ops("cupy")
-    assert ops.name == "cupy" and not any(ops.ways.values())
+    assert ops.name == "cupy" and not any(ops.fast_paths.values())
     assert capsys.readouterr().err.count("mpidl doctor --gpu") == 1
     assert not list(verdict.verdict_path("").parent.glob("*.json"))
 
@@ -237,7 +239,7 @@ def test_exclusive_gpu_of_another_process_is_reported(gpu, monkeypatch):
     assert "nvidia-smi" in caught.value.remedy
 
 
-@pytest.mark.parametrize("name", [name for name in WAYS if name.startswith("epilogue")])
+@pytest.mark.parametrize("name", [name for name in FAST_PATHS if name.startswith("epilogue")])
 def test_each_epilogue_has_a_test_that_uses_it(name, monkeypatch):
     fake_cupy.install()
     from mpidl.backend.cuda.checks import trials
@@ -245,8 +247,8 @@ def test_each_epilogue_has_a_test_that_uses_it(name, monkeypatch):
     from mpidl.backend.cupy_ops import CupyOps
 
     ops, used, start = CupyOps(), set(), ProductPlan.start
-    assert trials._compare(ops, WAYS[name].trial, trials.list_variants(ops)[0]) <= 1
-    work = WAYS[name].trial(operations.ExampleInputs(ops), 1)
+    assert trials._compare(ops, FAST_PATHS[name].trial, trials.list_variants(ops)[0]) <= 1
+    work = FAST_PATHS[name].trial(operations.ExampleInputs(ops), 1)
     monkeypatch.setattr(
         ProductPlan, "start", lambda plan, *args: used.add(plan._epilogue) or start(plan, *args)
     )

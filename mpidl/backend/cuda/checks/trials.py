@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS, OPERATIONS, GpuFastPath
 from mpidl.backend.cuda.checks.verdict import COMPILING
-from mpidl.backend.cuda.checks.ways import OPERATIONS, WAYS, GpuWay
 from mpidl.backend.examples import CASES
 from mpidl.backend.examples.compare import Draw, gap, stores_halves, try_kernel
 from mpidl.backend.examples.operations import ExampleInputs, Operation
@@ -59,16 +59,16 @@ class KernelVariant(NamedTuple):
     long_indices: bool = False
 
 
-def list_variants(ops: Any, way: GpuWay | None = None) -> list[KernelVariant]:
-    """Return the kernel variants to test for the fast path `way`, or for any kernel if None."""
+def list_variants(ops: Any, path: GpuFastPath | None = None) -> list[KernelVariant]:
+    """Return the kernel variants to test for the fast path `path`, or for any kernel if None."""
     single = np.dtype(np.float32)
-    dtypes = single, *(() if way is not None and way.single else ops.half_types)
+    dtypes = single, *(() if path is not None and path.single else ops.half_types)
     variants = [KernelVariant(dtype) for dtype in dtypes]
-    if way is not None and way.capability >= (8, 0) and not way.single:  # tensor-core kernels
+    if path is not None and path.capability >= (8, 0) and not path.single:  # tensor-core kernels
         variants[0] = KernelVariant(single, tf32=True)  # full precision is a separate fast path
-        if "conv" in way.families:
+        if "conv" in path.families:
             variants += [variant._replace(large_tiles=True) for variant in variants]
-    if way is None or way.families:
+    if path is None or path.families:
         variants.append(KernelVariant(dtypes[-1], long_indices=True))
     return variants
 
@@ -97,11 +97,11 @@ def _list_compilations(ops: Any) -> list[tuple[Any, ...]]:
         if CUDA in kernel.backends and not kernel.constants:
             for variant in list_variants(ops):
                 record(name, variant.dtype, "-DIDX=i64" if variant.long_indices else "-DIDX=int")
-    for way in WAYS.values():
-        if way.families and ops.capability >= way.capability:
-            for variant in list_variants(ops, way):
+    for path in FAST_PATHS.values():
+        if path.families and ops.capability >= path.capability:
+            for variant in list_variants(ops, path):
                 make = ExampleInputs(_configure(ops, variant, record), variant.dtype)
-                for operation in (way.trial, *way.others):
+                for operation in (path.trial, *path.others):
                     operation(make, 1)()
     return [(name, *options) for (_, *options), name in needed.items()]
 
@@ -133,9 +133,9 @@ def trials(ops: Any) -> Iterator[tuple[str, Trial]]:
             yield f"kernel {name}", partial(_try_kernel, ops, name)
     for name, operation in OPERATIONS.items():
         yield name, partial(_try_operation, ops, operation)
-    for name, way in WAYS.items():
-        if ops.capability >= way.capability:
-            yield f"way {name}", partial(_try_way, ops, name, way)
+    for name, path in FAST_PATHS.items():
+        if ops.capability >= path.capability:
+            yield f"way {name}", partial(_try_fast_path, ops, name, path)
 
 
 def _try_kernel(ops: Any, name: str) -> dict[str, Any]:
@@ -169,30 +169,30 @@ def _size(dtype: Any) -> int:
 
 def _try_operation(ops: Any, operation: Operation) -> dict[str, Any]:
     """Test an operation with all fast paths disabled."""
-    ways = dict(ops.ways)
-    ops.ways.update(dict.fromkeys(ways, False))
+    fast_paths = dict(ops.fast_paths)
+    ops.fast_paths.update(dict.fromkeys(fast_paths, False))
     try:
         return {"gap": max(_compare(ops, operation, variant) for variant in list_variants(ops))}
     finally:
-        ops.ways.update(ways)
+        ops.fast_paths.update(fast_paths)
 
 
-def _try_way(ops: Any, name: str, way: GpuWay) -> dict[str, Any]:
+def _try_fast_path(ops: Any, name: str, path: GpuFastPath) -> dict[str, Any]:
     """Compare a fast path with NumPy, and time it against its fallback."""
-    if missing := [other for other in way.needs if not ops.ways[other]]:
+    if missing := [other for other in path.needs if not ops.fast_paths[other]]:
         return {"problem": f"it needs {missing[0]}"}
-    ops.ways[name] = True
+    ops.fast_paths[name] = True
     gaps = []
-    for variant, operation in product(list_variants(ops, way), (way.trial, *way.others)):
+    for variant, operation in product(list_variants(ops, path), (path.trial, *path.others)):
         say(begin=f"way {name}")  # heartbeat
         gaps.append(_compare(ops, operation, variant))
     result: dict[str, Any] = {"gap": max(gaps)}
-    if not way.timed:
+    if not path.timed:
         return result
-    seconds, dtype = [], np.float32 if way.single else ops.half_types[-1]
-    for ops.ways[name] in (True, False):
-        seconds.append(measure(ops, way.trial(ExampleInputs(ops, dtype, dtype), LARGE)))
-    ops.ways[name] = True
+    seconds, dtype = [], np.float32 if path.single else ops.half_types[-1]
+    for ops.fast_paths[name] in (True, False):
+        seconds.append(measure(ops, path.trial(ExampleInputs(ops, dtype, dtype), LARGE)))
+    ops.fast_paths[name] = True
     return result | {"seconds": seconds[0], "without": seconds[1]}
 
 
@@ -224,7 +224,9 @@ def run(device: int, skipped: frozenset[str]) -> int:
             return BUSY
         raise
     say(end="start")
-    ops.ways.update({name: False for name in WAYS if f"{DISABLED}way {name}" in skipped})
+    ops.fast_paths.update(
+        {name: False for name in FAST_PATHS if f"{DISABLED}way {name}" in skipped}
+    )
     for name, trial in trials(ops):
         if name in skipped:
             continue
@@ -241,7 +243,7 @@ def run(device: int, skipped: frozenset[str]) -> int:
         if "problem" in result and not _is_usable(ops):
             return AGAIN
         if name.startswith("way ") and ("problem" in result or not result["gap"] <= 1):
-            ops.ways[name.removeprefix("way ")] = False
+            ops.fast_paths[name.removeprefix("way ")] = False
     return 0
 
 

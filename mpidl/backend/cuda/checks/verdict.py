@@ -20,7 +20,7 @@ import msgspec
 
 import mpidl
 from mpidl.backend import kernels
-from mpidl.backend.cuda.checks.ways import WAYS
+from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.errors import UNDECODABLE
 from mpidl.files import write_file
 
@@ -94,8 +94,8 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The fast paths that must be disabled, each with the reason."""
         disabled = {}
         reasons = {finding.name: finding.reason for finding in self.findings if finding.reason}
-        for name, way in WAYS.items():
-            tests = [f"way {name}", *(f"kernel {kernel}" for kernel in way.kernels)]
+        for name, path in FAST_PATHS.items():
+            tests = [f"way {name}", *(f"kernel {kernel}" for kernel in path.kernels)]
             if reason := next((reasons[trial] for trial in tests if trial in reasons), ""):
                 disabled[name] = reason
         return disabled
@@ -103,8 +103,8 @@ class GpuVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def problem(self) -> str:
         """The first failed test that has no fallback implementation, or "" if the GPU is usable."""
-        spared = {f"kernel {kernel}" for way in WAYS.values() for kernel in way.kernels}
-        spared |= {f"way {name}" for name in WAYS} | {COMPILING}
+        spared = {f"kernel {kernel}" for path in FAST_PATHS.values() for kernel in path.kernels}
+        spared |= {f"way {name}" for name in FAST_PATHS} | {COMPILING}
         for finding in self.findings:
             if finding.reason and finding.name not in spared:
                 return f"{finding.name} fails on it ({finding.reason})"

@@ -34,12 +34,12 @@ class DeviceDenseOps(DenseOps):
     """DenseOps for device arrays.
 
     Attributes:
-        ways: Which fast paths are enabled; see `mpidl.backend.cuda.checks.ways`.
+        fast_paths: Which fast paths are enabled; see `mpidl.backend.cuda.checks.fast_paths`.
     """
 
     fused_activations = ("gelu_tanh",)
     fused_gradients = tuple(GRADIENTS)
-    ways: dict[str, bool]
+    fast_paths: dict[str, bool]
     _products: Products | None
     _stacks: StackedProducts | None
 
@@ -52,10 +52,10 @@ class DeviceDenseOps(DenseOps):
         accumulate: bool = False,
     ) -> bool:
         """Run a matmul with cuBLASLt or cuBLAS. Return False if the epilogue is unsupported."""
-        ways, products = self.ways, self._products
-        if epilogue and not ways[f"epilogue {epilogue[0].name}"]:
+        fast_paths, products = self.fast_paths, self._products
+        if epilogue and not fast_paths[f"epilogue {epilogue[0].name}"]:
             return False
-        if products is not None and ways["cublaslt"]:
+        if products is not None and fast_paths["cublaslt"]:
             return products(a, b, out, *epilogue, accumulate=accumulate)
         if not epilogue:
             gemm(a, b, out, accumulate)
@@ -120,7 +120,7 @@ class DeviceDenseOps(DenseOps):
 
         At this limit, the matmul takes about as long as reading its input a few times.
         """
-        return 128 if self.ways["matrix_modes"] else 0
+        return 128 if self.fast_paths["matrix_modes"] else 0
 
     def matmul_each(
         self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
@@ -131,7 +131,7 @@ class DeviceDenseOps(DenseOps):
             left, right = (x if x.ndim == 2 else x[part] for x in (a, b))
             if (
                 stacks is None
-                or not self.ways["cublaslt"]
+                or not self.fast_paths["cublaslt"]
                 or not stacks(left, right, out[part], **how)
             ):
                 super().matmul_each(left, right, out[part], **how)

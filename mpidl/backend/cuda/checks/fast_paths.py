@@ -1,8 +1,8 @@
 """Optional GPU fast paths. Each is enabled only if it passes its self-test on the device.
 
-`ops.ways["NAME"]` is True if fast path NAME is enabled. Every fast path needs a fallback, an entry
-in `WAYS`, and an operation in `mpidl.backend.examples.operations` that the self-test runs with and
-without it.
+`ops.fast_paths["NAME"]` is True if fast path NAME is enabled. Every fast path needs a fallback, an
+entry in `FAST_PATHS`, and an operation in `mpidl.backend.examples.operations` that the self-test
+runs with and without it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from mpidl.backend.table import KERNELS
 
 
 @dataclass(frozen=True)
-class GpuWay:
+class GpuFastPath:
     """An optional fast GPU implementation of an operation, with a slower fallback.
 
     Attributes:
@@ -60,12 +60,12 @@ _EPILOGUES: dict[str, tuple[str, Operation]] = {
     "BGRADA": ("bias gradient", operations.bias_gradient),
 }
 _ALL_HEADS = tuple(partial(operations.attention, dim=dim) for dim in range(16, 129, 16))
-WAYS: dict[str, GpuWay] = {
-    "cublaslt": GpuWay(
+FAST_PATHS: dict[str, GpuFastPath] = {
+    "cublaslt": GpuFastPath(
         "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
     ),
     **{
-        f"epilogue {name}": GpuWay(
+        f"epilogue {name}": GpuFastPath(
             f"{fused} fused into matmuls",
             "separate kernels",
             operation,
@@ -73,7 +73,7 @@ WAYS: dict[str, GpuWay] = {
         )
         for name, (fused, operation) in _EPILOGUES.items()
     },
-    "tf32": GpuWay(
+    "tf32": GpuFastPath(
         "float32 matmuls on tensor cores, if backend.tf32 is on",
         "full-precision matmuls",
         operations.rounded_product,
@@ -82,15 +82,15 @@ WAYS: dict[str, GpuWay] = {
         single=True,
         needs=("cublaslt",),
     ),
-    "graphs": GpuWay("CUDA graphs", "eager launches", operations.graph, needs=("cublaslt",)),
-    "matrix_modes": GpuWay(
+    "graphs": GpuFastPath("CUDA graphs", "eager launches", operations.graph, needs=("cublaslt",)),
+    "matrix_modes": GpuFastPath(
         "truncated Fourier transforms as matmuls",
         "cuFFT, without CUDA graphs",
         operations.few_modes,
         timed=False,
         single=True,
     ),
-    "implicit_convolution": GpuWay(
+    "implicit_convolution": GpuFastPath(
         "16-bit implicit-GEMM convolutions",
         "im2col and matmul",
         operations.convolution,
@@ -98,7 +98,7 @@ WAYS: dict[str, GpuWay] = {
         (8, 0),
         others=(operations.unaligned_convolution, operations.stem_convolution),
     ),
-    "exact_convolution": GpuWay(
+    "exact_convolution": GpuFastPath(
         "float32 convolutions on tensor cores (3xTF32)",
         "im2col and matmul",
         operations.convolution,
@@ -107,14 +107,14 @@ WAYS: dict[str, GpuWay] = {
         single=True,
         others=(operations.unaligned_convolution, operations.stem_convolution),
     ),
-    "grouped_convolution": GpuWay(
+    "grouped_convolution": GpuFastPath(
         "direct depthwise and grouped convolutions",
         "a matmul for each group",
         operations.grouped_convolution,
         ("grouped",),
         others=tuple(partial(operations.grouped_convolution, group=group) for group in (2, 4)),
     ),
-    "exact_attention": GpuWay(
+    "exact_attention": GpuFastPath(
         "float32 attention on tensor cores (3xTF32)",
         "one warp per query",
         operations.attention,
@@ -123,7 +123,7 @@ WAYS: dict[str, GpuWay] = {
         single=True,
         others=_ALL_HEADS,
     ),
-    "flash_attention": GpuWay(
+    "flash_attention": GpuFastPath(
         "16-bit attention on tensor cores",
         "one warp per query",
         operations.attention,
@@ -146,14 +146,14 @@ OPERATIONS: dict[str, Operation] = {
     "sums": operations.whole_sum,
     "rounding to 16 bits": operations.rounding,
 }
-_taken: dict[int, dict[str, bool]] = {}  # enabled fast paths, by device
+_enabled: dict[int, dict[str, bool]] = {}  # enabled fast paths, by device
 
 
-def ways_of(device: int) -> dict[str, bool]:
+def enabled_fast_paths(device: int) -> dict[str, bool]:
     """Return which fast paths are enabled on a device. The default is all of them."""
-    return dict.fromkeys(WAYS, True) | _taken.get(device, {})
+    return dict.fromkeys(FAST_PATHS, True) | _enabled.get(device, {})
 
 
-def take_ways(device: int, unused: dict[str, str]) -> None:
+def disable_fast_paths(device: int, unused: dict[str, str]) -> None:
     """Disable the fast paths in `unused` on a device in this process, and enable the rest."""
-    _taken[device] = {name: name not in unused for name in WAYS}
+    _enabled[device] = {name: name not in unused for name in FAST_PATHS}
