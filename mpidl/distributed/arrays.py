@@ -1,12 +1,16 @@
-"""Zero-copy NumPy and CuPy views of other frameworks' arrays.
+"""The arguments of collectives as flat NumPy or CuPy arrays, without copies if possible.
 
-Accepts any object that supports DLPack or the buffer protocol: PyTorch, PaddlePaddle, JAX, CuPy or
-`array.array`.
+Accepts PyTorch tensors and any object that supports DLPack or the buffer protocol: PaddlePaddle,
+JAX, CuPy or `array.array`. This module imports PyTorch only if it is given a tensor.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from importlib import import_module
 from typing import Any
 
 import ml_dtypes
@@ -20,67 +24,145 @@ from mpidl.errors import CollectiveError
 CPU, PINNED, MANAGED = 1, 3, 13  # DLPack device types that the host can read
 
 
-class Taken:
-    """A validated array argument of a collective, with a flat contiguous buffer.
+@cache
+def _converter() -> Any:
+    return import_module("mpidl.nn.torch.tensors")
+
+
+def _nothing() -> None:
+    pass
+
+
+class FlatBuffer:
+    """The elements of a NumPy or CuPy array as a flat array that the collectives accept.
+
+    Attributes:
+        array: (n,) elements in C order: a view, or a copy if they are non-contiguous or unaligned.
+        store: Copies a modified `array` back into the original. It does nothing for a view.
+        shape: Shape of the original.
+        dtype: Dtype of the original.
+    """
+
+    __slots__ = ("array", "dtype", "shape", "store")
+
+    def __init__(self, given: Any) -> None:
+        self.shape, self.dtype, dense = given.shape, given.dtype, given
+        self.store: Callable[[], None] = _nothing
+        if not (given.flags.c_contiguous and getattr(given.flags, "aligned", True)):
+            dense = array_module(given).array(given, order="C")
+            self.store = partial(given.__setitem__, ..., dense)
+        self.array: Any = dense.reshape(-1)
+
+
+class TensorBuffer(FlatBuffer):
+    """A `FlatBuffer` of a dense PyTorch tensor.
+
+    An accelerator tensor that CuPy cannot read is staged through pinned host memory.
 
     Args:
-        given: The caller's array.
+        dtype: Element type of the array. The default views any tensor as bytes.
+        load: Whether the array must contain the tensor's values.
+        host: Whether the array must be in host memory, even if CuPy can read the tensor.
+    """
+
+    __slots__ = ()
+
+    def __init__(
+        self, tensor: Any, dtype: Any = None, *, load: bool = True, host: bool = False
+    ) -> None:
+        convert = _converter()
+        dense = tensor = awaited(tensor)
+        self.shape, self.dtype, self.store = tensor.shape, tensor.dtype, _nothing
+        if not tensor.is_cpu and (host or not devices.is_read_by_cupy(tensor)):
+            staged = devices.StagedTensor(tensor, load=load)
+            dense, self.store = staged.host, staged.store
+        elif not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+            dense = tensor.detach().clone(memory_format=sys.modules["torch"].contiguous_format)
+            self.store = partial(convert.assign, tensor, dense)
+        self.array = convert.flat_view(dense, convert.BYTE if dtype is None else dtype)
+
+
+def awaited(tensor: Any) -> Any:
+    """Wait for an `AsyncCollectiveTensor` and unwrap it; return other tensors unchanged."""
+    return tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor
+
+
+def checked_buffer(
+    given: Any, what: str, name: str = "", *, writable: bool = True, booleans: bool = False
+) -> FlatBuffer:
+    """Validate an argument of a collective, and return its elements.
+
+    Args:
         what: Name of the operation in error messages.
         name: Name of the array in error messages.
         writable: Whether the operation modifies the array in place.
-
-    Attributes:
-        view: NumPy or CuPy view of the caller's memory, or of its pinned host copy if the array is
-            an accelerator tensor that CuPy cannot read.
-        flat: The elements as a 1-D array in C order. This is a copy if the array is non-contiguous
-            or unaligned, so call `store` after modifying it.
+        booleans: Whether to accept booleans as bytes, for an operation that only copies data.
 
     Raises:
         CollectiveError: The array cannot be sent, or cannot be modified in place.
     """
-
-    __slots__ = ("_copied", "_staged", "flat", "view")
-
-    def __init__(self, given: Any, what: str, name: str = "", *, writable: bool = True) -> None:
-        self._staged: devices.StagedTensor | None = None
-        if type(given) is not np.ndarray:
-            if devices.is_on_accelerator(given) and not devices.is_read_by_cupy(given):
-                self._staged = devices.StagedTensor(given)
-                given = self._staged.host
-            given = as_array(given)
-        self.view = given
-        flags = getattr(self.view, "flags", None)
-        plain = flags is None or (flags.c_contiguous and getattr(flags, "aligned", True))
-        self._copied = not plain
-        if self._copied:
-            if writable and not getattr(flags, "writeable", True):
-                checks.refuse_read_only(what, name)
-            checked = array_module(self.view).array(self.view, order="C")
-            checks.array(checked, what, name)
-            self.flat = checked.reshape(-1)
-            return
-        checks.array(self.view, what, name, writable=writable)
-        self.flat = self.view.reshape(-1)
-
-    def store(self) -> None:
-        """Copy `flat` back into the caller's array, if it is a copy."""
-        if self._copied:
-            self.view[...] = self.flat.reshape(self.view.shape)
-        if self._staged is not None:
-            self._staged.store()
+    if type(given) is not np.ndarray and devices.is_tensor(given):
+        buffer: FlatBuffer = _tensor_buffer(given)
+    else:
+        given = given if type(given) is np.ndarray else _as_array(given)
+        if not hasattr(given, "flags") or isinstance(given, np.generic):
+            checks.array(given, what, name)  # raises
+        if writable and not getattr(given.flags, "writeable", True):
+            checks.refuse_read_only(what, name)
+        buffer = FlatBuffer(given)
+    if booleans and buffer.array.dtype == np.bool_:
+        buffer.array = buffer.array.view(np.uint8)
+    checks.array(buffer.array, what, name, writable=False)
+    return buffer
 
 
-def taken_for_copy(given: Any, what: str, name: str = "") -> Taken:
-    """Validate an array for a collective that only copies data; booleans are allowed."""
-    if devices.is_on_accelerator(given):
-        torch = sys.modules["torch"]
-        return Taken(given.view(torch.uint8) if given.dtype == torch.bool else given, what, name)
-    array = as_array(given)
-    is_bool = getattr(array, "dtype", None) == np.bool_ and not isinstance(array, np.generic)
-    return Taken(array.view(np.uint8) if is_bool else array, what, name)
+def _tensor_buffer(tensor: Any) -> TensorBuffer:
+    with _reading(tensor):
+        if tensor.is_meta or tensor.is_nested or tensor.layout is not sys.modules["torch"].strided:
+            raise TypeError("it is not a dense tensor with data")
+        return TensorBuffer(tensor, _converter().numpy_dtype(tensor.dtype))
 
 
-def as_array(given: Any) -> Any:
+@contextmanager
+def _reading(given: Any) -> Iterator[None]:
+    """Turn the errors of a framework that cannot share its memory into a CollectiveError."""
+    try:
+        yield
+    except (BufferError, RuntimeError, TypeError, ValueError, ImportError) as error:
+        raise CollectiveError(
+            f"cannot access the memory of a {type(given).__name__}: {error}",
+            remedy="pass a dense array of real numbers; or work on a copy and use that: "
+            "copy = numpy.array(x)",
+        ) from error
+
+
+def all_reduce_grouped(
+    buffers: Sequence[FlatBuffer], reduce: Callable[[Any, list[FlatBuffer]], None]
+) -> None:
+    """Reduce several buffers with one message for each dtype, and store them.
+
+    Args:
+        reduce: Takes the concatenation of some buffers, and these buffers. Reduces it in place.
+    """
+    for dtype in dict.fromkeys(buffer.dtype for buffer in buffers):
+        members = [buffer for buffer in buffers if buffer.dtype == dtype]
+        arrays = [buffer.array for buffer in members]
+        fused = array_module(arrays[0]).concatenate(arrays)
+        reduce(fused, members)
+        split_into(fused, arrays)
+    for buffer in buffers:
+        buffer.store()
+
+
+def split_into(fused: Any, arrays: Sequence[Any]) -> None:
+    """Copy the consecutive parts of a flat array into flat arrays; the inverse of concatenation."""
+    end = 0
+    for array in arrays:
+        start, end = end, end + array.size
+        array[...] = fused[start:end]
+
+
+def _as_array(given: Any) -> Any:
     """Return a zero-copy NumPy or CuPy view of an array. Other objects are returned unchanged."""
     if isinstance(given, np.generic | str | bytes):
         return given
@@ -91,14 +173,8 @@ def as_array(given: Any) -> Any:
             return np.asarray(memoryview(given))
         except TypeError:
             return given
-    try:
+    with _reading(given):
         return _from_dlpack(given)
-    except (BufferError, RuntimeError, TypeError, ValueError, ImportError) as error:
-        raise CollectiveError(
-            f"cannot access the memory of a {type(given).__name__}: {error}",
-            remedy="pass a dense array of real numbers; or work on a copy and use that: "
-            "copy = numpy.array(x)",
-        ) from error
 
 
 def _from_dlpack(given: Any) -> Any:

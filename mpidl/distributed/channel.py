@@ -28,7 +28,7 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
 from mpidl.comm.transport import SideStream, ThreadDevice, follow
-from mpidl.distributed.arrays import Taken
+from mpidl.distributed.arrays import FlatBuffer, split_into
 from mpidl.distributed.devices import stream_of
 from mpidl.errors import CollectiveError, MpidlError, wrap
 from mpidl.log import logger
@@ -57,12 +57,12 @@ class Reduction:
         nbytes: Size of `flat` in bytes; 0 if it cannot be fused.
     """
 
-    __slots__ = ("address", "array", "flat", "kind", "name", "nbytes", "op", "taken")
+    __slots__ = ("address", "array", "buffer", "flat", "kind", "name", "nbytes", "op")
 
-    def __init__(self, array: Any, taken: Taken, op: str, name: str) -> None:
+    def __init__(self, array: Any, buffer: FlatBuffer, op: str, name: str) -> None:
         self.array = array
-        self.taken = taken
-        self.flat = flat = taken.flat
+        self.buffer = buffer
+        self.flat = flat = buffer.array
         self.op = op
         self.name = str(name or "")
         self.kind = (op, flat.dtype.num) if _is_fusable(flat, op) else None
@@ -76,7 +76,7 @@ class Reduction:
 
     def finish(self) -> Any:
         """Write the reduced values back to the caller's array and return it."""
-        self.taken.store()
+        self.buffer.store()
         return self.array
 
 
@@ -315,10 +315,7 @@ class Channel:
         all_reduce(fused, comm=self.group, op=first.op, name=_fused_name(reductions, sizes))
         if fused.dtype.num == FLOAT16.num and not np.isfinite(fused).all():
             return False
-        end = 0
-        for flat, size in zip(flats, sizes, strict=True):
-            start, end = end, end + size
-            flat[:] = fused[start:end]
+        split_into(fused, flats)
         return True
 
     def _run_alone(self, handle: Handle) -> None:

@@ -19,12 +19,15 @@ from numpy import ndarray
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
+def is_tensor(value: Any) -> bool:
+    """Return whether `value` is a PyTorch tensor."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.Tensor)
+
+
 def is_on_accelerator(value: Any) -> bool:
     """Return whether `value` is a PyTorch tensor in the memory of an accelerator."""
-    torch = sys.modules.get("torch")
-    if torch is None or not isinstance(value, torch.Tensor):
-        return False
-    return not (value.is_cpu or value.is_meta)
+    return is_tensor(value) and not (value.is_cpu or value.is_meta)
 
 
 def is_read_by_cupy(tensor: Any) -> bool:

@@ -18,7 +18,7 @@ from mpidl.comm import context as ranks
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.distributed import devices
-from mpidl.distributed.arrays import as_array
+from mpidl.distributed.arrays import TensorBuffer
 from mpidl.distributed.channel import Channel, Handle, Operation
 from mpidl.errors import CollectiveError
 
@@ -67,7 +67,7 @@ def uses_nccl(array: Any, group: Group) -> bool:
     if devices.is_on_accelerator(array):
         if not devices.is_read_by_cupy(array):
             return False
-        array = as_array(array.new_empty(1, dtype=sys.modules["torch"].uint8))
+        array = TensorBuffer(array.new_empty(1, dtype=sys.modules["torch"].uint8)).array
     return group.size > 1 and goes_by_nccl(array, group)
 
 

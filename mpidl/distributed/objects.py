@@ -14,7 +14,7 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm import objects, transport
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed import values
-from mpidl.distributed.arrays import Taken, taken_for_copy
+from mpidl.distributed.arrays import FlatBuffer, checked_buffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.errors import CollectiveError
 from mpidl.nn import FlatParameters
@@ -141,13 +141,13 @@ def broadcast_parameters(
             f"cannot broadcast the parameters of a {type(parameters).__name__}",
             remedy="pass a model, or {name: array}",
         )
-    named = {str(name): _taken(array, str(name)) for name, array in parameters.items()}
+    named = {str(name): _buffer_or_error(array, str(name)) for name, array in parameters.items()}
     with members.during("broadcast_parameters", None, f"root {root}"):
         _check_equal({name: _kind(entry) for name, entry in named.items()}, members)
     for name in sorted(named):
         entry = named[name]
-        if isinstance(entry, Taken):  # else refused
-            collectives.broadcast(entry.flat, comm=members, root=root, name=name)
+        if isinstance(entry, FlatBuffer):  # else refused
+            collectives.broadcast(entry.array, comm=members, root=root, name=name)
             entry.store()
 
 
@@ -168,19 +168,19 @@ def broadcast_optimizer_state(
         inner.count = broadcast_object(inner.count, root, group=group)
 
 
-def _taken(array: Any, name: str) -> Taken | CollectiveError:
+def _buffer_or_error(array: Any, name: str) -> FlatBuffer | CollectiveError:
     """Return the validated array, or the error that explains why it cannot be broadcast."""
     try:
-        return taken_for_copy(array, "broadcast_parameters", name)
+        return checked_buffer(array, "broadcast_parameters", name, booleans=True)
     except CollectiveError as error:
         return error
 
 
-def _kind(entry: Taken | CollectiveError) -> Kind:
+def _kind(entry: FlatBuffer | CollectiveError) -> Kind:
     """Return the shape, dtype and validation error of an array, so that ranks can compare them."""
     if isinstance(entry, CollectiveError):
         return "no usable array", "", ErrorRecord.of(entry)
-    return str(tuple(entry.view.shape)), str(entry.flat.dtype), None
+    return str(tuple(entry.shape)), str(entry.array.dtype), None
 
 
 def _check_equal(local: dict[str, Kind], members: Group) -> None:

@@ -13,7 +13,7 @@ from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.transport import array_module
 from mpidl.compat import with_former_arguments
-from mpidl.distributed.arrays import Taken, taken_for_copy
+from mpidl.distributed.arrays import FlatBuffer, all_reduce_grouped, checked_buffer
 from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.devices import on_caller_stream
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
@@ -55,18 +55,18 @@ def all_reduce(
         >>> dist.all_reduce(np.full(3, dist.rank() + 1.0), op=dist.MEAN)  # 1.5 on two ranks
         array([1., 1., 1.])
     """
-    resolved, taken = resolve_group(group), Taken(array, "all_reduce", name)
-    flat = taken.flat
+    resolved, buffer = resolve_group(group), checked_buffer(array, "all_reduce", name)
+    flat = buffer.array
     if _joinable(resolved, async_op):
         active = announce(flat, op, resolved)
         if active < resolved.size:
             reduce_among_active(flat, op, resolved.group(), active)
-            taken.store()
+            buffer.store()
             return array
     elif async_op:
-        return launch(Reduction(array, taken, op, name), resolved, True, array)
+        return launch(Reduction(array, buffer, op, name), resolved, True, array)
     collectives.all_reduce(flat, comm=resolved.group(), op=op, name=name)
-    taken.store()
+    buffer.store()
     return array
 
 
@@ -101,30 +101,22 @@ def grouped_all_reduce(
     Returns:
         The list of arrays, or a `Handle`.
     """
-    taken = [
-        Taken(array, "grouped_all_reduce", name) for array in _as_list(arrays, "grouped_all_reduce")
-    ]
-    flats = [entry.flat for entry in taken]
+    what = "grouped_all_reduce"
+    buffers = [checked_buffer(array, what, name) for array in _as_list(arrays, what)]
     resolved = resolve_group(group)
     joinable = _joinable(resolved, async_op)
 
     def operate(members: Group) -> Any:
-        for dtype in dict.fromkeys(flat.dtype for flat in flats):
-            same_dtype = [flat for flat in flats if flat.dtype == dtype]
-            fused = array_module(same_dtype[0]).concatenate(same_dtype)
-            sizes = [flat.size for flat in same_dtype]
+        def reduce_fused(fused: Any, parts: list[FlatBuffer]) -> None:
             # ranks compare names: other arrays of the same total length must differ in it
-            mark = f"{len(sizes)} arrays fused {checksum(sizes, [])}"
+            mark = f"{len(parts)} arrays fused {checksum([part.array.size for part in parts], [])}"
             label = f"{name} ({mark})" if name else mark
             if joinable:
                 all_reduce(fused, op, group=resolved, name=label)
             else:
                 collectives.all_reduce(fused, comm=members, op=op, name=label)
-            ends = np.cumsum(sizes)
-            for flat, end in zip(same_dtype, ends, strict=True):
-                flat[...] = fused[int(end) - flat.size : int(end)]
-        for entry in taken:
-            entry.store()
+
+        all_reduce_grouped(buffers, reduce_fused)
         return list(arrays)
 
     return launch(operate, resolved, async_op, next(iter(arrays), None))
@@ -145,13 +137,13 @@ def reduce(
         `array`, or a Handle.
     """
     resolved = resolve_group(group)
-    taken = Taken(array, "reduce")
+    buffer = checked_buffer(array, "reduce")
 
     def operate(members: Group) -> Any:
-        work = taken.flat if members.rank == root else taken.flat.copy()
+        work = buffer.array if members.rank == root else buffer.array.copy()
         collectives.reduce(work, comm=members, root=root, op=op)
         if members.rank == root:
-            taken.store()
+            buffer.store()
         return array
 
     return launch(operate, resolved, async_op, array)
@@ -172,11 +164,11 @@ def broadcast(
         >>> values.tolist()  # the values of rank 0, on every rank
         [0, 0, 0]
     """
-    taken = taken_for_copy(array, "broadcast")
+    buffer = checked_buffer(array, "broadcast", booleans=True)
 
     def operate(members: Group) -> Any:
-        collectives.broadcast(taken.flat, comm=members, root=root)
-        taken.store()
+        collectives.broadcast(buffer.array, comm=members, root=root)
+        buffer.store()
         return array
 
     return launch(operate, resolve_group(group), async_op, array)
@@ -196,10 +188,10 @@ def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool 
         >>> dist.all_gather(np.zeros(3)).shape == (dist.size(), 3)
         True
     """
-    taken = Taken(array, "all_gather", writable=False)
+    buffer = checked_buffer(array, "all_gather", writable=False)
 
     def operate(members: Group) -> Any:
-        return _all_gathered(taken, members)
+        return _all_gathered(buffer, members)
 
     return launch(operate, resolve_group(group), async_op, array)
 
@@ -209,26 +201,24 @@ def grouped_all_gather(
     arrays: Sequence[Any], *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
     """Run `all_gather` on each array. Return a list of the results, or a `Handle`."""
-    taken = [
-        Taken(array, "grouped_all_gather", writable=False)
-        for array in _as_list(arrays, "grouped_all_gather")
-    ]
+    what = "grouped_all_gather"
+    buffers = [checked_buffer(array, what, writable=False) for array in _as_list(arrays, what)]
 
     def operate(members: Group) -> Any:
-        return [_all_gathered(entry, members) for entry in taken]
+        return [_all_gathered(buffer, members) for buffer in buffers]
 
     return launch(operate, resolve_group(group), async_op, next(iter(arrays), None))
 
 
-def _all_gathered(taken: Taken, members: Group) -> Any:
-    whole = _gather_buffer(taken, members)
+def _all_gathered(buffer: FlatBuffer, members: Group) -> Any:
+    whole = _gather_buffer(buffer, members)
     collectives.all_gather(whole.reshape(-1), comm=members)
-    return whole.reshape(members.size, *taken.view.shape)
+    return whole.reshape(members.size, *buffer.shape)
 
 
-def _gather_buffer(taken: Taken, members: Group) -> Any:
+def _gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
     """Allocate a (P, n) gather buffer and fill in this rank's row."""
-    flat = taken.flat
+    flat = buffer.array
     whole = array_module(flat).empty((members.size, flat.size), flat.dtype)
     whole[members.rank] = flat
     return whole
@@ -249,11 +239,11 @@ def reduce_scatter(
     Returns:
         Block r on rank r, (n / P, ...), a new array; or a Handle.
     """
-    taken, resolved = Taken(array, "reduce_scatter", writable=False), resolve_group(group)
-    shape = _divisible_shape(taken, resolved.size, "reduce_scatter")
+    buffer, resolved = checked_buffer(array, "reduce_scatter", writable=False), resolve_group(group)
+    shape = _divisible_shape(buffer, resolved.size, "reduce_scatter")
 
     def operate(members: Group) -> Any:
-        part = collectives.reduce_scatter(taken.flat.copy(), comm=members, op=op)
+        part = collectives.reduce_scatter(buffer.array.copy(), comm=members, op=op)
         return part.reshape(shape[0] // members.size, *shape[1:])
 
     return launch(operate, resolved, async_op, array)
@@ -280,7 +270,7 @@ def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> 
         if members.guard != "off":
             checks.agreement(members)
         shape, dtype = _announce_shape(array, members, root)
-    flat = Taken(array, "scatter", writable=False).flat if members.rank == root else None
+    flat = checked_buffer(array, "scatter", writable=False).array if members.rank == root else None
     work = (np if flat is None else array_module(flat)).empty(int(np.prod(shape)), dtype)
     if flat is not None:
         work[...] = flat
@@ -293,9 +283,9 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
     message: Any = None
     if members.rank == root:
         try:
-            taken = Taken(array, "scatter", writable=False)
-            shape = _divisible_shape(taken, members.size, "scatter")
-            message = shape, taken.flat.dtype.name
+            buffer = checked_buffer(array, "scatter", writable=False)
+            shape = _divisible_shape(buffer, members.size, "scatter")
+            message = shape, buffer.array.dtype.name
         except CollectiveError as error:
             shown = error.replace(where=error.where or f"rank {root}", agreed=True)
             message = ErrorRecord.of(shown)
@@ -310,10 +300,10 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
 @on_caller_stream
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
-    members, taken = resolve_group(group).group(), Taken(array, "gather", writable=False)
-    whole = _gather_buffer(taken, members)
+    members, buffer = resolve_group(group).group(), checked_buffer(array, "gather", writable=False)
+    whole = _gather_buffer(buffer, members)
     collectives.gather(whole.reshape(-1), comm=members, root=root)
-    return whole.reshape(members.size, *taken.view.shape) if members.rank == root else None
+    return whole.reshape(members.size, *buffer.shape) if members.rank == root else None
 
 
 @on_caller_stream
@@ -328,12 +318,12 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
     Returns:
         A new array of the same shape whose block s came from rank s, or a Handle.
     """
-    taken, resolved = Taken(array, "alltoall", writable=False), resolve_group(group)
-    shape = _divisible_shape(taken, resolved.size, "alltoall")
+    buffer, resolved = checked_buffer(array, "alltoall", writable=False), resolve_group(group)
+    shape = _divisible_shape(buffer, resolved.size, "alltoall")
 
     def operate(members: Group) -> Any:
-        received = array_module(taken.flat).empty_like(taken.flat)
-        collectives.all_to_all(taken.flat, received, comm=members)
+        received = array_module(buffer.array).empty_like(buffer.array)
+        collectives.all_to_all(buffer.array, received, comm=members)
         return received.reshape(shape)
 
     return launch(operate, resolved, async_op, array)
@@ -343,7 +333,7 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
 @on_caller_stream
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
-    flat = Taken(array, "send", writable=False).flat
+    flat = checked_buffer(array, "send", writable=False).array
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
@@ -353,9 +343,9 @@ def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = 
 
     `array` must have the same size and dtype as the sent array.
     """
-    taken = Taken(array, "recv")
-    collectives.recv(taken.flat, source, comm=resolve_group(group).group(), tag=tag)
-    taken.store()
+    buffer = checked_buffer(array, "recv")
+    collectives.recv(buffer.array, source, comm=resolve_group(group).group(), tag=tag)
+    buffer.store()
     return array
 
 
@@ -364,9 +354,9 @@ def barrier(*, group: ProcessGroup | None = None) -> None:
     collectives.barrier(comm=resolve_group(group).group())
 
 
-def _divisible_shape(taken: Taken, size: int, what: str) -> tuple[int, ...]:
+def _divisible_shape(buffer: FlatBuffer, size: int, what: str) -> tuple[int, ...]:
     """Return the array's shape, checking that its first axis is a multiple of `size`."""
-    shape = tuple(taken.view.shape)
+    shape = tuple(buffer.shape)
     if not shape or shape[0] % size:
         raise CollectiveError(
             f"{what} cannot divide an array of shape {shape} "

@@ -14,11 +14,12 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl import distributed as dist
+from mpidl.distributed.arrays import TensorBuffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
-from mpidl.torch.backend.tensors import TensorBuffer, assign, flat_bytes
+from mpidl.nn.torch.tensors import assign, flat_bytes
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.calls import agree_on_root
 from mpidl.torch.horovod.errors import with_horovod_errors

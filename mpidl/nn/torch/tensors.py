@@ -6,8 +6,10 @@ view converts between the two without a copy; PyTorch calls this the `channels_l
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import combinations, product
 from typing import Any
 
@@ -21,15 +23,64 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
 
+BYTE = np.dtype(np.uint8)
+_MEMORY = ctypes.c_char * (1 << 46)  # one type for all lengths, because creating a type is slow
+
+
+@cache
+def numpy_dtype(dtype: Any) -> np.dtype[Any]:
+    """Return the NumPy or ml_dtypes equivalent of a PyTorch dtype, or raise TypeError."""
+    return np.dtype(str(dtype).removeprefix("torch."))
+
+
+def _view_on_host(
+    tensor: Any, dtype: np.dtype[Any], shape: Any, strides: Any = None
+) -> NDArray[Any]:
+    """Return a writable array over the memory of a CPU tensor, which the array keeps alive.
+
+    The memory is viewed by its address. `Tensor.numpy` would make the storage unresizable, and FSDP
+    frees parameters by resizing it. DLPack gives read-only arrays with older PyTorch or NumPy.
+    """
+    if not tensor.numel():
+        return np.empty(shape, dtype)
+    storage = tensor.untyped_storage()
+    if not storage.data_ptr():
+        raise TypeError(f"cannot access the memory of a {type(tensor).__name__} without data")
+    memory: Any = _MEMORY.from_address(tensor.data_ptr())
+    memory.storage = storage
+    return np.ndarray(shape, dtype, memory, 0, strides)
+
+
+def flat_view(tensor: Any, dtype: np.dtype[Any] = BYTE) -> Any:
+    """Return the memory of a contiguous tensor as a writable (n,) NumPy or CuPy array."""
+    if tensor.is_cpu:
+        return _view_on_host(tensor, dtype, tensor.nbytes // dtype.itemsize)
+    import cupy
+
+    return cupy.from_dlpack(flat_bytes(tensor)).view(dtype)
+
+
+def flat_bytes(tensor: Any) -> Any:
+    """Return a tensor's elements as a flat uint8 tensor, which is a view if it is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
 
 def tensor_to_numpy(value: Any) -> NDArray[Any]:
-    """Return a tensor as an array of the same dtype; a tensor on the CPU is not copied."""
+    """Return a dense tensor as an array of the same dtype; a tensor on the CPU is not copied."""
     if not isinstance(value, torch.Tensor):
         return np.asarray(value)
-    tensor = value.detach().cpu().resolve_conj()
-    if tensor.dtype == torch.bfloat16:
-        return np.asarray(tensor.view(torch.int16).numpy()).view(ml_dtypes.bfloat16)
-    return np.asarray(tensor.numpy())
+    if value.layout is not torch.strided:
+        raise TypeError(f"cannot convert a tensor of layout {value.layout}; call to_dense() first")
+    tensor = value.detach().cpu().resolve_conj().resolve_neg()
+    dtype = numpy_dtype(tensor.dtype)
+    return _view_on_host(tensor, dtype, tensor.shape, [n * dtype.itemsize for n in tensor.stride()])
+
+
+def assign(target: Any, source: Any) -> None:
+    """Copy `source` into `target` without autograd, even if `target` is an inference tensor."""
+    with torch.inference_mode() if target.is_inference() else torch.no_grad():
+        target.copy_(source)
 
 
 def from_numpy(array: NDArray[Any]) -> Any:

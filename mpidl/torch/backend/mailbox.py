@@ -21,7 +21,8 @@ import numpy as np
 from mpidl.collectives.schedule import segments
 from mpidl.comm import mpi, transport
 from mpidl.comm.protected import clone, is_protected
-from mpidl.torch.backend.tensors import ProcessGroupError, TensorBuffer
+from mpidl.distributed.arrays import TensorBuffer
+from mpidl.torch.backend.tensors import ProcessGroupError
 from mpidl.torch.backend.work import GroupWork
 
 HEADER_TAG, PAYLOAD_TAGS = 0, 32_000  # payloads cycle through the tags from 1

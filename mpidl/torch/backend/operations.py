@@ -22,8 +22,10 @@ from mpidl.collectives.dispatch import goes_by_nccl
 from mpidl.collectives.schedule import segments
 from mpidl.comm import objects, transport
 from mpidl.comm.activity import CollectiveCall
+from mpidl.distributed.arrays import FlatBuffer, TensorBuffer, all_reduce_grouped
 from mpidl.distributed.groups import uses_nccl
-from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, TensorBuffer, assign
+from mpidl.nn.torch.tensors import assign
+from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError
 
 BITWISE = {"band": torch.bitwise_and, "bor": torch.bitwise_or, "bxor": torch.bitwise_xor}
 LOGICAL = {"sum": "max", "product": "min"}  # reductions of booleans
@@ -44,9 +46,9 @@ def compare_calls(group: Group, what: str, detail: str = "", array: Any = None) 
         checks.agreement(group, array)
 
 
-def _elementwise(op: str, tensor: Any) -> str:
+def _elementwise(op: str, dtype: Any) -> str:
     """Return the reduction to use for `op`; for booleans, sum is max and product is min."""
-    return LOGICAL.get(op, op) if tensor.dtype is torch.bool else op
+    return LOGICAL.get(op, op) if dtype is torch.bool else op
 
 
 def all_reduce(group: Group, tensor: Any, op: str) -> None:
@@ -64,24 +66,28 @@ def all_reduce(group: Group, tensor: Any, op: str) -> None:
         assign(tensor, fold(BITWISE[op], stacked.unbind()))
     else:
         buffer = TensorBuffer(tensor, ELEMENTS[tensor.dtype])
-        compare_calls(group, "all_reduce", f"{op} of {tensor.dtype}", buffer.array)
-        collectives.all_reduce(buffer.array, comm=group, op=_elementwise(op, tensor))
+        _all_reduce_array(group, buffer.array, tensor.dtype, op)
         buffer.store()
 
 
+def _all_reduce_array(group: Group, array: Any, dtype: Any, op: str) -> None:
+    compare_calls(group, "all_reduce", f"{op} of {dtype}", array)
+    collectives.all_reduce(array, comm=group, op=_elementwise(op, dtype))
+
+
 def all_reduce_fused(group: Group, tensors: Sequence[Any], op: str) -> None:
-    """Reduce several tensors in place, with one message for each dtype."""
-    if len(tensors) == 1:
-        all_reduce(group, tensors[0], op)
-        return
-    compare_calls(group, "all_reduce", f"lengths {[tensor.numel() for tensor in tensors]}")
-    for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
-        members = [tensor for tensor in tensors if tensor.dtype == dtype]
-        fused = torch.cat([tensor.detach().reshape(-1) for tensor in members])
-        all_reduce(group, fused, op)
-        parts = fused.split([tensor.numel() for tensor in members])
-        for tensor, part in zip(members, parts, strict=True):
-            assign(tensor, part.view(tensor.shape))
+    """Reduce several tensors in place, with one message for each dtype unless `op` is bitwise."""
+
+    def reduce_fused(fused: Any, parts: list[FlatBuffer]) -> None:
+        _all_reduce_array(group, fused, parts[0].dtype, op)
+
+    if len(tensors) != 1:
+        compare_calls(group, "all_reduce", f"lengths {[tensor.numel() for tensor in tensors]}")
+    if len(tensors) == 1 or op in BITWISE:
+        for tensor in tensors:
+            all_reduce(group, tensor, op)
+    else:
+        all_reduce_grouped([TensorBuffer(t, ELEMENTS[t.dtype]) for t in tensors], reduce_fused)
 
 
 def _all_reduce_sparse(group: Group, tensor: Any) -> None:
@@ -89,8 +95,8 @@ def _all_reduce_sparse(group: Group, tensor: Any) -> None:
     local = tensor.detach().coalesce()
     kind = f"sparse {tuple(tensor.shape)} with {local.sparse_dim()} sparse axes of {tensor.dtype}"
     compare_calls(group, "all_reduce", kind)
-    indices = all_gather_rows(group, local.indices().t())
-    values = all_gather_rows(group, local.values())
+    indices, _ = all_gather_rows(group, local.indices().t())
+    values, _ = all_gather_rows(group, local.values())
     total = torch.sparse_coo_tensor(indices.t(), values, tensor.shape, check_invariants=True)
     assign(tensor, total.coalesce())
 
@@ -104,7 +110,7 @@ def reduce(group: Group, tensor: Any, root: int, op: str) -> None:
         return
     buffer = TensorBuffer(local, ELEMENTS[tensor.dtype])
     compare_calls(group, "reduce", f"{op} of {tensor.dtype}, root {root}", buffer.array)
-    collectives.reduce(buffer.array, comm=group, root=root, op=_elementwise(op, tensor))
+    collectives.reduce(buffer.array, comm=group, root=root, op=_elementwise(op, tensor.dtype))
     if group.rank == root:
         buffer.store()
 
@@ -143,13 +149,21 @@ def all_gather_list(group: Group, outputs: Sequence[Any], tensor: Any) -> None:
         assign(output, row.view(output.shape))
 
 
-def all_gather_rows(group: Group, tensor: Any) -> Any:
-    """Return all ranks' tensors concatenated along the first axis, whose length may differ."""
-    compare_calls(group, "all_gather", f"rows of shape {tuple(tensor.shape[1:])}")
-    counts = objects.allgather(group.comm, len(tensor), int)
-    output = tensor.new_empty((sum(counts), *tensor.shape[1:]))
-    exchange(group, "all_gather", [tensor.contiguous()] * group.size, output.split(counts))
-    return output
+def all_gather_rows(group: Group, tensor: Any) -> tuple[Any, int]:
+    """Concatenate all ranks' tensors along the first axis, whose length may differ.
+
+    Returns:
+        The concatenation, and the row at which this rank's part starts.
+    """
+    counts = np.full(group.size, len(tensor), np.int64)
+    collectives.all_gather(counts, comm=group)
+    rows = counts.tolist()
+    whole = tensor.new_empty((sum(rows), *tensor.shape[1:]))
+    if len(set(rows)) == 1:
+        all_gather(group, whole, tensor)
+    else:
+        exchange(group, "all_gather", [tensor.contiguous()] * group.size, whole.split(rows))
+    return whole, sum(rows[: group.rank])
 
 
 def reduce_scatter(group: Group, output: Any, tensor: Any, op: str) -> None:
@@ -171,7 +185,7 @@ def reduce_scatter(group: Group, output: Any, tensor: Any, op: str) -> None:
     for start in range(0, length, step):
         chunk = blocks[:, start : start + step].copy().reshape(-1)
         target.array[start : start + step] = collectives.reduce_scatter(
-            chunk, comm=group, op=_elementwise(op, tensor)
+            chunk, comm=group, op=_elementwise(op, tensor.dtype)
         )
     target.store()
 

@@ -11,10 +11,9 @@ from typing import Any
 import torch
 
 from mpidl.collectives import Group
-from mpidl.distributed.arrays import as_array
+from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
 from mpidl.sync.consistency import require_identical
-from mpidl.torch.backend.tensors import flat_bytes
 from mpidl.torch.gradients.tracking import is_lazy
 
 _MEAN, _SUM = 1, 2  # PyTorch's codes for the argument `reduction`
@@ -137,5 +136,5 @@ def _as_bytes(tensors: Mapping[str, Any]) -> dict[str, Any]:
         if is_lazy(tensor) or tensor.is_meta or tensor.is_quantized:
             continue
         if tensor.layout == torch.strided and tensor.numel():
-            arrays[name] = as_array(flat_bytes(tensor))
+            arrays[name] = TensorBuffer(tensor).array
     return arrays

@@ -166,15 +166,7 @@ def _adasum_(tensor: Any, group: Group) -> None:
 
 
 def _allgather(tensor: Any, call: Call, group: Group) -> Any:
-    counts = np.full(group.size, len(tensor), np.int64)
-    collectives.all_gather(counts, comm=group)
-    rows = counts.tolist()
-    whole = tensor.new_empty((sum(rows), *tensor.shape[1:]))
-    if len(set(rows)) == 1:
-        operations.all_gather(group, whole, tensor)
-    else:
-        operations.exchange(group, ALLGATHER, [tensor.contiguous()] * group.size, whole.split(rows))
-    return whole, sum(rows[: group.rank])
+    return operations.all_gather_rows(group, tensor)
 
 
 def _alltoall(tensor: Any, call: Call, group: Group) -> Any:

@@ -14,7 +14,7 @@ import pytest
 import mpidl.distributed as dist
 from mpidl.collectives import Group, all_reduce
 from mpidl.distributed import channel
-from mpidl.distributed.arrays import Taken
+from mpidl.distributed.arrays import checked_buffer
 from mpidl.errors import CollectiveError
 
 pytestmark = pytest.mark.mpi
@@ -248,7 +248,7 @@ def test_without_threads_handles_are_done_at_once(context: Any) -> None:
     own = Group(context.comm, name="no threads")
     straight = channel.Channel(own, thread=False)
     x = np.ones(3)
-    handle = straight.submit(channel.Reduction(x, Taken(x, "all_reduce"), "sum", ""))
+    handle = straight.submit(channel.Reduction(x, checked_buffer(x, "all_reduce"), "sum", ""))
     assert handle.done() and handle.wait() is x and x[0] == context.size
     own.free()
 
