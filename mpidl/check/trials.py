@@ -24,6 +24,7 @@ from mpidl.log import current_writer
 from mpidl.modeling.build import fill_model
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import Parts, assemble
+from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.step.engine import StepBatch
 from mpidl.train.trainer import Trainer
@@ -197,6 +198,8 @@ class Trials:
         """
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
+        if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
+            self.config = with_micro_batches(self.config, trainer.config.train.micro_batches)
         with _closing(trainer):
             trainer.prepare(resume=resume)
             parts, recorder = trainer.parts, _Recorder(trainer)

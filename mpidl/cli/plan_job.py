@@ -56,7 +56,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
     job = DividedTraining(
         blueprint,
         global_batch=config.train.global_batch,
-        micro_batches=config.train.micro_batches,
+        micro_batches=int(config.train.micro_batches),
         buffers=config.optim.buffer_count,
         itemsize=4 if config.train.precision == "float32" else 2,
         zero=getattr(config.sync.options, "stage", 0),

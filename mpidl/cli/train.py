@@ -143,6 +143,7 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
 def _describe_run(trainer: Trainer) -> str:
     """Return the first log line: model, data, ranks and device."""
     context, parts = trainer.context, trainer.parts
+    reason = f" ({parts.unsplit_reason})" if parts.unsplit_reason else ""
     custom = "train" in trainer.config.data.custom_splits
     origin = (
         "in a custom dataset" if custom else f"in {len(parts.data.train.manifest.shards)} shard(s)"
@@ -151,6 +152,7 @@ def _describe_run(trainer: Trainer) -> str:
         f"{trainer.config.model.name}: {parts.model.parameters.whole.count:,} parameters"
         f"{_describe_layout(trainer)}; "
         f"{len(parts.data.train):,} samples {origin}; "
+        f"{parts.feed.micro_batches} micro-batch(es) per step{reason}; "
         f"{context.size} rank(s) on {context.nodes} node(s), {context.threads} thread(s) each, "
         f"on {context.cores.used} of {context.cores.allotted} allotted core(s); "
         f"{parts.model.ops.describe()}{_describe_channel(context.channel)}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from enum import IntEnum
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
@@ -261,6 +262,15 @@ class OptimConfig(Choice, frozen=True):
         return self.lr * (ratio if self.scaling == "linear" else math.sqrt(ratio))
 
 
+class _Unset(IntEnum):
+    """Defaults that act as plain integers, but can be distinguished from a value that was set."""
+
+    MICRO_BATCHES = 4
+
+    def __repr__(self) -> str:
+        return str(self.value)
+
+
 class TrainConfig(Section, frozen=True):
     """Length, batch size, precision and output of training.
 
@@ -270,7 +280,9 @@ class TrainConfig(Section, frozen=True):
         micro_batches: Gradient accumulation: the global batch is split into this many
             micro-batches, counted over all ranks. Must be a power of two. More micro-batches need
             less activation memory. With the allreduce strategy, results are bitwise identical for
-            all rank counts that divide it.
+            all rank counts that divide it. If it is not set, a new run uses 1 on GPUs and for
+            models with batch norm or with state that the forward pass changes, unless it uses
+            pipeline parallelism or differential privacy; a resumed run keeps its value.
         precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
             stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
             and uses loss scaling.
@@ -291,7 +303,7 @@ class TrainConfig(Section, frozen=True):
 
     epochs: Positive = 1
     global_batch: Positive = 128
-    micro_batches: Positive = 4
+    micro_batches: Positive = _Unset.MICRO_BATCHES
     precision: Literal["float32", "float16", "bfloat16"] = "float32"
     seed: NotNegative = 0
     output: str = "runs/default"
@@ -313,10 +325,15 @@ class TrainConfig(Section, frozen=True):
                 raise place.error(what, "callbacks", remedy="keep one entry")
         return values | {"callbacks": callbacks}
 
+    @property
+    def sets_micro_batches(self) -> bool:
+        """Whether `micro_batches` is set. If not, `Trainer.config` has the value that is chosen."""
+        return self.micro_batches is not _Unset.MICRO_BATCHES
+
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings, omitting `callbacks` if it is empty."""
-        tree = super().to_tree()
-        return {key: tree[key] for key in tree if key != "callbacks" or self.callbacks}
+        """Return the settings, omitting `callbacks` and `micro_batches` if they are not set."""
+        is_set = {"callbacks": bool(self.callbacks), "micro_batches": self.sets_micro_batches}
+        return {key: value for key, value in super().to_tree().items() if is_set.get(key, True)}
 
     def check(self, place: Place) -> None:
         """Check that `micro_batches` is a power of two and suits the batch size."""

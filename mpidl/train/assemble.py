@@ -52,6 +52,7 @@ from mpidl.train.evaluator import Evaluator, open_evaluator
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets, choose_verification
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
+from mpidl.train.micro_batches import choose_micro_batches
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.build import (
     Rates,
@@ -85,6 +86,8 @@ class Parts:
         shares: Detects stragglers and may rebalance the batch; None if speeds are not measured.
         private: The differential privacy mechanism, if any.
         ema: The moving average of the weights; None without `optim.ema`.
+        unsplit_reason: Why one micro-batch was chosen for a run that does not set
+            `train.micro_batches`; otherwise empty. `feed.micro_batches` is the number in use.
     """
 
     data: DataSets
@@ -97,6 +100,7 @@ class Parts:
     shares: RankSpeeds | None
     private: PrivateSteps | None
     ema: WeightAverage | None = None
+    unsplit_reason: str = ""
 
     @property
     def model(self) -> Model:
@@ -167,6 +171,7 @@ def assemble_on(
     data_ranks = division.data_ranks if division else context
     task, inputs, run = _build_model(config, data, division, ops, has_step=has_step)
     model = inputs.model
+    config, reason = choose_micro_batches(config, model, data, has_step=has_step)
     teacher = private = None
     if config.task.distill.run:
         from mpidl.train.feed.teacher import open_teacher
@@ -204,7 +209,7 @@ def assemble_on(
         step, evaluator = _build_standard(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None)
     rate, ema = build_rates_and_ema(config, step, task, evaluator)
-    return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema)
+    return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema, reason)
 
 
 def _divide_ranks(config: Config, context: Context) -> Division | None:
@@ -435,9 +440,10 @@ def _build_standard_model(
 def _complete_run_info(
     run: RunInfo, feed: Feed, context: Context, division: Division | None
 ) -> RunInfo:
-    """Add the epoch length to `run`, and check that all ranks have matching models. Collective."""
+    """Add the step counts to `run`, and check that all ranks have matching models. Collective."""
     backends = set(context.allgather_object(feed.inputs.model.ops.name, str))
     run = replace(run, epoch_steps=feed.loader.steps, mixed=len(backends) > 1)
+    run = replace(run, micro_batches=feed.micro_batches)
     if division is None:
         check_same_model(feed.inputs.model, context)
     else:

@@ -12,6 +12,7 @@ Metrics, progress output and signal handling are in observers (`observers/`).
 from __future__ import annotations
 
 import dataclasses
+import gc
 import math
 import time
 from collections.abc import Iterator, Sequence
@@ -37,6 +38,7 @@ from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.final_test import run_final_test
+from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
 from mpidl.train.observers.defaults import default_observers as default_observers
@@ -48,6 +50,7 @@ from mpidl.train.observers.events import (
     RunTotals,
     StepRecord,
 )
+from mpidl.train.state.former_release import follow_micro_batches
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import PendingSteps, take_steps
@@ -72,6 +75,7 @@ class Trainer:
         callbacks: Callback objects, in addition to those listed in `train.callbacks`.
 
     Attributes:
+        config: The configuration, with the chosen `train.micro_batches` if that was not set.
         parts: The datasets, model, strategy and other components of the run.
         at: The current step and the evaluation results so far.
 
@@ -109,7 +113,7 @@ class Trainer:
             config = config.within(site)
         check_open(context, config.security.channel)
         config = replace(config, parallel=config.parallel.over(context.size))
-        self.config = config
+        self.config = self._given = config
         self._operation = Operation(config.security, managed=True)
         self._say = say
         self.output = Path(config.train.output)
@@ -126,20 +130,33 @@ class Trainer:
 
                 self.callbacks = CallbackRunner(self, callbacks)
             self.observers += [self.callbacks, *self.callbacks.trackers]
-            self.parts = assemble(config, context, self.observers)
-            is_open = self.callbacks.adds_metrics
-            choose_best_metric(config.task.best, self.parts, context, is_open=is_open)
-            self._average = EpochAverage(self.parts.task)
-            self.saver = Saver(config, context, self.parts, self._average, self.observers)
+            self._assemble(config)
         self.at = Position()
-        self._guard = ReplicaGuard(self.parts.step)
-        self.saver.add_callbacks = self.callbacks.add_state
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
 
             self.observers.append(NodeSnapshots(config, context, self.take_snapshot))
         self._started = time.monotonic()
         self._first = 0  # finished steps when this job began
+
+    def _assemble(self, config: Config) -> None:
+        """Build the components of the run. Collective."""
+        self.parts = parts = assemble(config, self.context, self.observers)
+        self.config = with_micro_batches(config, parts.feed.micro_batches)
+        is_open = self.callbacks.adds_metrics
+        choose_best_metric(config.task.best, parts, self.context, is_open=is_open)
+        self._average = EpochAverage(parts.task)
+        self.saver = Saver(self.config, self.context, parts, self._average, self.observers)
+        self.saver.add_callbacks = self.callbacks.add_state
+        self._guard = ReplicaGuard(parts.step)
+
+    def _reassemble(self, micro_batches: int) -> None:
+        """Replace the components with new ones for another number of micro-batches. Collective."""
+        self.parts.feed.loader.close()
+        self.parts.data.close()
+        del self.parts, self.saver, self._guard, self._average
+        gc.collect()  # free the old model before the new one is allocated
+        self._assemble(with_micro_batches(self.config, micro_batches))
 
     @property
     def _steps(self) -> int:
@@ -175,15 +192,19 @@ class Trainer:
             auto_resume: Resume if the output directory has a checkpoint, else start a new run.
             overwrite: Delete an earlier run in the output directory.
         """
-        strategy = self.parts.strategy
         state: RunState | None = None
         with self._closing_if_failed():
             self._lock.acquire(self.context)
             if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
+                kept = follow_micro_batches(self._given, self.context, resume_from, in_memory=True)
+                count = kept.train.micro_batches
+                if kept is not self._given and count != self.config.train.micro_batches:
+                    logger.info(f"train.micro_batches = {count}, as in the run to resume")
+                    self._reassemble(count)
                 self.at, state = self.saver.restore(resume_from)
                 self.saver.check_protection()
             else:
-                strategy.initialize(self.config.train.seed)
+                self.parts.strategy.initialize(self.config.train.seed)
                 weights, gate = self.config.model.weights, self.parts.data.gate
                 fill_model(self.parts.model, weights, gate, self.context)
                 self.saver.check_protection()

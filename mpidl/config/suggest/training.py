@@ -106,10 +106,6 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
     plan = divide(facts.samples, facts.elements, recipe.batch, facts.cores, facts.ranks)
     epochs = choose_epochs(facts.samples, plan.batch, recipe.steps)
     steps = math.ceil(facts.samples / plan.batch)
-    if plan.ranks & (plan.ranks - 1):
-        bits = f"gradient accumulation; {plan.ranks} ranks match other rank counts up to rounding"
-    else:
-        bits = f"gradient accumulation; identical results if ranks divide {plan.micro_batches}"
     ending = []
     if facts.validation or facts.test:
         why = "early stopping: stop after this many epochs without improvement"
@@ -120,13 +116,19 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
             Setting("epochs", epochs, f"{epochs * steps:,} steps, {steps:,} in each epoch"),
             *ending,
             Setting("global_batch", plan.batch, _why_batch(facts, plan.batch, steps)),
-            Setting("micro_batches", plan.micro_batches, bits),
+            suggest_micro_batches(plan.micro_batches),
             Setting(
                 "output", f"runs/{name}", "run directory for checkpoints, metrics and the report"
             ),
         ),
     )
     return block, plan
+
+
+def suggest_micro_batches(count: int) -> Setting:
+    """Return a commented-out `micro_batches`, so that the run chooses a value for its model."""
+    why = "gradient accumulation; by default 4, or 1 on GPUs and with batch norm"
+    return Setting("micro_batches", count, why, active=False)
 
 
 def _why_batch(facts: Facts, batch: int, steps: int) -> str:

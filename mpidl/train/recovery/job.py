@@ -26,6 +26,7 @@ from mpidl.optim import RunState
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
+from mpidl.train.state.former_release import follow_micro_batches
 from mpidl.train.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -164,6 +165,8 @@ class TrainingJob(Generic[T]):
             close_stagings()
             self._lock.acquire(context)
         config = self._config if loss is None else self._config_after(loss)
+        if loss is not None and self._rescued:
+            config = follow_micro_batches(config, context, in_memory=True)
         phases.enter("setup", 0)
         start_watchdog(config.sync.watchdog, Path(config.train.output), context)
         trainer = self._make(config, context, again=loss is not None)

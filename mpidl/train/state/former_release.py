@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import asdict, replace
 
 from mpidl import checkpoint as ckpt
@@ -14,12 +15,14 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data import LaneSampler
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
 from mpidl.log import logger
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
+from mpidl.options import Positive
 from mpidl.train.feed.batches import Feed
+from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code
 
 FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
@@ -42,6 +45,8 @@ def follow_checkpoint(
         from mpidl.train.feed.custom_data import forget_scan
 
         forget_scan(config, context)
+    if resumes or file is not None:
+        config = follow_micro_batches(config, context, file)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
@@ -56,6 +61,34 @@ def follow_checkpoint(
     logger.info(f"{written}, as in the checkpoint that the run begins from")
     options = replace(config.model.options, **changed)
     return replace(config, model=replace(config.model, options=options))
+
+
+def follow_micro_batches(
+    config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
+) -> Config:
+    """Return `config` with the saved run's `train.micro_batches`, unless it is set. Collective.
+
+    Args:
+        file: The checkpoint to resume from. If None, the newest.
+        in_memory: If the run has no checkpoint file, it resumes from a snapshot in memory.
+    """
+
+    def read() -> int:
+        # Restoring the run reports an unreadable checkpoint.
+        with suppress(MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError):
+            meta, is_new_run = _read_start(config, resumes=True, file=file)
+            if is_new_run and in_memory:
+                tree = msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
+            else:
+                tree = {} if is_new_run or meta is None else meta.config
+            count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
+            return count if count.bit_count() == 1 else 0
+        return 0
+
+    if config.train.sets_micro_batches:
+        return config
+    count = context.on_root(read, "looking for checkpoints", int)
+    return with_micro_batches(config, count) if count else config
 
 
 def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:

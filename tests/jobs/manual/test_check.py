@@ -22,7 +22,7 @@ def example(terminal):
 
 
 @pytest.mark.usefixtures("example")
-@checks(PAGE, command="--set train.micro_batches=1", table="4 step(s)")
+@checks(PAGE, command="check run.toml\n", table="4 step(s)")
 def test_exact_job(terminal, command, table):
     terminal.assert_shown(table, terminal.run_pooled(command))
     assert not list(terminal.folder.glob("mpidl-check-*"))
@@ -31,7 +31,7 @@ def test_exact_job(terminal, command, table):
 
 @pytest.mark.full
 @pytest.mark.usefixtures("example")
-@checks(PAGE, command="check run.toml\n", failure="FAILED")
+@checks(PAGE, command="--set train.micro_batches=2", failure="FAILED")
 def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):
     monkeypatch.chdir(terminal.folder)
     job = mpidl(2, *terminal.text(command).split()[4:])

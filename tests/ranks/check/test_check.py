@@ -110,7 +110,7 @@ def test_weighted_loss_with_a_parameter_passes(check):
 
 
 def test_state_that_advances_per_micro_batch(check):
-    findings = check("model.fault=state")
+    findings = check("model.fault=state", "train.micro_batches=4")
     for finding in (findings["pytorch"], findings["ranks"]):
         assert (finding.difference.step, finding.difference.tensor) == (1, "scale")
         assert "state" in finding.cause and finding.settings == ("train.micro_batches = 1",)

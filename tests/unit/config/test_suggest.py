@@ -132,7 +132,7 @@ def test_what_is_suggested_loads_and_its_model_is_built(
     assert check(path.read_text(), facts, "run.toml", []) > 0
     batch = config.train.global_batch
     assert batch == power_below(batch) <= max(1, found.samples)
-    assert batch % config.train.micro_batches == 0 and suggestion.ranks <= batch
+    assert not config.train.sets_micro_batches and suggestion.ranks <= batch
     assert suggestion.ranks == ranks or suggestion.ranks <= cores
     assert config.task.name == facts.task and config.data.folders == (str(Path(folder)),)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
@@ -18,15 +19,15 @@ from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Shape
 from mpidl.nn.torch.batch_norm import batch_norms
 from mpidl.nn.torch.binding.gradients import Ready
-from mpidl.nn.torch.device import Seeding
+from mpidl.nn.torch.device import PROCESSORS, Seeding
 from mpidl.nn.torch.lightning.adapter import Lookup, call_lightning
 from mpidl.nn.torch.lightning.classes import defines, is_lightning
 from mpidl.nn.torch.lightning.support import check_lightning, check_one_optimizer
 from mpidl.nn.torch.module import ModulePass, TorchModule
 from mpidl.nn.torch.optim import read_optimizers
-from mpidl.nn.torch.step.terms import describe_samples, move_batch, step_error
+from mpidl.nn.torch.step.terms import describe_samples, move_batch, parse_result, step_error
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
-from mpidl.nn.torch.tracking.effects import Effects
+from mpidl.nn.torch.tracking.effects import EffectProbe, Effects
 from mpidl.nn.torch.tracking.factory import named_tensors
 from mpidl.nn.torch.trial import ModuleTrial, TrialInput
 
@@ -171,6 +172,35 @@ class StepModule(TorchModule):
         if is_lightning(self.module):
             check_one_optimizer(len(read_optimizers(result)[0]), self.title)
         return result
+
+    def find_advancing(
+        self, take: Callable[[Any], Any], samples: int, context: step.StepContext
+    ) -> list[str]:
+        """Return the state that each call of `training_step` advances, in a disposable instance.
+
+        Errors of the user's code are ignored here; the run reports them with their position.
+
+        Args:
+            take: Returns the batch with the given sample indices.
+            samples: Number of samples to use; they are split into two batches.
+        """
+        module = self._blueprint.make_disposable()
+
+        def run(number: int, train: bool) -> Any:
+            indices = np.array_split(np.arange(max(samples, 2)) % samples, 2)[number]
+            place = replace(context, samples=indices, split="train" if train else "validation")
+            with suppress(Exception):
+                batch = take(indices)
+                with PROCESSORS.seeded(0, exact=True), torch.enable_grad(), step.activate(place):
+                    result = call_step(module.train(train), TRAINING, batch)
+                    terms = parse_result(result, indices, self.title).loss
+                return torch.tensor([term.total for term in terms])
+            return torch.zeros(0)
+
+        with self._blueprint.factory.trying(module):
+            probe = EffectProbe(module.train())
+            run(0, True)
+            return list(probe.classify(run, ()).advancing)
 
     def seeding(self, context: step.StepContext) -> Seeding:
         """Return a context manager that seeds the global generators for a micro-batch."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from mpidl.errors import ConfigError
 from mpidl.nn.specs import Shape
@@ -69,9 +70,21 @@ class ModuleBlueprint:
             self.trials[shape] = self._first_trial(shape) if is_first else self._try(shape)
         return self.trials[shape]
 
-    def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
+    def make_disposable(self, module: Any = None) -> Any:
+        """Prepare `module`, or a new instance, for test passes, and return it.
+
+        The weights are changed as if by training. Otherwise state that follows them, such as an
+        EMA teacher or the power iteration of spectral norm, would appear to be constant.
+        """
         module = self.factory.create(0) if module is None else module
         separate(module, self.factory.shared)
+        for weight in module.parameters() if self.factory.pager is None else ():
+            if weight.requires_grad and not is_lazy(weight) and weight.layout == torch.strided:
+                weight.data = weight.data * (1 + weight.data.sin() / 16)
+        return module
+
+    def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
+        module = self.make_disposable(module)
         with self.factory.trying(module):
             return try_module(module, shape, self.arguments, self.title)
 

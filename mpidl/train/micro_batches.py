@@ -1,0 +1,67 @@
+"""Chooses `train.micro_batches` for a run that does not set it."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from mpidl.config import Config
+from mpidl.modeling.python_state import modules_of
+from mpidl.nn import Model
+from mpidl.train.feed.data_sets import DataSets
+from mpidl.usercode.python_state import list_names
+
+TRIAL_SAMPLES = 4  # in a test pass of `training_step`
+
+
+def with_micro_batches(config: Config, count: int) -> Config:
+    """Return `config` with `train.micro_batches` set to `count`."""
+    return replace(config, train=replace(config.train, micro_batches=int(count)))
+
+
+def choose_micro_batches(
+    config: Config, model: Model, data: DataSets, *, has_step: bool
+) -> tuple[Config, str]:
+    """Set `train.micro_batches` unless it is set already. Collective.
+
+    A pipeline needs several micro-batches to keep its stages busy. Differential privacy computes
+    each sample's gradient separately, so the split cannot change its result. Both keep the default.
+
+    Returns:
+        The configuration, and the reason if one micro-batch was chosen instead of the default.
+    """
+    if config.train.sets_micro_batches:
+        return config, ""
+    reason = ""
+    if config.parallel.pipeline == 1 and not config.privacy.is_on:
+        reason = _agree(data, _find_reason(model))
+        if has_step and not reason:
+            reason = _agree(data, _describe_state(_try_training_step(config, model, data)))
+    return with_micro_batches(config, 1 if reason else config.train.micro_batches), reason
+
+
+def _agree(data: DataSets, reason: str) -> str:
+    return next(filter(None, data.context.allgather_object(reason, str)), "")
+
+
+def _find_reason(model: Model) -> str:
+    if any(layer.has_batch_statistics for layer in model.walk()):
+        return "the model has batch norm"
+    names = [name for module in modules_of(model).values() for name in module.advancing]
+    return _describe_state(names) or ("" if model.ops.name == "numpy" else "it runs on GPUs")
+
+
+def _describe_state(names: list[str]) -> str:
+    return f"the forward pass changes {list_names(names)}" if names else ""
+
+
+def _try_training_step(config: Config, model: Model, data: DataSets) -> list[str]:
+    """Return the names of the module's state that each call of `training_step` advances."""
+    from mpidl.modeling.custom.batches import BatchSource
+    from mpidl.modeling.custom.build import step_layer
+    from mpidl.train.step.custom.evaluation import describe_run
+
+    steps = -(-len(data.train) // config.train.global_batch)
+    with data.context.fail_together("trying the step"):
+        source = BatchSource(config, data.train).first(2 * TRIAL_SAMPLES)
+        position = describe_run(config, steps, data.context)
+        return step_layer(model).find_advancing(source.take, len(source), position)

@@ -1,0 +1,64 @@
+"""The choice of `train.micro_batches` at the start of a run."""
+
+import json
+
+import numpy as np
+import pytest
+
+pytest.importorskip("torch")
+
+from mpidl import checkpoint as ckpt
+from mpidl.config import build_config
+from tests.ranks.optimization import fragile
+from tests.ranks.optimization.runs import Job
+
+pytestmark = pytest.mark.mpi
+
+
+def make_job(context, folder, module, micro_batches=None, **options):
+    job = Job(context, folder)
+    job.tree["model"] = {"name": f"{fragile.__file__}:{module}", **options}
+    job.tree["train"] = {"epochs": 2, "global_batch": 8}
+    if micro_batches:
+        job.tree["train"]["micro_batches"] = micro_batches
+    if module == "Step":
+        job.tree["data"] = {key: job.tree["data"][key] for key in ("train", "validation")}
+        del job.tree["task"]
+    return job
+
+
+def assert_same_bits(first, second):
+    first, second = ckpt.read_checkpoint(first).buffers, ckpt.read_checkpoint(second).buffers
+    np.testing.assert_equal(dict(first), dict(second))
+
+
+def test_unset_value_reads_as_four_and_stays_unset():
+    config = build_config({"data": {"train": "data"}}, "test")
+    assert config.train.micro_batches == 4 and f"{config.train.micro_batches!r}" == "4"
+    assert not build_config(config.to_tree(), "test").train.sets_micro_batches
+    explicit = build_config({"data": {"train": "data"}, "train": {"micro_batches": 4}}, "test")
+    assert build_config(explicit.to_tree(), "test").train.sets_micro_batches
+
+
+@pytest.mark.quick("counter-1-Step")
+@pytest.mark.parametrize("module", ["Net", "Step"])
+@pytest.mark.parametrize(
+    ("kind", "count"), [("plain", 4), ("record", 4), ("norm", 1), ("spectral", 1), ("counter", 1)]
+)
+def test_default_equals_the_explicit_value(context, shared_path, module, kind, count):
+    job = make_job(context, shared_path, module, kind=kind)
+    last = job.train(steps=3)
+    assert job.trainer.config.train.micro_batches == count
+    stored = json.loads((shared_path / "run" / "config.json").read_text())
+    assert stored["train"]["micro_batches"] == count
+    explicit = make_job(context, shared_path, module, count, kind=kind)
+    assert_same_bits(last, explicit.train("explicit", steps=3))
+
+
+def test_resumed_run_keeps_its_value(context, shared_path):
+    job = make_job(context, shared_path, "Net", 4, kind="counter")
+    expected = job.train("whole")
+    job.train(steps=4)
+    unset = make_job(context, shared_path, "Net", kind="counter")
+    assert_same_bits(unset.train(resume=True), expected)
+    assert unset.trainer.config.train.micro_batches == 4
