@@ -22,6 +22,7 @@ SETTINGS = {
     "data.workers": "workers num_workers dataloader_num_workers",
     "data.collate": "collate_fn data_collator",
     "data.shuffle": "shuffle",
+    "data.drop_last": "drop_last dataloader_drop_last drop_remainder",
     "augment": "augmentation augmentations transform transforms",
     "model": "network net",
     "model.name": "arch architecture model_name model.type",

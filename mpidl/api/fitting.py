@@ -28,6 +28,7 @@ from mpidl.api.settings import (
     split_callbacks,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
+from mpidl.checkpoint.retention import list_checkpoints
 from mpidl.comm.context import Context, init
 from mpidl.compat import provide_former_names
 from mpidl.config import Config, TrainConfig
@@ -361,6 +362,9 @@ def _choose_stored(
         data.setdefault("test", data["validation"])  # where programs for 0.3.0 look for the split
     if stored.source is not None:
         data["source"] = stored.source.dataset.name
+    resumes = call.given.get("resume") and list_checkpoints(Path(call.output or "", "checkpoints"))
+    if not (isinstance(call.x, str | Path) or resumes):  # a resumed run follows its checkpoint
+        data.setdefault("order", "uniform")
     return tree
 
 

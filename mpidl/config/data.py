@@ -23,6 +23,7 @@ READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels 
 CUSTOM_KEYS = (
     *(f"{key}_args" for key in DATA_CODE_KEYS),
     *("collate", "workers", "ragged", "channels", "source", "code", "read_bytes"),
+    *("order", "drop_last"),
 )
 _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name and checksum
 
@@ -34,7 +35,8 @@ class DataConfig(Section, frozen=True):
         train: Training set: a directory written by `mpidl shard` or `mpidl index`; a list of such
             directories with the same fields, which are mixed; a custom dataset, "data.py:Molecules"
             (docs/reference/datasets.md); or a number of samples, for a job without data.
-        weights: Sampling weight of each dataset in data.train. Default: proportional to size.
+        weights: Sampling weight of each dataset in data.train. Default: proportional to size. For a
+            custom dataset, the weight of each dataset in its `ConcatDataset`.
         balance: Resampling against class imbalance: "classes" draws all classes equally often,
             "sqrt" in proportion to the square root of their size, "none" disables it. With
             data.weights, each dataset is balanced separately.
@@ -60,6 +62,12 @@ class DataConfig(Section, frozen=True):
             several inputs, and subtract the first channel's mean if only std is set. By default a
             run follows the checkpoint that it resumes or takes its weights from.
         shuffle: Shuffle the samples in every epoch. The order depends on the seed and the epoch.
+        order: How samples are shuffled. "uniform" permutes all samples, so every rank reads from
+            the whole dataset. "blocks" gives each rank random blocks of consecutive samples.
+            "lanes" gives it one contiguous part, as up to 0.4.0, which suits only data in random
+            order. "auto" follows the checkpoint of a resumed run; otherwise it is "uniform" for
+            custom datasets and "blocks" for stored ones.
+        drop_last: Omit the last batch of each epoch if it is incomplete.
         window_bytes: Bytes of the dataset to hold in memory, summed over all ranks. A smaller
             dataset is read once and cached. A larger dataset is read in windows of several steps.
         read_bytes: Wanted size of each read from a large dataset. The windows grow beyond
@@ -120,6 +128,8 @@ class DataConfig(Section, frozen=True):
     source: str | None = None
     code: dict[str, str] = field(default_factory=dict)
     read_bytes: Annotated[int, Meta(ge=0)] | None = None
+    order: Literal["auto", "uniform", "blocks", "lanes"] = "auto"
+    drop_last: bool = False
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -164,6 +174,13 @@ class DataConfig(Section, frozen=True):
         """Return the settings `window_bytes` and `read_bytes`, with the default filled in."""
         default = READ_BYTES if self.window_bytes == WINDOW_BYTES else 0
         return self.window_bytes, default if self.read_bytes is None else self.read_bytes
+
+    @property
+    def sample_order(self) -> Literal["uniform", "blocks", "lanes"]:
+        """Return the setting `order`, with the default of a new run filled in."""
+        if self.order != "auto":
+            return self.order
+        return "uniform" if self.source or "train" in self.custom_splits else "blocks"
 
     @property
     def splits(self) -> dict[str, str]:
@@ -219,7 +236,8 @@ class DataConfig(Section, frozen=True):
                 remedy="list each dataset once",
             )
         self._check_custom(place)
-        if self.weights is not None and len(self.weights) != len(folders):
+        is_stored = "train" not in self.custom_splits
+        if is_stored and self.weights is not None and len(self.weights) != len(folders):
             raise place.error(
                 f"data.weights has {len(self.weights)} entries for {len(folders)} dataset(s) in "
                 "data.train",
@@ -239,7 +257,7 @@ class DataConfig(Section, frozen=True):
         """Reject settings that conflict with a dataset defined in Python, or that require one."""
         if len(self.folders) > 1 and any(map(is_custom_dataset, self.folders)):
             what = "data.train cannot mix a custom dataset with other datasets"
-            remedy = "join them in one dataset, such as a ConcatDataset, or run 'mpidl shard' on it"
+            remedy = "join them in a ConcatDataset, whose datasets data.weights can weight"
             raise place.error(what, "train", remedy=remedy)
         if self.collate and not (names_dataset(self.collate) or is_object_name(self.collate)):
             what = f"data.collate must name a function, but is {self.collate!r}"
@@ -248,12 +266,5 @@ class DataConfig(Section, frozen=True):
             if getattr(self, f"{key}_args") and key not in self.code_names:
                 what = f"data.{key}_args is set, but data.{key} does not name a class or function"
                 raise place.error(what, f"{key}_args", remedy=f"remove data.{key}_args")
-        if "train" in self.custom_splits and self.balance != "none":
-            what = (
-                "data.balance needs the labels of a stored dataset, but data.train is custom "
-                "(defined by Python code)"
-            )
-            remedy = f"store it with 'mpidl shard {self.folders[0]}', or remove data.balance"
-            raise place.error(what, "balance", remedy=remedy)
         if self.workers and not (self.custom_splits or self.source):
             place.note("data.workers has no effect: threads read stored datasets")

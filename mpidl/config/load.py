@@ -157,6 +157,7 @@ class Config(Section, frozen=True):
         drawn = data.weights is not None or data.balance != "none" or data.epoch_samples is not None
         reasons = {
             "data.train": drawn and "data.weights, balance and epoch_samples repeat some samples",
+            "data.drop_last": data.drop_last and "its accounting does not cover shortened epochs",
             "augment": self.augment.pairs
             and "mixup and cutmix blend each sample into several inputs",
             "train.precision": self.train.precision == "float16"

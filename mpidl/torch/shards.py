@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from mpidl.comm import context as job
 from mpidl.comm.context import Context
 from mpidl.data import LaneSampler, Loader
 from mpidl.data.admission import open_signed
+from mpidl.data.loading.sampler import Order
 from mpidl.data.schema.ragged import Ragged
 from mpidl.errors import ConfigError
 
@@ -52,7 +54,13 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
                 remedy="choose a global_batch between 1 and the number of samples",
             )
         sampler = LaneSampler(
-            len(self._reader), global_batch, context.rank, context.size, seed, shuffle
+            len(self._reader),
+            global_batch,
+            context.rank,
+            context.size,
+            seed,
+            shuffle,
+            order="blocks",
         )
         self._loader = Loader(self._reader, sampler, context=context)
         self._channels_first = channels_first
@@ -90,9 +98,12 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
             self.epoch, self.step = epoch, 0
 
     def state_dict(self) -> dict[str, int]:
-        """Return the epoch and step of the next batch."""
-        return {"epoch": self.epoch, "step": self.step}
+        """Return the epoch and step of the next batch, and which shuffle is in use."""
+        blocks = int(self._loader.sampler.order == "blocks")
+        return {"epoch": self.epoch, "step": self.step, "blocks": blocks}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Restore the result of `state_dict`."""
         self.epoch, self.step = state["epoch"], state["step"]
+        order: Order = "blocks" if state.get("blocks") else "lanes"  # absent up to 0.4.0
+        self._loader.sampler = replace(self._loader.sampler, order=order)

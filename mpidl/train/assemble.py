@@ -486,6 +486,7 @@ def _build_feed(
     reader, context = datasets.train, datasets.context
     labels = [name for name, field in reader.fields.items() if field.role == "label"]
     label = next(iter([field.name for field in inputs.spec.target.fields] or labels), None)
+    label = label or (data.label if isinstance(data.label, str) else None)
     draw = Draw(data.weights, data.balance, data.epoch_samples, label)
     strata = draw.strata(reader, data_ranks)
     ranks = sync.chosen.training_ranks(sync.options, data_ranks.size)
@@ -500,6 +501,7 @@ def _build_feed(
             window_bytes=WindowSize(*data.window_size),
             pairs=config.augment.pairs,
         )
+        sampler = replace(sampler, order=data.sample_order, drop_last=data.drop_last)
         sampler = private.sampler(sampler) if private else sampler
         augmented = None
         if config.augment.entries:

@@ -8,9 +8,11 @@ or one class.
 2. With a global batch size of B, lane l makes the draws [l E / B, (l + 1) E / B). These include a
 consecutive range [a, b) of each stratum's C draws.
 3. If the stratum has n samples, the lane draws only from its samples [a n / C, b n / C). Each rank
-therefore reads only its own shards.
+therefore reads only its own part. `BlockLayout` may then move blocks of these samples.
 4. Over the epochs, a lane draws every sample of that range once before it repeats any.
 5. The draws of a lane are shuffled among the steps whose samples are in memory together.
+
+`UniformDrawing` replaces steps 2 to 5 by permutations of all draws and of each stratum.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.loading.permutations import permute
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage import native
 
@@ -61,6 +64,11 @@ class Strata:
     def is_plain(self) -> bool:
         """Return whether sampling is unweighted: an epoch draws each sample exactly once."""
         return self.members is None and len(self.sizes) == 1 and self.draws[0] == self.sizes[0]
+
+    def samples(self, strata: Indices, places: Indices) -> Indices:
+        """Return the dataset index of the places[i]-th sample of the stratum strata[i]."""
+        indices = self.starts[strata] + places
+        return indices if self.members is None else self.members[indices].astype(np.int64)
 
     def before(self, slots: Indices) -> Indices:
         """Count how many of an epoch's first draws come from each sample set (stratum).
@@ -184,7 +192,8 @@ class SlotAllocation:
         return LaneDraws(lane[begins], strata[begins], numbers[order[begins]], count)
 
 
-_WINDOWS, _BLOCKS = 1, 2  # hashed into the shuffle keys to keep the two shuffles independent
+# Hashed into the keys, to keep the shuffles independent
+_WINDOWS, _BLOCKS, _ROTATIONS, _DRAWS, _MEMBERS = range(1, 6)
 
 
 class DrawnLanes(Protocol):
@@ -214,7 +223,7 @@ class Drawing:
         self.epoch = epoch
         self.lanes = lanes
         self.strata = strata = order.strata or single_stratum(order.samples)
-        borders = np.r_[lanes, lanes[-1] + 1] * order.samples // order.global_batch
+        borders = order.lane_starts(np.r_[lanes, lanes[-1] + 1])
         self._slots, self._stops = borders[:-1], borders[1:]
         self.is_whole = strata.is_plain and order.window is None
         if self.is_whole:  # each lane has its samples, shuffled
@@ -267,9 +276,9 @@ class Drawing:
             `samples` is mostly ascending.
         """
         if self.is_whole:
-            samples = np.arange(self._slots[0], self._stops[-1])
-            return samples, *self._shuffled(self._stops - self._slots, low)
-        starts, stops = (np.minimum(self._slots + step, self._stops) for step in (low, high))
+            return self._whole(), *self._shuffled(self._stops - self._slots, low)
+        slots = self._slots + self._rotation(low, high)
+        starts, stops = (np.minimum(slots + step, self._stops) for step in (low, high))
         now, width = self._dealing.between(starts, stops), len(self.strata.draws)
         places = np.searchsorted(
             self._draws.lane * width + self._draws.stratum, now.lane * width + now.stratum
@@ -279,6 +288,26 @@ class Drawing:
         position = np.repeat(first - (np.cumsum(now.count) - now.count), now.count)
         position += np.arange(len(owner))
         return self._samples(owner, position), *self._shuffled(stops - starts, low)
+
+    def _whole(self) -> Indices:
+        """Return all samples of the lanes, if sampling is unweighted."""
+        span, layouts = (int(self._slots[0]), int(self._stops[-1])), self.order.layouts
+        return layouts[0].samples_between(*span) if layouts else np.arange(*span)
+
+    def _rotation(self, low: int, high: int) -> Indices | int:
+        """Return the number of steps by which each lane shifts the full window [low, high).
+
+        The draws cycle through the classes. Without the shift, all lanes could be at the same
+        point of that cycle, so that a window holds only a few of many classes.
+        """
+        order, window = self.order, self.order.window
+        if order.order != "blocks" or self.strata.members is None or high - low != window:
+            return 0
+        full = order.samples // order.global_batch // window
+        if low >= full * window:
+            return 0
+        turns = native.keys(order.seed, _ROTATIONS, self.epoch, self.lanes) % np.uint64(full)
+        return (low // window + turns.astype(np.int64)) % full * window - low
 
     def _shuffled(self, lengths: Indices, low: int) -> tuple[Indices, Indices]:
         """Return the offsets of segments with these lengths, and a permutation within each segment.
@@ -309,9 +338,16 @@ class Drawing:
         at = (self._table_start[owner] + number * blocks + which)[moved]
         which[moved] = self._table[at]
         indices = self._low[owner] + which * block + inside
-        indices += self.strata.starts[self._draws.stratum[owner]]
-        members = self.strata.members
-        return np.ascontiguousarray(indices if members is None else members[indices], np.int64)
+        return self._resolve(self._draws.stratum[owner], indices)
+
+    def _resolve(self, strata: Indices, indices: Indices) -> Indices:
+        """Return the dataset indices of the given positions within the given strata."""
+        if len(layouts := self.order.layouts) == 1:
+            return layouts[0].samples(indices)
+        for stratum, layout in enumerate(layouts):
+            chosen = strata == stratum
+            indices[chosen] = layout.samples(indices[chosen])
+        return self.strata.samples(strata, indices)
 
     def member_ranges(self) -> tuple[Indices, Indices]:
         """Return the starts and stops of the ranges of `Strata.members` that are drawn from."""
@@ -320,12 +356,58 @@ class Drawing:
 
     def owned(self) -> Indices:
         if self.is_whole:
-            return np.arange(self._slots[0], self._stops[-1])
-        low, _ = self.member_ranges()
-        shift = low - (np.cumsum(self._size) - self._size)
+            return np.sort(self._whole())
+        shift = self._low - (np.cumsum(self._size) - self._size)
         indices = np.arange(self._size.sum()) + np.repeat(shift, self._size)
-        members = self.strata.members
-        return ascending(indices if members is None else members[indices].astype(np.int64))
+        return ascending(self._resolve(np.repeat(self._draws.stratum, self._size), indices))
+
+
+class UniformDrawing:
+    """The samples that `lanes` draw in an epoch that is a uniform permutation of all its draws.
+
+    The draws from a stratum follow a permutation of its samples. A new one begins when all samples
+    have been drawn, which may be within an epoch.
+    """
+
+    is_whole = False
+
+    def __init__(self, order: LaneSampler, epoch: int, lanes: Indices) -> None:
+        self.order = order
+        self.epoch = epoch
+        self.strata = order.strata or single_stratum(order.samples)
+        self._borders = order.lane_starts(np.r_[lanes, lanes[-1] + 1])
+
+    def window(self, low: int, high: int) -> tuple[Indices, Indices, Indices]:
+        """Return the samples of the steps [low, high); see `Drawing.window`."""
+        seed, strata, borders = self.order.seed, self.strata, self._borders
+        first, last = (np.minimum(borders[:-1] + step, borders[1:]) for step in (low, high))
+        starts = np.r_[0, np.cumsum(last - first)]
+        rows = np.arange(starts[-1])
+        positions = rows + np.repeat(first - starts[:-1], last - first)
+        draws = permute(positions, self.order.samples, native.keys(seed, _DRAWS, self.epoch))
+        if strata.is_plain:
+            return draws, starts, rows
+        ends = np.cumsum(strata.draws)
+        stratum = np.searchsorted(ends, draws, "right")
+        earlier = draws - ends[stratum] + (self.epoch + 1) * strata.draws[stratum]
+        cycle, place = np.divmod(earlier, strata.sizes[stratum])
+        place = permute(place, strata.sizes[stratum], native.keys(seed, _MEMBERS, cycle, stratum))
+        return strata.samples(stratum, place), starts, rows
+
+    def member_ranges(self) -> tuple[Indices, Indices]:
+        """Return the start and the stop of `Strata.members`, all of which can be drawn."""
+        return np.zeros(1, np.int64), self.strata.sizes.sum(keepdims=True)
+
+    def owned(self) -> Indices:
+        return np.arange(self.strata.sizes.sum())
+
+
+def merge_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
+    """Return the ascending starts and stops of the union of the given ranges."""
+    order = np.argsort(starts)
+    starts, stops = starts[order], np.maximum.accumulate((starts + lengths)[order])
+    gaps, has_any = starts[1:] > stops[:-1], np.ones(min(len(starts), 1), bool)
+    return starts[np.r_[has_any, gaps]], stops[np.r_[gaps, has_any]]
 
 
 def ascending(numbers: Indices) -> Indices:

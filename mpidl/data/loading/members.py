@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from mpidl.comm import objects
 from mpidl.comm.activity import recorded
 from mpidl.comm.context import Context
+from mpidl.data.loading.drawing import merge_ranges
 from mpidl.data.schema.ranges import Indices
 
 TAG = 78
@@ -71,10 +72,7 @@ class DistributedMembers:
 
         They replace the ranges that were fetched earlier.
         """
-        order = np.argsort(starts, kind="stable")
-        starts, stops = starts[order], np.maximum.accumulate(stops[order])
-        gaps = np.flatnonzero(starts[1:] > stops[:-1])
-        merged = zip(starts[np.r_[0, gaps + 1]], stops[np.r_[gaps, -1]], strict=True)
+        merged = zip(*merge_ranges(starts, stops - starts), strict=True)
         requests = [
             _Parcel(dest, low, np.array([self._context.rank, high]))
             for start, stop in merged

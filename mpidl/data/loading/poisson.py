@@ -42,7 +42,7 @@ class PoissonSampler(LaneSampler):
 
     def cuts(self, step: int, parts: int, epoch: int = 0) -> list[int]:
         """Return micro-batch boundaries that do not depend on the number of ranks."""
-        starts = [lane * self.samples // self.global_batch for lane in self._borders(parts)]
+        starts = self.lane_starts(np.array(self._borders(parts)))
         positions: list[int] = np.searchsorted(self.draw(epoch, step), starts).tolist()
         return positions
 

@@ -1,12 +1,9 @@
-"""Shuffles samples in an order that is independent of the rank count and local to each rank.
+"""Shuffles samples in an order that is independent of the rank count.
 
-The samples 0..N-1 are split into B contiguous *lanes*, where B is the global batch size. Each lane
-is shuffled with the key (seed, epoch, lane), and batch b takes the b-th sample of every lane. Rank
-r of P owns the lanes [r B / P, (r + 1) B / P), which cover the samples [r N / P, (r + 1) N / P), so
-it reads only its own shards in every epoch.
-
-With more ranks, each rank owns fewer lanes but every global batch stays the same. Lanes also
-stratify: a dataset sorted by class still gives mixed batches. See docs/decisions/001-lanes.md.
+The positions 0..N-1 of an epoch are split into B contiguous *lanes*, where B is the global batch
+size. Batch b takes the b-th sample of every lane, and rank r of P owns the lanes
+[r B / P, (r + 1) B / P). With more ranks, each rank owns fewer lanes but every global batch stays
+the same. `Order` selects which samples fill a lane. See docs/decisions/001-lanes.md.
 
 If B does not divide N, lane lengths differ by at most one, and the last batch draws only from the
 longer lanes.
@@ -17,12 +14,23 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal
 
 import numpy as np
 
 from mpidl.compat import with_former_names
-from mpidl.data.loading.drawing import Drawing, DrawnLanes, Strata, ascending
+from mpidl.data.loading.drawing import (
+    Drawing,
+    DrawnLanes,
+    Strata,
+    UniformDrawing,
+    merge_ranges,
+    single_stratum,
+)
+from mpidl.data.loading.permutations import BlockLayout
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage import native
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, SettingName
 
@@ -31,6 +39,10 @@ SMALLEST_BATCH = 16  # lower limit for that split
 WINDOWS_HELD = 3  # the window in use plus the prefetched windows
 MAX_GROWN_STEPS = 1024  # limits the index arrays of a grown window if samples are small
 MAX_GROWN_FRACTION = 16  # the grown windows in memory hold at most 1 / 16 of the dataset
+UNIFORM_WINDOW = 1 << 18  # most samples in a window of the uniform order, whose reads are scattered
+PART_COUNTS = (4, 2, 8, 16, 32, 64, 3, 5, 6, 7)  # usual splits of a batch, the likeliest first
+MAX_SHIFT = 8  # lanes by which the last batch may move to avoid single samples
+Order = Literal["uniform", "blocks", "lanes"]
 
 
 @dataclass(frozen=True)
@@ -68,8 +80,8 @@ def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indice
 class LaneSampler:
     """A distributed sampler whose global batches do not depend on the number of ranks.
 
-    The dataset is split into one contiguous lane per position in the global batch. Each lane is
-    shuffled separately, and each rank owns a contiguous range of lanes.
+    An epoch is split into one lane per position in the global batch, and each rank owns a
+    contiguous range of lanes.
 
     Attributes:
         samples: Number of samples per epoch.
@@ -84,6 +96,10 @@ class LaneSampler:
         pairs: Whether each sample gets a partner for mixup or CutMix.
         borders: For unequal batch shares: the first lane of each rank, followed by the total number
             of lanes. None gives all ranks equal shares.
+        order: The samples of a lane, if `shuffle` is set. "lanes": one contiguous range of the
+            dataset. "blocks": random blocks from the whole dataset, the same in each epoch.
+            "uniform": a part of a new permutation of all samples in each epoch.
+        drop_last: Omit the last batch of an epoch if it is incomplete.
 
     Raises:
         DataError: `global_batch` exceeds `samples` or is less than `size`, or `pairs` is set with a
@@ -100,6 +116,8 @@ class LaneSampler:
     strata: Strata | None = None
     pairs: bool = False
     borders: tuple[int, ...] | None = None
+    order: Order = "lanes"
+    drop_last: bool = False
 
     def __post_init__(self) -> None:
         if self.samples < self.global_batch:
@@ -138,7 +156,13 @@ class LaneSampler:
     @property
     def steps(self) -> int:
         """Return the number of steps per epoch. The last batch may be smaller."""
-        return -(-self.samples // self.global_batch)
+        full, rest = divmod(self.samples, self.global_batch)
+        return full + (rest > 0 and not self.drop_last)
+
+    @property
+    def is_uniform(self) -> bool:
+        """Return whether any two samples can meet, so that a rank may draw any sample."""
+        return self.shuffle and self.order == "uniform"
 
     @property
     def lanes(self) -> range:
@@ -151,13 +175,53 @@ class LaneSampler:
         )
 
     def lane(self, index: int) -> tuple[int, int]:
-        """Return the (start, stop) range of samples that one lane (batch position) draws from."""
-        start = index * self.samples // self.global_batch
-        return start, (index + 1) * self.samples // self.global_batch
+        """Return a lane's (start, stop) positions; sample indices if `order` is "lanes"."""
+        start, stop = self.lane_starts(np.array([index, index + 1])).tolist()
+        return start, stop
+
+    def lane_starts(self, lanes: Indices) -> Indices:
+        """Return the first position of each of these lanes."""
+        if self.order == "lanes" or not self.shuffle:
+            return lanes * self.samples // self.global_batch
+        length, rest = divmod(self.samples, self.global_batch)
+        return lanes * length + np.clip(lanes - self._first_long_lane, 0, rest)
+
+    @cached_property
+    def _first_long_lane(self) -> int:
+        """Return the first of the neighboring lanes that supply an incomplete last batch.
+
+        They fill whole micro-batches, and are placed so that no micro-batch or rank is left with a
+        single sample, which batch norm rejects. The place must not depend on the actual split.
+        """
+        batch, rest = self.global_batch, self.samples % self.global_batch
+        splits = [np.arange(parts + 1) * batch // parts for parts in PART_COUNTS]
+
+        def count_singles(first: int) -> list[int]:
+            sizes = (np.diff(np.clip(borders, first, first + rest)) for borders in splits)
+            return [int((size == 1).sum()) for size in sizes]
+
+        return min(range(min(batch - rest, MAX_SHIFT) + 1), key=count_singles) if rest else 0
+
+    @cached_property
+    def layouts(self) -> list[BlockLayout]:
+        """Return the assignment of blocks to lanes for each dataset; empty if there is none.
+
+        Class balancing needs none, because it gives every lane samples of all classes.
+        """
+        strata, lanes = self.strata, np.arange(self.global_batch + 1)
+        if self.order != "blocks" or not self.shuffle or (strata and strata.members is not None):
+            return []
+        if strata is None:
+            return [BlockLayout(self.lane_starts(lanes), self.window or 1, self.seed)]
+        keys = native.keys(self.seed, np.arange(len(strata.sizes))).tolist()
+        return [
+            BlockLayout(lanes * size // self.global_batch, 1, key)
+            for size, key in zip(strata.sizes.tolist(), keys, strict=True)
+        ]
 
     @property
     def owned_range(self) -> tuple[int, int]:
-        """Return the (start, stop) sample range that this rank reads in every epoch."""
+        """Return this rank's (start, stop) positions; sample indices if `order` is "lanes"."""
         return self.lane(self.lanes.start)[0], self.lane(self.lanes.stop - 1)[1]
 
     def cuts(self, step: int, parts: int, epoch: int = 0) -> list[int]:
@@ -174,7 +238,8 @@ class LaneSampler:
         borders = self._borders(parts)
         if self.count(step) == self.global_batch:
             return [border - self.lanes.start for border in borders]
-        present = [lane for lane in self.lanes if self.lane(lane)[1] - self.lane(lane)[0] > step]
+        lengths = np.diff(self.lane_starts(np.arange(self.lanes.start, self.lanes.stop + 1)))
+        present = (self.lanes.start + np.flatnonzero(lengths > step)).tolist()
         return [bisect_left(present, border) for border in borders]
 
     def _borders(self, parts: int) -> list[int]:
@@ -188,18 +253,17 @@ class LaneSampler:
 
     def count(self, step: int) -> int:
         """Return the size of the global batch at `step`."""
-        if step < self.steps - 1 or self.samples % self.global_batch == 0:
-            return self.global_batch
-        return self.samples % self.global_batch
+        full, rest = divmod(self.samples, self.global_batch)
+        return self.global_batch if step < full or not rest else rest
 
     def seen(self, steps: int) -> int:
         """Return the number of samples over all ranks in the first `steps` steps of a run."""
         epochs, rest = divmod(steps, self.steps)
-        return epochs * self.samples + rest * self.global_batch
+        return epochs * min(self.samples, self.steps * self.global_batch) + rest * self.global_batch
 
     def draw_lanes(self, epoch: int, lanes: Indices) -> DrawnLanes:
         """Return the samples that consecutive positions in the global batch draw in one epoch."""
-        return Drawing(self, epoch, lanes)
+        return (UniformDrawing if self.is_uniform else Drawing)(self, epoch, lanes)
 
     def fetch_members(self) -> None:
         """Fetch the sample indices that this rank draws from, if other ranks store them.
@@ -210,7 +274,8 @@ class LaneSampler:
         members = None if self.strata is None else self.strata.members
         if members is not None and not isinstance(members, np.ndarray):
             lanes = np.arange(self.lanes.start, self.lanes.stop)
-            members.fetch(*Drawing(self, 0, lanes).member_ranges())
+            drawing = (UniformDrawing if self.is_uniform else Drawing)(self, 0, lanes)
+            members.fetch(*drawing.member_ranges())
 
     def lane_order(self, epoch: int, index: int) -> Indices:
         """Return the samples that batch position `index` draws in an epoch, in step order."""
@@ -218,30 +283,49 @@ class LaneSampler:
         lanes, parts = np.array([index]), []
         drawn = self.draw_lanes(epoch, lanes)
         for low in range(0, self.steps, depth):
-            samples, _, order = drawn.window(low, min(low + depth, self.steps))
+            samples, _, order = drawn.window(low, self._window_end(low))
             parts.append(samples[order])
-        return np.concatenate(parts)
+        return np.concatenate(parts)[: self.steps]
+
+    def _window_end(self, low: int) -> int:
+        """Return the end of the steps that are shuffled together with step `low`."""
+        if low + self.depth < self.steps:
+            return low + self.depth
+        # The dropped step is shuffled too, so that each epoch drops other samples.
+        is_shuffled = self.strata is None or low + self.depth > self.steps or self.window is None
+        return self.steps + (self.drop_last and is_shuffled)
 
     @property
     def depth(self) -> int:
         """Return the number of steps whose samples are loaded into memory together."""
-        return self.steps if self.window is None else min(self.window, self.steps)
+        if self.window is None:
+            return self.steps
+        most = max(2, UNIFORM_WINDOW // self.global_batch) if self.is_uniform else self.steps
+        return min(self.window, self.steps, most)
 
     def windows(self, epoch: int, first_step: int = 0) -> Iterator[EpochWindow]:
         """Yield the groups of steps whose samples are loaded together, starting at `first_step`."""
         drawn = self.draw_lanes(epoch, np.arange(self.lanes.start, self.lanes.stop))
-        kept = drawn.owned() if self.window is None and not drawn.is_whole else None
         depth = self.depth
         for low in range(first_step // depth * depth, self.steps, depth):
             last = min(low + depth, self.steps)
-            samples, starts, order = drawn.window(low, last)
-            pieces, rows = self._pieces(samples, kept)
+            samples, starts, order = drawn.window(low, self._window_end(low))
+            pieces, rows = self._locate(samples, drawn)
             order = order if rows is None else rows[order]
             first = max(low, first_step)
             steps = range(first - low, last - low)
             batches = tuple(self._by_step(order, starts, steps))
             partners = tuple(self._by_step(order, starts, steps, 1)) if self.pairs else ()
             yield EpochWindow(first, last, pieces, batches, partners)
+
+    def _locate(
+        self, samples: Indices, drawn: DrawnLanes
+    ) -> tuple[tuple[tuple[int, int], ...], Indices | None]:
+        """Return `_pieces` of a window. A cached window holds all that any epoch can draw."""
+        if self.window is None and self.is_uniform:
+            return ((0, int((self.strata or single_stratum(self.samples)).sizes.sum())),), samples
+        is_cached = self.window is None and not drawn.is_whole
+        return self._pieces(samples, drawn.owned() if is_cached else None)
 
     def _pieces(
         self, samples: Indices, kept: Indices | None
@@ -254,14 +338,13 @@ class LaneSampler:
             kept: All samples to read, sorted, if they are cached in memory; None reads only
                 `samples`.
         """
-        if kept is None and (np.diff(samples) > 0).all():
-            wanted, rows = samples, None
-        else:
-            wanted = ascending(samples) if kept is None else kept
-            rows = np.searchsorted(wanted, samples)
-        first = wanted[np.diff(wanted, prepend=-2) != 1]
-        last = wanted[np.diff(wanted, append=np.int64(1 << 62)) != 1] + 1
-        return tuple(zip(first.tolist(), last.tolist(), strict=True)), rows
+        first, lengths = _find_runs(samples)
+        starts, stops = merge_ranges(*((first, lengths) if kept is None else _find_runs(kept)))
+        pieces = tuple(zip(starts.tolist(), stops.tolist(), strict=True))
+        if kept is None and (first[1:] > (first + lengths)[:-1]).all():
+            return pieces, None
+        shifts = (np.cumsum(stops - starts) - stops)[np.searchsorted(starts, first, "right") - 1]
+        return pieces, samples + np.repeat(shifts, lengths)
 
     @staticmethod
     def _by_step(rows: Indices, starts: Indices, steps: range, ahead: int = 0) -> Iterator[Indices]:
@@ -278,6 +361,12 @@ class LaneSampler:
         for step in range(max(whole, steps.start), steps.stop):  # the last of an epoch
             place = (step + ahead) % np.maximum(lengths, 1)
             yield rows[(starts[:-1] + place)[lengths > step]]
+
+
+def _find_runs(samples: Indices) -> tuple[Indices, Indices]:
+    """Return the first sample and the length of each run of consecutive indices."""
+    begins = np.flatnonzero(np.r_[len(samples) > 0, samples[1:] - samples[:-1] != 1])
+    return samples[begins], np.diff(begins, append=len(samples))
 
 
 def window_steps(

@@ -29,6 +29,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, SettingName
 
 if TYPE_CHECKING:
+    from mpidl.data.custom.dataset import CustomDataset
     from mpidl.data.loading.members import DistributedMembers
 
 UNEVEN = 3.0  # ratio of class sizes above which class imbalance is reported
@@ -80,7 +81,7 @@ def sort_by_class(
     with together():
         labels = np.empty(high - low, np.min_scalar_type(classes - 1))
         members = np.empty(high - low, np.min_scalar_type(max(total - 1, 1 << 31)))
-        for first, block in _read_labels(readers, str(label), classes, (low, high)):
+        for first, block in read_label_range(readers, str(label), (low, high), classes):
             labels[first - low :][: len(block)] = block
         borders = np.clip([0, *(stops if apart else stops[-1:])], low, high) - low
         parts = list(pairwise(borders.tolist()))
@@ -100,7 +101,7 @@ def count_class_samples(readers: Sequence[Reader], label: str, classes: int = 0)
     """Count the samples of each class in all datasets; return at least `classes` counts."""
     classes = max(classes, _count_classes(readers, label))
     counts = np.zeros(classes, np.int64)
-    for _, block in _read_labels(readers, label, classes, (0, sum(map(len, readers)))):
+    for _, block in read_label_range(readers, label, (0, sum(map(len, readers))), classes):
         counts += np.bincount(block, minlength=classes)
     return counts
 
@@ -147,10 +148,13 @@ def _count_classes(readers: Sequence[Reader], label: str) -> int:
     return classes
 
 
-def _read_labels(
-    readers: Sequence[Reader], label: str, classes: int, share: Range
+def read_label_range(
+    readers: Sequence[Reader], label: str, share: Range, classes: int = 0
 ) -> Iterator[tuple[int, NDArray[Any]]]:
     """Read and validate the labels of the (start, stop) sample range `share`, in chunks.
+
+    Args:
+        classes: The number of classes; 0 skips the validation.
 
     Yields:
         The index of a chunk's first sample, and the chunk's labels.
@@ -160,7 +164,7 @@ def _read_labels(
         with readers[index].reopen([label]) as reader:
             for first, last in _blocks(low, high):
                 values = reader.read([(first, last)])[label]
-                if (bad := (values < 0) | (values >= classes)).any():
+                if classes and (bad := (values < 0) | (values >= classes)).any():
                     row = int(np.argmax(bad))
                     file, number = reader.locate(first + row)
                     raise DataError(
@@ -235,15 +239,35 @@ class Draw:
             DataError: A dataset or a class has no sample, or `sort_by_class` raises it.
         """
         readers = reader.readers if isinstance(reader, Mixture) else (reader,)
-        members = None
-        if self.balance != "none":
+        sizes, members = np.array([len(reader) for reader in readers]), None
+        if (dataset := getattr(reader, "dataset", None)) is not None and context is not None:
+            sizes, members = self._group_custom(dataset, context)
+            readers *= len(sizes)
+        elif self.balance != "none":
             members = sort_by_class(readers, self.label, context, apart=self.weights is not None)
         with context.fail_together("dividing the epochs") if context else nullcontext():
-            return self._strata(readers, members)
+            return self._strata(readers, sizes, members)
 
-    def _strata(self, readers: Sequence[Reader], members: ClassMembers | None) -> Strata:
+    def _group_custom(
+        self, dataset: CustomDataset, context: Context
+    ) -> tuple[Indices, ClassMembers | None]:
+        """Return the sizes of a custom dataset's weighted parts, and their classes. Collective."""
+        from mpidl.data.loading.custom_strata import find_part_sizes, read_custom_classes
+
+        with context.fail_together("dividing the epochs"):
+            sizes = find_part_sizes(dataset, len(self.weights or [1]))
+        if self.balance == "none" or not context.is_connected:
+            return sizes, None
+        classes = read_custom_classes(dataset, self.label, context)
+        width = int(classes.max()) + 1
+        groups = np.repeat(np.arange(len(sizes)), sizes) * width + classes
+        counts = np.bincount(groups, minlength=len(sizes) * width).reshape(-1, width)
+        return sizes, ClassMembers(counts, np.argsort(groups, kind="stable"))
+
+    def _strata(
+        self, readers: Sequence[Reader], sizes: Indices, members: ClassMembers | None
+    ) -> Strata:
         """Return the sets of samples to draw from, split by dataset and by class as required."""
-        sizes = np.array([len(reader) for reader in readers])
         samples = int(sizes.sum())
         total = self.epoch_samples or samples
         if total > max(MOST_TIMES * samples, MANY):
@@ -271,14 +295,15 @@ class Draw:
 
     def _draws(self, share: int, counts: Counts, reader: Reader) -> Indices:
         """Split `share` draws among the classes, given each class's sample count in `counts`."""
-        if share and not counts.all():
+        # A custom dataset declares no classes, so its parts may have different ones.
+        if share and not counts.all() and reader.manifest.shards:
             names = reader.manifest.fields[str(self.label)].class_names or ()
             missing = int(np.argmin(counts))
             known = f" ({names[missing]})" if missing < len(names) else ""
             what = f"class {missing}{known} of {self.label!r} has no sample"
             raise _no_samples_error(what, reader, "data.balance")
         power = 0.5 if self.balance == "sqrt" else 0.0
-        return apportion(share, np.maximum(counts, 1) ** power)
+        return apportion(share, np.where(counts > 0, counts**power, not share))
 
 
 def _no_samples_error(what: str, reader: Reader, setting: str) -> DataError:

@@ -61,7 +61,7 @@ def bind(name: str, kernel: Kernel) -> tuple[Binder, Any] | None:
     return Binder(name, kernel, np.dtype(np.float32)), function
 
 
-def _mix(z: Keys) -> Keys:
+def mix(z: Keys) -> Keys:
     """Apply the SplitMix64 finalizer modulo 2^64, as in kernels/cpu/loader.c."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -72,7 +72,7 @@ def keys(seed: int, *numbers: Indices | int) -> Keys:
     """Return one 64-bit shuffle key for each element of the broadcast `numbers`, given `seed`."""
     state = np.atleast_1d(np.asarray(seed % (1 << 64), np.uint64))
     for number in numbers:
-        state = _mix((state + _GOLDEN) ^ _mix(np.atleast_1d(np.asarray(number)).astype(np.uint64)))
+        state = mix((state + _GOLDEN) ^ mix(np.atleast_1d(np.asarray(number)).astype(np.uint64)))
     return state
 
 
@@ -95,7 +95,7 @@ def shuffle_rows(x: Indices, starts: Indices, row_keys: Keys, *, use_c: bool = T
     for i in range(int(lengths.max(initial=0)), 1, -1):
         live = np.flatnonzero(lengths >= i)
         step = np.uint64(i * int(_GOLDEN) % (1 << 64))
-        drawn = _mix(row_keys[live] + step) >> np.uint64(32)
+        drawn = mix(row_keys[live] + step) >> np.uint64(32)
         j = starts[live] + ((drawn * np.uint64(i)) >> np.uint64(32)).astype(np.int64)
         last = starts[live] + i - 1
         x[last], x[j] = x[j], x[last]

@@ -157,7 +157,8 @@ class Reader:
                     for index, shard in enumerate(shards):
                         check_shard_size(self.path(index), shard)
                     return
-            if verification.on_first_read and len(shards) >= size and self.driver == "posix":
+            has_many = size == 1 or len(shards) >= max(size, verification.min_shards)
+            if verification.on_first_read and has_many and self.driver == "posix":
                 self._deferred = verifier
         for index in range(rank, len(shards), size):
             path, shard = self.path(index), shards[index]

@@ -28,11 +28,14 @@ class ChecksumPolicy(NamedTuple):
         on_first_read: Verify a shard when a rank first reads it, instead of when the dataset is
             opened. Every rank that reads the shard may verify it, so use this only if few ranks
             read each shard.
+        min_shards: Ranks that may read from any shard verify on first read only if there are at
+            least this many shards. With fewer, they would all verify the same shards at once.
     """
 
     min_bytes: int
     folder: Path | None = None
     on_first_read: bool = False
+    min_shards: int = 0
 
 
 class ShardVerifier:

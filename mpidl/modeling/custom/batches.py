@@ -41,7 +41,8 @@ def select_fields(
         DataError: The dataset lacks a requested field.
     """
     if isinstance(reader, CustomReader):
-        if (config.feature or config.label) and not config.stored:
+        has_unused_label = config.label and config.balance == "none"
+        if (config.feature or has_unused_label) and not config.stored:
             key = "data.feature" if config.feature else "data.label"
             what = f"{key} selects stored fields, but {where} is a custom dataset"
             raise ConfigError(what, setting=key, remedy="remove it")

@@ -175,7 +175,11 @@ def choose_verification(config: Config) -> ChecksumPolicy:
     folder = None if config.security.require_signatures else Path(config.train.output) / FOLDER
     # Class balancing reads all labels at once, and model-parallel ranks read the same shards.
     on_first_read = config.data.balance == "none" and not config.parallel.divides_model
-    return ChecksumPolicy(config.data.window_bytes, folder, on_first_read)
+    order = config.data.sample_order if config.data.shuffle else "lanes"
+    # The first batch reads one block for each of its samples.
+    min_shards = config.train.global_batch if order == "blocks" else 0
+    on_first_read &= order != "uniform"
+    return ChecksumPolicy(config.data.window_bytes, folder, on_first_read, min_shards)
 
 
 def _check_local(place: str) -> None:

@@ -181,7 +181,7 @@ class FormerRelease:
 
         self._by, sampler, optimizer = FIRST, self._feed.sampler, self._optimizer
         # 0.1.0 had no weighted sampling
-        if type(sampler) is LaneSampler and sampler.strata is None:
+        if type(sampler) is LaneSampler and sampler.strata is None and sampler.order == "lanes":
             sample_bytes = self._feed.loader.reader.manifest.sample_bytes
             self._feed.draw_as(FormerSampler.like(sampler, sample_bytes, self._window_bytes))
         if isinstance(optimizer, LAMB) and optimizer.options.eps == LAMB.Options().eps:

@@ -180,10 +180,10 @@ class Restorer:
 
     def _log_reordering(self, meta: ckpt.Meta) -> None:
         before, now = meta.config.get("data", {}), msgspec.to_builtins(self.config.data)
-        before = {"read_bytes": None} | before
+        before = {"read_bytes": None, "order": "lanes"} | before
         changed = [
             f"data.{key}"
-            for key in ("shuffle", "window_bytes", "read_bytes")
+            for key in ("shuffle", "order", "window_bytes", "read_bytes")
             if before.get(key, now[key]) != now[key]
         ]
         if changed and meta.epoch_step and self.private:
@@ -272,6 +272,10 @@ class Restorer:
                 )
                 remedy = "the order of the data depends on it: keep it, or start a new run"
                 raise _mismatch(what, setting, where, remedy)
+        if meta.config.get("data", {}).get("drop_last", False) != self.config.data.drop_last:
+            what = "data.drop_last differs from the run to resume"
+            remedy = "the length of an epoch depends on it: keep it, or start a new run"
+            raise _mismatch(what, "data.drop_last", where, remedy)
         if meta.teacher != self.teacher:
             what = "the checkpoint was trained with another teacher than task.distill specifies"
             remedy = "resume with the original, unchanged teacher, or start a new run"

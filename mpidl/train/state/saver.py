@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 from msgspec.structs import replace as replace_fields
@@ -27,6 +27,8 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.load import WRITER
+from mpidl.data.loading.label_mix import warn_if_sorted
+from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
 from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
 from mpidl.files import write_file
@@ -150,7 +152,7 @@ class Saver:
         self.restorer = Restorer(config, context, parts, self.arrays, self.files)
 
     def _set_window(self, data: DataConfig) -> None:
-        """Set the size of the sampler's shuffle windows from `data`, and record it for checkpoints.
+        """Set the sampler's order and windows from `data`, and record them for checkpoints.
 
         The sample order depends on the windows. `data.read_bytes` is stored only if it has made
         them grow, so a checkpoint without it resumes in the order of all earlier releases.
@@ -158,10 +160,12 @@ class Saver:
         feed, reader, size = self._parts.feed, self._parts.data.train, WindowSize(*data.window_size)
         sampler = feed.sampler
         steps = size.steps(reader, sampler.samples, sampler.global_batch, pairs=sampler.pairs)
-        if steps != sampler.window:
-            feed.draw_as(dataclasses.replace(sampler, window=steps))
+        order = data.sample_order
+        if (steps, order) != (sampler.window, sampler.order):
+            feed.draw_as(dataclasses.replace(sampler, window=steps, order=order))
+            feed.sampler.fetch_members()
         is_used = has_grown(feed.sampler, reader, data.window_bytes)
-        data = replace_fields(data, read_bytes=size.read_bytes if is_used else None)
+        data = replace_fields(data, order=order, read_bytes=size.read_bytes if is_used else None)
         self.config = replace_fields(self.config, data=data)
 
     def is_current(self, position: Position) -> bool:
@@ -191,6 +195,8 @@ class Saver:
             sampler, manifest = self._parts.feed.sampler, self._parts.data.train.manifest
             with self.context.fail_together("sizing the read windows"):
                 check_window_memory(sampler, manifest.sample_bytes, self.context.local_size)
+        if self.private is None:  # nothing may be reported about private labels
+            warn_if_sorted(self._parts.data.train, self._parts.feed.sampler, self.context)
         self.files.frozen.start()
         self._constants.start(again=True)
         self._begin_run(partial(prepare_folder, self.output, overwrite))
@@ -274,6 +280,9 @@ class Saver:
         if data.read_bytes is None and stored.get("window_bytes") == data.window_bytes:
             read_bytes = stored.get("read_bytes")  # absent if the windows did not grow
             data = replace_fields(data, read_bytes=read_bytes if type(read_bytes) is int else 0)
+        if data.order == "auto":  # releases up to 0.4.0 stored no order
+            order = stored.get("order")
+            data = replace_fields(data, order=order if order in get_args(Order) else "lanes")
         self._set_window(data)
         self.restorer.config = self.config
         at, state = self.restorer.fill(snapshots, file)

@@ -92,7 +92,7 @@ def batch_of(rows):
 
 def global_batches():
     """Yield the sample indices of each step."""
-    sampler = LaneSampler(SAMPLES, BATCH, seed=0)
+    sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
     for epoch in range(EPOCHS):
         lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
         for index in range(STEPS):

@@ -83,7 +83,9 @@ def _train_reference(recipe, trained):
     parameters = [*module.parameters(), *criterion.parameters()]
     optimizer = training.make_optimizer(recipe, parameters)
     x, y = make_data(recipe.samples)
-    sampler = LaneSampler(recipe.samples, recipe.batch, seed=recipe.seed, shuffle=recipe.shuffle)
+    sampler = LaneSampler(
+        recipe.samples, recipe.batch, seed=recipe.seed, shuffle=recipe.shuffle, order="blocks"
+    )
     for epoch in range(EPOCHS):
         lanes = [sampler.lane_order(epoch, lane) for lane in range(recipe.batch)]
         for step in range(sampler.steps):

@@ -88,7 +88,7 @@ class Job:
 
 def batches():
     """Yield the step, and the inputs and targets of its global batch."""
-    sampler = LaneSampler(SAMPLES, BATCH, seed=0)
+    sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
     for epoch in range(EPOCHS):
         lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
         for index in range(STEPS):

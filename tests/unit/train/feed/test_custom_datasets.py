@@ -37,7 +37,7 @@ def check_against_pytorch(tree, context, module, dataset, loss):
         trainer.run()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.02)
     for epoch in range(2):
-        for rows in next(LaneSampler(len(dataset), 8, seed=5).windows(epoch)).rows:
+        for rows in next(LaneSampler(len(dataset), 8, seed=5, order="uniform").windows(epoch)).rows:
             optimizer.zero_grad()
             loss(module, dataset.batch(rows, seed=5, epoch=epoch)).backward()
             optimizer.step()
@@ -140,7 +140,7 @@ def test_resuming_rejects_another_length_and_warns_of_other_arguments(context):
 @pytest.mark.parametrize(
     ("setting", "job"),
     [
-        ("data.balance", {"data": {"balance": "classes"}}),
+        ("data.weights", {"data": {"weights": [1, 2]}}),
         ("data.train", {"data": {"train": [f"{FILE}:Noisy", "shards"]}}),
         ("data.train", {"model": "mlp"}),
         ("data.train", {"model": "mlp", "data": {"train": 16}}),

@@ -53,7 +53,7 @@ def train_plainly(name):
     named = dict(module.named_parameters("torch1"))
     named |= dict(criterion.named_parameters("loss1")) if is_module else {}
     optimizer = torch.optim.SGD(named.values(), RATE, momentum=0.9, weight_decay=DECAY)
-    sampler = LaneSampler(SAMPLES, BATCH, seed=0)
+    sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
     for epoch in range(EPOCHS):
         lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
         for step in range(sampler.steps):
