@@ -23,6 +23,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("data set", 3): 4,
     ("checkpoint", 1): "mpidl.migrations.checkpoint_1",
     ("checkpoint", 4): 5,
+    ("checkpoint", 5): 6,
 }
 
 

@@ -27,8 +27,10 @@ from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
 from mpidl.usercode.code import is_code
 
-VERSION = 5  # earlier ones: see mpidl.migrations
+VERSION = 6  # earlier ones: see mpidl.migrations
+CUSTOM_CODE_VERSION = 5
 BUILT_IN_VERSION = 4  # written for models and losses without custom code
+COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
 META = "meta"
@@ -195,14 +197,17 @@ def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> i
     """Return the oldest checkpoint format version that can store a run with these settings.
 
     Version 5 adds the state of custom code, parameter groups, averaged weights and
-    `ReadingPlan.lines`. Earlier releases can still read the checkpoints of other runs.
+    `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
+    Earlier releases can still read the checkpoints of other runs.
     """
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})
+    if {"order", "drop_last"} & data.keys():
+        return VERSION
     is_new = is_new or {"code", "source", "workers", "read_bytes"} & data.keys()
     is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
-    return VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION
+    return CUSTOM_CODE_VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

@@ -18,7 +18,7 @@ from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
     AVERAGE,
     BEST,
-    BUILT_IN_VERSION,
+    COMPATIBLE_VERSIONS,
     META,
     OWN,
     SHARED,
@@ -325,7 +325,7 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
         CheckpointError: The metadata is malformed or has an unsupported version.
     """
     try:
-        if msgspec.json.decode(encoded, type=_Version).version in (BUILT_IN_VERSION, VERSION):
+        if msgspec.json.decode(encoded, type=_Version).version in COMPATIBLE_VERSIONS:
             return _completed(msgspec.json.decode(encoded, type=Meta))
         from mpidl.migrations.opening import open_tree
 

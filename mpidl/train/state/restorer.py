@@ -180,7 +180,7 @@ class Restorer:
 
     def _log_reordering(self, meta: ckpt.Meta) -> None:
         before, now = meta.config.get("data", {}), msgspec.to_builtins(self.config.data)
-        before = {"read_bytes": None, "order": "lanes"} | before
+        before = {"read_bytes": None, "order": "auto"} | before
         changed = [
             f"data.{key}"
             for key in ("shuffle", "order", "window_bytes", "read_bytes")

@@ -165,7 +165,9 @@ class Saver:
             feed.draw_as(dataclasses.replace(sampler, window=steps, order=order))
             feed.sampler.fetch_members()
         is_used = has_grown(feed.sampler, reader, data.window_bytes)
-        data = replace_fields(data, order=order, read_bytes=size.read_bytes if is_used else None)
+        # A checkpoint without an order has "lanes", which earlier releases can resume.
+        data = replace_fields(data, order="auto" if order == "lanes" else order)
+        data = replace_fields(data, read_bytes=size.read_bytes if is_used else None)
         self.config = replace_fields(self.config, data=data)
 
     def is_current(self, position: Position) -> bool:
@@ -280,7 +282,7 @@ class Saver:
         if data.read_bytes is None and stored.get("window_bytes") == data.window_bytes:
             read_bytes = stored.get("read_bytes")  # absent if the windows did not grow
             data = replace_fields(data, read_bytes=read_bytes if type(read_bytes) is int else 0)
-        if data.order == "auto":  # releases up to 0.4.0 stored no order
+        if data.order == "auto":
             order = stored.get("order")
             data = replace_fields(data, order=order if order in get_args(Order) else "lanes")
         self._set_window(data)

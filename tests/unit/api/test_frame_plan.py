@@ -34,7 +34,7 @@ def test_reading_options_of_fit_apply_to_predictions(run):
     trained = fit("a.csv", "y", reading=reading, epochs=1, output="run", verbose=False)
     expected = trained.predict_proba(np.arange(40.0)[:, None])
     np.testing.assert_allclose(predict(run, "a.csv"), expected, atol=1e-6)
-    assert checkpoint.read_checkpoint(next(Path("run/checkpoints").glob("*.h5"))).meta.version == 5
+    assert checkpoint.read_checkpoint(next(Path("run/checkpoints").glob("*.h5"))).meta.version >= 5
     with pytest.raises(ConfigError):
         fit(np.eye(4), [0, 1, 0, 1], reading=reading)
 
