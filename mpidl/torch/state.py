@@ -25,7 +25,8 @@ from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
 from mpidl.torch.resume.contents import LoopContents, listed
 from mpidl.torch.resume.position import EpochPosition, Epochs
-from mpidl.usercode.generators import Generators, capture, fingerprint
+from mpidl.usercode import generators
+from mpidl.usercode.generators import Generators
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
@@ -141,23 +142,23 @@ class State:
                 exchange.check_consistency()
         with context.fail_together("saving the state of the loop"):
             entries = self._contents.capture(vars(self))
-            generators = self._generators()
+            by_path = self._generators()
             position = self._epochs.current or self._epochs.restored
             trees = {
-                GENERATORS: capture(generators),
+                GENERATORS: generators.capture(by_path),
                 EXCHANGES: exchanges.capture(active),
                 POSITION: position and vars(position),
             }
             entries |= {name: codec.encode_parts(tree, name) for name, tree in trees.items()}
-            self._warn_of_omissions(generators)
+            self._warn_of_omissions(by_path)
         self._commits = step = self._commits + 1 if step is None else step
         path = ckpt.checkpoint_path(self._folder, step)
         files.write(path, step, entries, self._keep, context)
         return path
 
-    def _warn_of_omissions(self, generators: Generators) -> None:
+    def _warn_of_omissions(self, by_path: Generators) -> None:
         contents = self._contents
-        if names := self._unsaved.advanced(generators):
+        if names := self._unsaved.advanced(by_path):
             self._warn(
                 f"the loop draws random numbers from {listed(names)}, which State does not save. "
                 f"To resume exactly, pass it: State(..., {names[0]}={names[0]})"
@@ -260,7 +261,10 @@ class State:
 
     def _shared_generators(self) -> set[str]:
         """Return the paths of the generators that are in the same state as on rank 0."""
-        digests = {path: fingerprint(generator) for path, generator in self._generators().items()}
+        digests = {
+            path: generators.fingerprint(generator)
+            for path, generator in self._generators().items()
+        }
         first = self._context.bcast_object(digests, dict[str, bytes])
         return {path for path, digest in digests.items() if first.get(path) == digest}
 

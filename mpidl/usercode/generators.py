@@ -84,7 +84,7 @@ def _search(roots: Mapping[str, Any], start: int) -> Generators:
             queue += [
                 (f"{path}.{key}", child, depth + (not is_a(child, loaded("torch.nn", "Module"))))
                 for key, child in _children(value, depth, inherited)
-                if type(key) in (str, int) and type(child) not in inspection.ATOMS
+                if type(child) not in inspection.ATOMS
             ]
     return by_path
 
@@ -100,12 +100,12 @@ def _children(
         if id(cls) not in inherited:
             members = (member for base in cls.__mro__[::-1] for member in vars(base).items())
             inherited[id(cls)] = {name: item for name, item in members if kind_of(item)}
-        attributes = inherited[id(cls)] | dict(inspection.attributes_of(value))
+        is_searched = inspection.size_of(value) <= MAX_ITEMS or _starts_with_owner(value, depth)
+        contents = inspection.Members(value) if is_searched else inspection.attributes_of(value)
+        children = {**inherited[id(cls)], **contents}
         if is_a(value, loaded("torch.nn", "Module")):
-            yield from attributes.pop("_modules", {}).items()
-        yield from attributes.items()
-        if inspection.size_of(value) <= MAX_ITEMS or _starts_with_owner(value, depth):
-            yield from inspection.items_of(value)
+            yield from children.pop("_modules", {}).items()
+        yield from children.items()
 
 
 def _starts_with_owner(container: Any, depth: int) -> bool:
@@ -184,10 +184,10 @@ def load_state(generator: Any, saved: dict[str, Any]) -> None:
 def can_create(generator: Any) -> bool:
     """Return whether `create` can build this generator: no subclass or foreign bit generator."""
     kind = kind_of(generator)
-    if kind in _NUMPY_CLASSES:
-        is_known = state_of(generator)["state"]["bit_generator"] in _BIT_GENERATORS
-        return is_known and type(generator) is _NUMPY_CLASSES[kind]
-    return bool(kind) and type(generator).__module__.partition(".")[0] in ("torch", "random")
+    if kind not in _NUMPY_CLASSES:
+        return bool(kind) and type(generator).__module__.partition(".")[0] in ("torch", "random")
+    is_plain = type(generator) is _NUMPY_CLASSES[kind]
+    return is_plain and state_of(generator)["state"]["bit_generator"] in _BIT_GENERATORS
 
 
 def create(saved: dict[str, Any]) -> Any:

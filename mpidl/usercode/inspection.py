@@ -7,14 +7,28 @@ therefore never called.
 
 from __future__ import annotations
 
+import enum
+import re
 import sys
 import types
 from collections import OrderedDict, deque
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import numpy as np
+
+Key = str | int
 ATOMS = frozenset({type(None), bool, int, float, str})
+_SCALARS: dict[type, Any] = {
+    int: int.__int__,
+    float: float.__float__,
+    complex: complex.__complex__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+}
+_ATTRIBUTE = "__dict__."  # marks the attributes of a container, to tell them from its items
 _CONTAINERS = (OrderedDict, dict, list, tuple, deque, set, frozenset)
 _DESCRIPTORS = (types.GetSetDescriptorType, types.MemberDescriptorType)
 _NAMESPACES = ("SimpleNamespace", "Namespace", "UserDict", "UserList", "ChainMap")
@@ -39,6 +53,22 @@ def is_function_or_class(value: Any) -> bool:
     return is_a(value, (type, types.FunctionType))
 
 
+def plain_scalar(value: Any) -> Any:
+    """Convert an instance of a subclass of a number or string to its base class.
+
+    YAML parsers return such instances. Enum members, NumPy scalars and all other values are
+    returned unchanged.
+    """
+    kind = type(value)
+    if (
+        kind in ATOMS
+        or not issubclass(kind, tuple(_SCALARS))
+        or is_a(value, enum.Enum | np.generic)
+    ):
+        return value
+    return next(convert(value) for base, convert in _SCALARS.items() if issubclass(kind, base))
+
+
 def container_base(value: Any) -> Any:
     """Return the built-in container class that a value is an instance of, or None."""
     kind = type(value)
@@ -61,66 +91,119 @@ def items_of(value: Any) -> Iterator[tuple[Any, Any]]:
     return iter(base.items(value)) if issubclass(base, dict) else enumerate(base.__iter__(value))
 
 
-class _Slotted(MutableMapping[str, Any]):
-    """A view of the attributes of an object that has `__slots__`, and possibly a `__dict__`."""
-
-    def __init__(self, owner: Any, slots: dict[str, Any], others: dict[str, Any]) -> None:
-        self._owner, self._slots, self._others = owner, slots, others
-
-    def __getitem__(self, name: str) -> Any:
-        try:
-            return self._slots[name].__get__(self._owner)
-        except (KeyError, AttributeError):  # not a slot, or an empty one
-            return self._others[name]
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        if name in self._slots:
-            self._slots[name].__set__(self._owner, value)
-        else:
-            self._others[name] = value
-
-    def __delitem__(self, name: str) -> None:
-        if name in self._slots:
-            self._slots[name].__delete__(self._owner)
-        else:
-            del self._others[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter([*self._others, *filter(self.__contains__, self._slots)])
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
-
-
-def attributes_of(value: Any) -> MutableMapping[str, Any]:
-    """Return the instance attributes of an object, including its slots, as a writable mapping."""
+def _attribute_storage(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the `__dict__` of an object, and the descriptors of its slots by name."""
     attributes: Any = None
     slots: dict[str, Any] = {}
-    for members in map(vars, () if is_a(value, type) else type(value).__mro__):
+    for members in map(vars, type(value).__mro__):
         if attributes is None and type(members.get("__dict__")) in _DESCRIPTORS:
             attributes = members["__dict__"].__get__(value)
         if "__slots__" in members:
             slots = {k: v for k, v in members.items() if type(v) is _DESCRIPTORS[1]} | slots
-    attributes = attributes if is_a(attributes, dict) else {}
-    return _Slotted(value, slots, attributes) if slots else attributes
+    return attributes if is_a(attributes, dict) else {}, slots
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return a copy of the instance attributes of an object, including its slots."""
+    stored, slots = _attribute_storage(value)
+    attributes = dict(dict.items(stored))
+    for name, slot in slots.items():
+        with suppress(AttributeError):  # the slot is empty
+            attributes[name] = slot.__get__(value)
+    return attributes
+
+
+def uses_itself_as_dict(value: Any) -> bool:
+    """Return whether a value is a dict whose items are also its attributes."""
+    return _attribute_storage(value)[0] is value
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Set an instance attribute or a slot, even if the object is frozen."""
+    stored, slots = _attribute_storage(owner)
+    if name in slots:
+        slots[name].__set__(owner, value)
+    elif type(owner).__dictoffset__:
+        dict.__setitem__(stored, name, value)
+    else:
+        raise LookupError(f"cannot set the attribute {name} of a {type(owner).__name__}")
+
+
+class Members(dict[Key, Any]):
+    """A copy of the items and attributes of an object, with methods that change the object.
+
+    A dict key that is not a string or an integer is replaced by its position, such as "#2". The
+    attributes of a container have keys such as "__dict__.best".
+
+    Args:
+        base: The class whose methods access the items; by default the built-in base class.
+    """
+
+    def __init__(self, owner: Any, base: Any = None) -> None:
+        self.owner = owner
+        self._base = base or container_base(owner)
+        self._keys: dict[Key, Any] = {}
+        for position, (key, item) in enumerate(base.items(owner) if base else items_of(owner)):
+            name = key if type(key) in (str, int) else f"#{position}"
+            self[name], self._keys[name] = item, key
+        if not base and not uses_itself_as_dict(owner):
+            prefix = _ATTRIBUTE if self._base else ""
+            self.update({f"{prefix}{name}": item for name, item in attributes_of(owner).items()})
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether `assign` can replace an item."""
+        return self._base is not tuple
+
+    def assign(self, key: Key, value: Any) -> None:
+        """Set an item or attribute of the object. The index after the last one appends to a list.
+
+        Raises:
+            LookupError: The object has no place for this key.
+        """
+        if key in self and self[key] is value:
+            return
+        if self._is_attribute(key):
+            set_attribute(self.owner, str(key).removeprefix(_ATTRIBUTE), value)
+        elif not self.is_writable or (key not in self and re.fullmatch(r"#\d+", str(key))):
+            raise LookupError(f"cannot set the item {key} of a {type(self.owner).__name__}")
+        elif self._base in (list, deque) and key == size_of(self.owner):
+            self._base.append(self.owner, value)
+        else:
+            self._base.__setitem__(self.owner, self._keys.get(key, key), value)
+        self[key] = value
+
+    def remove(self, key: Key) -> None:
+        """Delete an item or attribute of the object, if it exists."""
+        if key not in self or not self.is_writable:
+            return
+        del self[key]
+        stored, slots = _attribute_storage(self.owner)
+        if not self._is_attribute(key):
+            self._base.__delitem__(self.owner, self._keys.get(key, key))
+        elif (name := str(key).removeprefix(_ATTRIBUTE)) in slots:
+            slots[name].__delete__(self.owner)
+        else:
+            dict.__delitem__(stored, name)
+
+    def _is_attribute(self, key: Key) -> bool:
+        return self._base is None or str(key).startswith(_ATTRIBUTE)
 
 
 def is_open(value: Any) -> bool:
     """Return whether a value is a container or an object whose attributes may hold state.
 
-    Tensors, code, enum members and the objects of the standard library, such as loggers, files and
+    Scalars, tensors, code and the objects of the standard library, such as loggers, files and
     locks, are not open.
     """
     kind = type(value)
     if issubclass(kind, (dict, list, tuple, deque, loaded("torch.nn", "Module"))):
         return True
-    if issubclass(kind, (type, types.ModuleType, loaded("torch", "Tensor"))):
+    if issubclass(kind, (type, types.ModuleType, enum.Enum, loaded("torch", "Tensor"), *_SCALARS)):
         return False
     module = str(kind.__module__)
     if module.partition(".")[0] in _CLOSED_PACKAGES or module.startswith(_CLOSED_MODULES):
         return kind.__name__ in _NAMESPACES
-    if is_a(value, loaded("enum", "Enum")):
-        return False
     return bool(kind.__dictoffset__) or any("__slots__" in vars(base) for base in kind.__mro__)
 
 

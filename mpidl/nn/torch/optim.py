@@ -18,8 +18,8 @@ from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import undo_casts
 from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.nn.torch.snapshot.walk import SAVED_BY_RUN
 from mpidl.nn.torch.tracking import failures
-from mpidl.nn.torch.tracking.attributes import SAVED_BY_RUN
 
 _OPTIMIZER_KEYS = ("optimizer", "lr_scheduler", "monitor")
 _SCHEDULER_KEYS = (

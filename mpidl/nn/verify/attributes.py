@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import hashlib
 import types
-from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict
+from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
 from functools import partial
@@ -18,22 +18,24 @@ import torch
 
 from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.snapshot import walk
+from mpidl.patches import private
 from mpidl.usercode import generators
+from mpidl.usercode.inspection import (
+    Members,
+    attributes_of,
+    captured_by,
+    container_base,
+    is_a,
+    is_open,
+    items_of,
+    plain_scalar,
+    uses_itself_as_dict,
+)
 from mpidl.usercode.local import is_installed
 
-HOOKS = {
-    "_forward_pre_hooks": "forward pre-hook",
-    "_forward_hooks": "forward hook",
-    "_backward_pre_hooks": "backward pre-hook",
-    "_backward_hooks": "backward hook",
-}
-BOOKKEEPING = frozenset(
-    (
-        *vars(torch.nn.Module()),
-        *("_compiled_call_impl", "_initialize_hook", "_load_hook", "_is_hf_initialized"),
-        *("_flat_weights", "_flat_weight_refs", "_has_synchronized_original"),
-    )
-)
+HOOKS = private.HOOK_KEYS
+BOOKKEEPING = walk.BOOKKEEPING | {*private.LAZY_AND_RNN_KEYS, "_is_hf_initialized"}
 MAX_DEPTH = 5  # of nested containers and objects
 SCALARS = (type(None), bool, int, float, complex, str, bytes, Enum, np.generic, range, slice)
 TORCH_VALUES = (torch.dtype, torch.device)
@@ -42,7 +44,7 @@ Snapshot = dict[str, Any]  # a description such as "the attribute body.scale" ->
 
 def is_from(value: Any, package: str) -> bool:
     """Return whether `value` (a class, function or instance) is defined in `package`."""
-    value = value.func if isinstance(value, partial) else value
+    value = value.func if is_a(value, partial) else value
     return str(getattr(value, "__module__", "")).partition(".")[0] == package
 
 
@@ -58,7 +60,9 @@ def find_gradient_hooks(module: Any) -> list[str]:
         name
         for name, parameter in module.named_parameters()
         if not torch.nn.parameter.is_lazy(parameter)
-        and any(not is_from(hook, "mpidl") for hook in (parameter._backward_hooks or {}).values())
+        and any(
+            not is_from(hook, "mpidl") for hook in (private.tensor_hooks(parameter) or {}).values()
+        )
     ]
 
 
@@ -80,13 +84,13 @@ def take_snapshot(module: Any) -> Snapshot:
         for name, value in user_attributes(layer).items():
             if value is not None:
                 snapshot[f"the attribute {prefix + name!r}"] = freeze_value(value)
-        for name in getattr(layer, "_non_persistent_buffers_set", ()):
-            value = freeze_value(layer._buffers.get(name))
+        for name in private.non_persistent_names(layer):
+            value = freeze_value(private.buffer_table(layer).get(name))
             snapshot[f"the non-persistent buffer {prefix + name!r}"] = value
         for kind, title in HOOKS.items():
             for hook in user_hooks(layer, kind).values():
                 name = getattr(hook, "__name__", type(hook).__name__)
-                name = "pruning" if hasattr(hook, "_tensor_name") else name  # all only apply a mask
+                name = "pruning" if private.pruned_name(hook) else name  # all only apply a mask
                 snapshot.setdefault(f"the {title} {name!r} of {owner}", []).append(name)
     return snapshot
 
@@ -105,44 +109,41 @@ def list_causes(causes: list[str], limit: int = 3) -> str:
 
 def freeze_value(value: Any, depth: int = 0) -> Any:
     """Return a comparable snapshot of a value, which later changes to the value do not affect."""
-    if isinstance(value, SCALARS + TORCH_VALUES):
-        return repr(value)
-    if isinstance(value, torch.Tensor | np.ndarray):
+    if is_a(value, SCALARS + TORCH_VALUES):
+        return repr(plain_scalar(value))
+    if is_a(value, torch.Tensor | np.ndarray):
         return _hash_array(value)
     if generators.kind_of(value):
         return generators.fingerprint(value)
-    if isinstance(value, type | types.ModuleType):
+    if is_a(value, type | types.ModuleType):
         return value.__name__
-    if isinstance(value, torch.nn.Module) or depth == MAX_DEPTH:
+    if is_a(value, torch.nn.Module) or depth == MAX_DEPTH:
         return type(value).__name__
-    if isinstance(value, set | frozenset):
-        return sorted(repr(freeze_value(item, depth + 1)) for item in value)
-    return [freeze_value(part, depth + 1) for part in _contents(value)]
+    parts = [freeze_value(part, depth + 1) for part in _parts_of(value)]
+    return sorted(map(repr, parts)) if is_a(value, set | frozenset) else parts
 
 
-def _contents(value: Any) -> list[Any]:
-    if isinstance(value, Mapping):
-        return [part for item in value.items() for part in item]
-    if isinstance(value, list | tuple | deque):
-        return list(value)
-    if isinstance(value, partial):
-        return [value.func, value.args, value.keywords]
-    if isinstance(value, types.FunctionType):
+def _parts_of(value: Any) -> list[Any]:
+    kind = type(value)
+    if container_base(value):
+        keys = [key for key, _ in items_of(value)] if is_a(value, dict) else []
+        return [*keys, *Members(value).values()]
+    if kind is types.FunctionType:
         code = value.__code__
         constants = [item for item in code.co_consts if isinstance(item, SCALARS)]
-        return [code.co_name, code.co_names, constants, value.__defaults__, _closure(value)]
-    if isinstance(value, types.GeneratorType):
-        frame = getattr(value, "gi_frame", None)
-        return [frame and frame.f_lasti, frame and dict(frame.f_locals)]
-    if callable(value) and isinstance(name := getattr(value, "__name__", None), str):
-        return [name]
-    if type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator):
+        return [code.co_name, code.co_names, constants, captured_by(value)]
+    if is_a(value, partial):
+        return list(captured_by(value).values())
+    if kind is types.GeneratorType:
+        return [value.gi_frame and (value.gi_frame.f_lasti, dict(value.gi_frame.f_locals))]
+    if not is_open(value) and callable(value):
+        return [getattr(value, "__name__", kind.__name__)]
+    if kind.__module__ in ("builtins", "itertools") and is_a(value, Iterator):
         text = repr(value)  # that of `itertools.count` shows the position
         return [getattr(value, "__length_hint__", int)(), "" if " at 0x" in text else text]
-    if is_from(type(value), "logging"):  # its caches change with every call
+    if is_from(kind, "logging"):  # its caches change with every call
         return []
-    slots = [getattr(value, slot, None) for slot in getattr(type(value), "__slots__", ())]
-    return [type(value).__name__, getattr(value, "__dict__", None), slots]
+    return [kind.__name__, str(value) if is_a(value, Path) else attributes_of(value)]
 
 
 def _hash_array(value: Any) -> Any:
@@ -155,16 +156,6 @@ def _hash_array(value: Any) -> Any:
         flat = torch.empty(dense.numel(), dtype=dense.dtype).copy_(dense.reshape(-1))
         content = flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b""
     return tuple(value.shape), str(value.dtype), hashlib.sha256(content).hexdigest()
-
-
-def _closure(function: types.FunctionType) -> dict[str, Any]:
-    values = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            values[name] = cell.cell_contents
-        except ValueError:  # not assigned yet
-            continue
-    return values
 
 
 def find_variables(module: Any) -> dict[str, Any]:
@@ -181,8 +172,8 @@ def find_variables(module: Any) -> dict[str, Any]:
             pending += [members.get("forward")]
     seen: set[int] = set()
     while pending:
-        function = getattr(candidate := pending.pop(), "__func__", candidate)
-        if not isinstance(function, types.FunctionType) or id(function) in seen:
+        function = _function_of(pending.pop())
+        if function is None or id(function) in seen:
             continue
         seen.add(id(function))
         names = list(_global_names(function.__code__))
@@ -193,6 +184,12 @@ def find_variables(module: Any) -> dict[str, Any]:
     return {name: value for name, value in variables.items() if not callable(value)}
 
 
+def _function_of(value: Any) -> Any:
+    """Return a Python function, or the function of a method. Return None for any other value."""
+    value = value.__func__ if is_a(value, (types.MethodType, staticmethod, classmethod)) else value
+    return value if type(value) is types.FunctionType else None
+
+
 def _used_values(function: types.FunctionType, names: list[str]) -> dict[str, Any]:
     """Return a function's closure variables and defaults, and its globals listed in `names`."""
     used = {name: function.__globals__[name] for name in names if name in function.__globals__}
@@ -200,13 +197,13 @@ def _used_values(function: types.FunctionType, names: list[str]) -> dict[str, An
         file = vars(value).get("__file__") if isinstance(value, types.ModuleType) else None
         if file and not is_installed(Path(file)):
             used |= {f"{alias}.{name}": vars(value)[name] for name in names if name in vars(value)}
-    return used | _closure(function) | {"defaults": function.__defaults__}
+    return used | captured_by(function)
 
 
 def _is_related(value: Any, function: types.FunctionType) -> bool:
     """Return whether a value is a function from the same file as `function`, or from user code."""
-    value = getattr(value, "__func__", value)
-    if not isinstance(value, types.FunctionType) or is_from(value, "mpidl"):
+    value = _function_of(value)
+    if value is None or is_from(value, "mpidl"):
         return False
     is_sibling = value.__module__ == function.__module__
     return is_sibling or not is_installed(Path(value.__code__.co_filename))
@@ -253,6 +250,9 @@ def sandbox(module: Any) -> Iterator[Any]:
     memo: dict[int, Any] = {id(layer): layer for layer in layers}
     with _DetachOnCopy():
         copies = [_copy_attributes(layer, memo) for layer in layers]
+    for original in filter(uses_itself_as_dict, memo.get(id(memo), ())):  # `deepcopy` loses this
+        if (duplicate := memo.get(id(original))) is not None:
+            object.__setattr__(duplicate, "__dict__", duplicate)
     try:
         for layer, attributes in zip(layers, copies, strict=True):
             object.__setattr__(layer, "__dict__", attributes)
@@ -272,7 +272,7 @@ def _copy_attributes(layer: Any, memo: dict[int, Any]) -> dict[str, Any]:
             hooks = user_hooks(layer, name).items()
             attributes[name] = OrderedDict((key, _copy(hook, memo)) for key, hook in hooks)
             memo[id(value)] = attributes[name]  # the handle of a hook refers to its dictionary
-        elif name != "_compiled_call_impl":
+        elif name != private.COMPILED_CALL_KEY:
             attributes[name] = _copy(value, memo)
     return attributes
 

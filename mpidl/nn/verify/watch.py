@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpidl.nn.verify.attributes import find_differences, find_variables, freeze_value, take_snapshot
+from mpidl.patches.private import tree_leaves
 from mpidl.usercode.generators import host_fingerprints
 
 BATCH = 5  # of a watched pass; the first axis of a tensor is the batch if it is a multiple

@@ -19,6 +19,7 @@ from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item, undo_casts
 from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.patches import private
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.resume.files import Entries
 from mpidl.usercode import generators
@@ -27,7 +28,7 @@ from mpidl.usercode import generators
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:
     """Record which gradients an optimizer step has consumed, so that checkpoints can omit them."""
     used[:] = [
-        (weakref.ref(gradient), gradient._version)
+        (weakref.ref(gradient), private.tensor_version(gradient))
         for tensor in optimized_tensors(optimizer)
         if (gradient := tensor.grad) is not None
     ]
@@ -59,7 +60,8 @@ class OptimizerExtras:
             "gradients": {
                 index: tensor.grad
                 for index, tensor in enumerate(tensors)
-                if tensor.grad is not None and (id(tensor.grad), tensor.grad._version) not in used
+                if tensor.grad is not None
+                and (id(tensor.grad), private.tensor_version(tensor.grad)) not in used
             },
         }
 
@@ -131,14 +133,17 @@ class LoopContents:
         self.optimizers = {
             name: OptimizerExtras(optimizer)
             for name, optimizer in self._parts_of(torch.optim.Optimizer).items()
-            if hasattr(optimizer, "_optimizer_step_pre_hooks")  # not a wrapper around another one
+            if private.has_step_hooks(optimizer)
         }
-        initial = [self.values]
-        for part in self.parts.values():
+        initial = {}
+        for name, part in self.parts.items():
             with suppress(Exception):  # it may have no state yet; `commit` reports other failures
-                initial.append(part.state_dict())
-        self._known = KnownCode(initial)
+                initial[name] = part.state_dict()
+        self._known = KnownCode([self.values, *initial.values()])
         self._warn = warn
+        for name, tree in (self.values | initial).items():
+            if name not in self._modules and not codec.can_encode(tree, with_code=True):
+                warn(f"{name} holds an object that State cannot save, so commit() will fail")
 
     def _parts_of(self, kind: type) -> dict[str, Any]:
         return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
@@ -172,8 +177,9 @@ class LoopContents:
             trees[name + HIDDEN], omitted = hidden.capture()
             if omitted:
                 self._warn(
-                    f"State cannot save {listed(omitted)}, set after the State was created. If "
-                    "later steps depend on it, return its content from get_extra_state()"
+                    f"State cannot save {listed(omitted)}: an iterator, or an object that was set "
+                    "after the State was created. If later steps depend on it, return its content "
+                    "from get_extra_state()"
                 )
         names = {id(tensor): name for name, tensor in self._named_parameters().items()}
         trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}

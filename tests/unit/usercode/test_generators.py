@@ -82,7 +82,7 @@ def test_generators_are_found_wherever_a_dataset_keeps_them():
     paths = {path.removeprefix("x.dataset.datasets.300.") for path in generators.find({"x": root})}
     assert paths == {
         *("steps.0.args.0.R", "steps.1.__self__.R", "steps.2.closed.R", "steps.3.R"),
-        *("others.hostile.generator", "others.hostile.0.R"),
+        *("others.hostile.__dict__.generator", "others.hostile.0.R"),
     }
 
 

@@ -24,7 +24,7 @@ from torch.overrides import TorchFunctionMode
 from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import SHARDING, ShardingProtocol, ShardRequest
-from mpidl.nn.torch.tracking.attributes import Walk
+from mpidl.nn.torch.snapshot.walk import Walk
 
 SMALL = 64  # a tensor below this fraction of a bucket stays in memory
 # After these, other code holds the address of a tensor, which must then stay in memory.

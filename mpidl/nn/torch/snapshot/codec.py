@@ -4,7 +4,8 @@ Supported values are None, numbers, strings, bytes, paths, dtypes and devices; d
 tensors and NumPy arrays; random generators; list, tuple, set, frozenset, deque, range, slice, dict,
 OrderedDict, Counter, defaultdict and namespaces; enum members and named tuples. Functions, classes,
 dataclasses and subclasses of dict and list must occur in the program's initial state (`KnownCode`).
-An object that occurs twice is restored as one object.
+An object that occurs twice is restored as one object. An instance of a subclass of a number or
+string is restored as its base class.
 """
 
 from __future__ import annotations
@@ -26,15 +27,19 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import nodes
-from mpidl.nn.torch.snapshot.known import (
-    KnownCode,
-    attributes_of,
-    base_of,
-    is_function_or_class,
-    loaded_class,
-)
+from mpidl.nn.torch.snapshot.known import KnownCode, base_of, loaded_class
 from mpidl.nn.torch.snapshot.nodes import Node
+from mpidl.patches import private
 from mpidl.usercode import generators
+from mpidl.usercode.inspection import (
+    attributes_of,
+    is_a,
+    is_function_or_class,
+    items_of,
+    plain_scalar,
+    set_attribute,
+    uses_itself_as_dict,
+)
 
 MAX_DEPTH = 64
 _SUPPORTED = (
@@ -82,7 +87,7 @@ def _atom(value: Any) -> nodes.Atom | None:
         return nodes.Atom("torch.dtype", torch_name(value).encode())
     if kind is torch.device:
         return nodes.Atom("torch.device", str(value).encode())
-    if isinstance(value, np.dtype) and _is_flat(value):
+    if is_a(value, np.dtype) and _is_flat(value):
         return nodes.Atom("numpy.dtype", dtype_name(value).encode())
     return nodes.Atom("ellipsis", b"") if value is Ellipsis else None
 
@@ -109,7 +114,7 @@ class NodeEncoder:
 
     def encode(self, value: Any, path: str) -> Node:
         """Return the node of a value; `path` locates the value in error messages."""
-        if _is_inline(value):
+        if _is_inline(value := plain_scalar(value)):
             return value  # type: ignore[no-any-return]
         if (atom := _atom(value)) is not None:
             return atom
@@ -127,9 +132,9 @@ class NodeEncoder:
 
     def _compound(self, value: Any, path: str) -> Node:
         kind = type(value)
-        if isinstance(value, torch.Tensor):
+        if is_a(value, torch.Tensor):
             return self._tensor(value, path)
-        if kind is np.ndarray or isinstance(value, np.generic):
+        if kind is np.ndarray or is_a(value, np.generic):
             return self._array(value, path)
         if kind is torch.Size or nodes.SEQUENCES.get(kind.__name__) is kind:
             return self._sequence(value, path)
@@ -184,14 +189,12 @@ class NodeEncoder:
             if value.name not in cls.__members__:
                 raise _rejected(path, f"a combination of {name} flags", "store its value")
             return nodes.Instance(module, name, self.encode(value.name, path))
-        if getattr(value, "__dict__", None) is value:
+        if uses_itself_as_dict(value):
             raise _rejected(
                 path, f"a {name}, because it uses itself as its __dict__", "store dict(value)"
             )
-        content = None if base is object else list(value)
-        plain = dict(dict.items(value)) if base is dict else content
-        if base is not dict and isinstance(value, dict):
-            plain = dict(value.items())  # in the order of the OrderedDict
+        items = dict(items_of(value))
+        plain = None if base is object else items if is_a(value, dict) else list(items.values())
         encoded = self.encode(plain, path)
         return nodes.Instance(module, name, encoded, self._attributes(value, path))
 
@@ -220,7 +223,7 @@ class NodeEncoder:
             return self._dense(value)
         sparse = value.detach()
         if value.is_sparse:
-            parts = [sparse._indices(), sparse._values()]
+            parts = [private.sparse_indices(sparse), private.sparse_values(sparse)]
         else:
             parts = [getattr(sparse, name)() for name in (*_SPARSE_INDICES[value.layout], "values")]
         coalesced = value.is_sparse and value.is_coalesced()
@@ -245,6 +248,37 @@ class NodeEncoder:
             requires_grad=value.is_leaf and value.requires_grad,
             parameter=isinstance(value, torch.nn.Parameter),
         )
+
+
+class _Probe(NodeEncoder):
+    """Finds out whether a value can be encoded, without copying its tensors."""
+
+    def __init__(self, is_excluded: Callable[[Any], bool], known: KnownCode) -> None:
+        super().__init__(known)
+        self._is_excluded = is_excluded
+
+    def _compound(self, value: Any, path: str) -> Node:
+        if self._is_excluded(value):
+            raise _rejected(path, "an excluded object")
+        return super()._compound(value, path)
+
+    def _dense(self, value: Any) -> nodes.TensorNode:
+        return nodes.TensorNode(0, "", [], [])
+
+
+def can_encode(
+    value: Any, is_excluded: Callable[[Any], bool] = lambda _: False, *, with_code: bool = False
+) -> bool:
+    """Return whether a value can be encoded and has no part for which `is_excluded` is true.
+
+    Args:
+        with_code: Accept the functions and classes that the value refers to.
+    """
+    try:
+        _Probe(is_excluded, KnownCode(value if with_code else None)).encode(value, "")
+    except Exception:
+        return False
+    return True
 
 
 _TYPE_CODE = re.compile(r"[<>|][biufcmMSU]\d{1,9}(\[\w{1,12}\])?")
@@ -334,10 +368,7 @@ class NodeDecoder:
 
     def _with_attributes(self, value: Any, attributes: dict[str, Node]) -> Any:
         for name, stored in attributes.items():
-            if hasattr(value, "__dict__") and name not in getattr(value, "__slots__", ()):
-                vars(value)[name] = self.decode(stored)
-            else:
-                object.__setattr__(value, name, self.decode(stored))
+            set_attribute(value, name, self.decode(stored))
         return value
 
     def _instance(self, node: nodes.Instance) -> Any:

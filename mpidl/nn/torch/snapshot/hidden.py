@@ -1,126 +1,103 @@
 """Save and restore the state of a module that its `state_dict` omits.
 
 This state consists of non-persistent buffers, buffers that were replaced or resized, plain
-attributes of submodules and of the user's own helper objects, and changed `requires_grad` flags.
+attributes of submodules and of the objects that they refer to, and changed `requires_grad` flags.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
+from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch.nn.parameter import is_lazy
 
-from mpidl.errors import CheckpointError
-from mpidl.nn.torch.snapshot import nodes
-from mpidl.nn.torch.snapshot.codec import NodeEncoder
+from mpidl.nn.torch.snapshot.codec import can_encode
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
-from mpidl.nn.torch.snapshot.known import KnownCode
-from mpidl.usercode.local import is_user_class
+from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, Entry, Path, Walk, is_buffer, is_iterator
+from mpidl.patches import private
+from mpidl.usercode.inspection import Members, is_a, is_function_or_class, items_of, plain_scalar
 
-Key = tuple[str, Any]  # the path of a dict or list, and a key or index in it
-BUFFERS = "._buffers"
-MAX_DEPTH = 6
-_BOOKKEEPING = frozenset(vars(torch.nn.Module()))
-_WRAPPERS = ("mpidl.", "torch.nn.parallel.", "torch._dynamo.", "torch.jit.")
-_SETTINGS = (int, float, str, bytes, type(None), Path, torch.device, torch.dtype)
-
-
-class _Probe(NodeEncoder):
-    """Finds out whether a value can be encoded, without copying its tensors."""
-
-    def __init__(self, registered: set[int]) -> None:
-        super().__init__(KnownCode())
-        self._registered = registered
-
-    def _dense(self, value: Any) -> nodes.TensorNode:
-        if _memory_of(value) in self._registered:
-            raise CheckpointError("the tensor is a view of a parameter or buffer")
-        return nodes.TensorNode(0, "", [], [])
+Place = tuple[str, Any]  # the dotted name of an object or container, and a key in it
+BUFFERS = f".{private.BUFFERS_KEY}"
+_WRAPPERS = ("mpidl.", "torch.nn.parallel.", private.COMPILER_PACKAGE, "torch.jit.")
+_SAVED_ELSEWHERE = (torch.utils.data.Dataset, torch.utils.data.DataLoader, torch.optim.Optimizer)
+_SETTINGS = (int, float, str, bytes, type(None), PurePath, torch.device, torch.dtype)
 
 
 def _memory_of(tensor: Any) -> int:
-    if is_lazy(tensor) or tensor.layout != torch.strided or not tensor.numel():
-        return id(tensor)
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):  # may have no storage
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)  # others may have no storage
+    if not is_plain or tensor.layout != torch.strided or not tensor.numel():
         return id(tensor)
     return int(tensor.untyped_storage().data_ptr())
 
 
 def _shape_of(value: Any) -> Any:
-    return value.shape if isinstance(value, torch.Tensor) and not is_lazy(value) else None
+    return value.shape if is_a(value, torch.Tensor) and not is_lazy(value) else None
 
 
-def name_of(key: Key) -> str:
+def name_of(place: Place) -> str:
     """Return the dotted name of a buffer or attribute."""
-    return f"{key[0].removesuffix(BUFFERS)}.{key[1]}"
+    return f"{place[0].removesuffix(BUFFERS)}.{place[1]}"
 
 
-class _Scan:
-    """A listing of the current buffers and attributes of a module and its submodules.
+class _Scan(Walk):
+    """Lists the current buffers and attributes of a module, by their places in a checkpoint.
 
     Attributes:
-        owners: The dicts and lists that hold them, by path.
         values: The buffers and attributes that can be encoded.
-        opaque: The buffers and attributes that cannot be encoded.
+        opaque: The entries of the others, and of the objects that are saved item by item.
     """
 
-    def __init__(self, module: Any, path: str) -> None:
-        self.owners: dict[str, Any] = {}
-        self.values: dict[Key, Any] = {}
-        self.opaque: dict[Key, Any] = {}
-        self.modules = dict(module.named_modules(prefix=path))
+    def __init__(self, module: Any, name: str) -> None:
+        self._name = name
         self._registered = set(map(_memory_of, (*module.parameters(), *module.buffers())))
-        self._seen: set[int] = set()
-        for name, submodule in self.modules.items():
-            if isinstance(submodule, torch.jit.ScriptModule):
+        super().__init__(module, set(map(id, module.parameters())))
+        self._paths = {self._dotted(path): path for path in reversed(self.holders)}
+        self.values: dict[Place, Any] = {}
+        self.opaque: dict[Place, Entry] = {}
+        for path, entry in self.entries.items():
+            place, value = (self._dotted(path[:-1]), path[-1]), entry.value
+            if self._is_registered(value) and path[-2:-1] != (private.BUFFERS_KEY,):
                 continue
-            self.owners[name + BUFFERS] = submodule._buffers
-            for key, buffer in submodule._buffers.items():
-                if not is_lazy(buffer):
-                    group = self.values if _can_encode(buffer, set()) else self.opaque
-                    group[name + BUFFERS, key] = buffer
-            if not type(submodule).__module__.startswith(_WRAPPERS):
-                self._visit(vars(submodule), name, 0)
+            if can_encode(value) if is_buffer(path) else can_encode(value, self._is_registered):
+                self.values[place] = value
+            elif not is_a(value, torch.nn.parameter.UninitializedTensorMixin):
+                self.opaque[place] = entry
 
-    def _visit(self, owner: Any, path: str, depth: int) -> None:
-        if id(owner) in self._seen or depth > MAX_DEPTH:
-            return
-        self._seen.add(id(owner))
-        self.owners[path] = owner
-        for key, value in owner.items() if isinstance(owner, dict) else enumerate(owner):
-            is_internal = depth == 0 and (key in _BOOKKEEPING or str(key).startswith("_mpidl"))
-            if is_internal or type(key) not in (str, int) or isinstance(value, torch.nn.Module):
-                continue
-            if _can_encode(value, self._registered):
-                self.values[path, key] = value
-            elif not (isinstance(value, torch.Tensor) and _memory_of(value) in self._registered):
-                self.opaque[path, key] = value
-                if isinstance(value, dict | list):
-                    self._visit(value, f"{path}.{key}", depth + 1)
-                elif _is_helper(value):
-                    self._visit(vars(value), f"{path}.{key}", depth + 1)
+    def _dotted(self, path: Path) -> str:
+        return ".".join(str(key) for key in (self._name, *path) if key != private.SUBMODULES_KEY)
 
+    def _is_registered(self, value: Any) -> bool:
+        return is_a(value, torch.Tensor) and _memory_of(value) in self._registered
 
-def _is_helper(value: Any) -> bool:
-    """Return whether a value is an instance of one of the user's classes that may hold state."""
-    elsewhere = (torch.utils.data.Dataset, torch.optim.Optimizer, type)
-    if isinstance(value, elsewhere) or not hasattr(value, "__dict__"):
-        return False
-    kind: type = type(value)
-    return is_user_class(kind)
+    def is_whole(self, value: Any) -> bool:
+        """Return whether a value can be encoded as a whole, or must not be saved at all."""
+        is_internal = str(type(value).__module__).startswith("mpidl.")
+        is_skipped = is_internal or is_a(value, _SAVED_ELSEWHERE)
+        return is_skipped or can_encode(value, self._is_registered)
 
+    def visit_module(self, module: Any, path: Path, depth: int) -> None:
+        """List the attributes of a module that is no wrapper. `state_dict` has its extra state."""
+        if not type(module).__module__.startswith(_WRAPPERS):
+            internal = {key for key in self.holders[path] if str(key).startswith("_mpidl")}
+            self._visit_all(self.holders[path], path, depth, BOOKKEEPING | internal)
 
-def _can_encode(value: Any, registered: set[int]) -> bool:
-    try:
-        _Probe(registered).encode(value, "")
-    except CheckpointError:
-        return False
-    return True
+    def find(self, name: str) -> Members:
+        """Return the contents of the object with a dotted name.
+
+        Raises:
+            LookupError: There is no such object.
+        """
+        if name not in self._paths:
+            parent, _, key = name.rpartition(".")
+            is_index = key not in self.find(parent or self._name) and key.isdecimal()
+            self._paths[name] = (*self._paths[parent], int(key) if is_index else key)
+        return self.holder(self._paths[name])
 
 
 @dataclass
@@ -147,49 +124,54 @@ class HiddenState:
     def __init__(self, module: Any, path: str) -> None:
         self._module, self._path = module, path
         self._initial = _Scan(module, path)
-        self._shapes = {key: _shape_of(value) for key, value in self._initial.values.items()}
-        self._outlines = {key: _outline(value) for key, value in self._initial.values.items()}
+        self._shapes = {place: _shape_of(value) for place, value in self._initial.values.items()}
+        self._outlines = {place: _outline(value) for place, value in self._initial.values.items()}
         self._trainable = self._flags()
 
     def _flags(self) -> dict[str, bool]:
         return {name: tensor.requires_grad for name, tensor in self._module.named_parameters()}
 
-    def _is_replaced(self, key: Key, value: Any) -> bool:
-        if key not in self._initial.values:
+    def _is_replaced(self, place: Place, value: Any) -> bool:
+        if place not in self._initial.values:
             return True
-        initial = self._initial.values[key]
-        if type(value) in (int, float, str):
+        initial = self._initial.values[place]
+        if initial is not value and type(value) in (int, float, str):
             return type(initial) is not type(value) or initial != value
-        return initial is not value or self._shapes[key] != _shape_of(value)
+        return initial is not value or self._shapes[place] != _shape_of(value)
 
     def capture(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the state that `state_dict` omits, and the names of attributes that cannot be
-        saved.
-        """
+        """Return the state that `state_dict` omits, and the names of what cannot be saved."""
         scan = _Scan(self._module, self._path)
-        values, transient = {}, []
-        for key, value in scan.values.items():
-            replaced, persistent = self._is_replaced(key, value), False
-            if key[0].endswith(BUFFERS):
-                owner = scan.modules[key[0].removesuffix(BUFFERS)]
-                persistent = key[1] not in owner._non_persistent_buffers_set
-                transient += [] if persistent else [key]
+        modules = dict(self._module.named_modules(prefix=self._path))
+        values, transient, deleted = {}, [], []
+        for place, value in scan.values.items():
+            replaced, persistent = self._is_replaced(place, value), False
+            if place[0].endswith(BUFFERS) and place[0].removesuffix(BUFFERS) in modules:
+                owner = modules[place[0].removesuffix(BUFFERS)]
+                persistent = place[1] not in private.non_persistent_names(owner)
+                transient += [] if persistent else [place]
             if replaced or not (persistent or getattr(value, "grad_fn", None)):
-                values[key] = replaced, value, None if replaced else self._outlines[key]
+                values[place] = replaced, value, None if replaced else self._outlines.get(place)
+        for place in self._initial.values:
+            with suppress(LookupError):  # its owner was replaced or deleted
+                if place not in scan.values and place[1] not in scan.find(place[0]):
+                    deleted.append(place)
         flags = self._flags().items()
         changed = {name: flag for name, flag in flags if self._trainable.get(name, flag) != flag}
-        omitted = [
-            name_of(key)
-            for key, value in scan.opaque.items()
-            if not callable(value) and not self._is_rebuilt(key, value, scan)
-        ]
-        return {"values": values, "transient": transient, "trainable": changed}, omitted
+        omitted = [name_of(p) for p, entry in scan.opaque.items() if self._is_lost(p, entry)]
+        saved = {"values": values, "transient": transient, "trainable": changed, "deleted": deleted}
+        return saved, omitted
 
-    def _is_rebuilt(self, key: Key, value: Any, scan: _Scan) -> bool:
-        """Return whether constructing the module recreates this unserializable attribute."""
-        if name_of(key) in scan.owners:  # its content is saved item by item
-            return name_of(key) in self._initial.owners
-        return self._initial.opaque.get(key) is value
+    def _is_lost(self, place: Place, entry: Entry) -> bool:
+        """Return whether constructing the module fails to recreate an unserializable attribute."""
+        initial, value = self._initial.opaque.get(place), entry.value
+        if is_iterator(value):
+            return True
+        if initial is None:
+            return not callable(value)  # wrappers and hooks add functions to a module
+        if entry.kind == "structure" and not is_a(value, tuple):  # it is saved item by item
+            return type(initial.value) is not type(value) and not callable(value)
+        return initial.value is not value and (is_function_or_class(value) or not callable(value))
 
     def restore(self, saved: dict[str, Any], *, same_ranks: bool) -> Differences:
         """Apply the result of `capture`; call it before `load_state_dict`.
@@ -204,25 +186,30 @@ class HiddenState:
                 the world size.
         """
         scan, differences = _Scan(self._module, self._path), Differences()
-        for key, (replaced, value, outline) in saved["values"].items():
-            owner, present = scan.owners.get(key[0]), scan.values.get(key)
-            if owner is None or (isinstance(owner, list) and key[1] >= len(owner)):
-                differences.kept.append(name_of(key))
-            elif replaced:
-                if isinstance(value, torch.Tensor) and isinstance(present, torch.Tensor):
-                    value = value.to(present.device)
-                owner[key[1]] = value
-            elif key in scan.values and _shape_of(present) == _shape_of(value):
-                if key[0] in scan.modules and _may_be_drawn(value, same_ranks):
-                    if _outline(value) == outline != _outline(present):
-                        differences.restored.append(name_of(key))
-                    outline = None
-                owner[key[1]] = _merge(name_of(key), present, value, outline, differences.kept)
-            else:
-                differences.kept.append(name_of(key))
-        for path, name in saved["transient"]:
-            if path in scan.owners:
-                scan.modules[path.removesuffix(BUFFERS)]._non_persistent_buffers_set.add(name)
+        for place, (replaced, value, outline) in saved["values"].items():
+            name = name_of(place)
+            try:
+                holder = scan.find(place[0])
+                present = holder.get(place[1]) if replaced else holder[place[1]]
+                if replaced:
+                    are_tensors = is_a(value, torch.Tensor) and is_a(present, torch.Tensor)
+                    holder.assign(place[1], value.to(present.device) if are_tensors else value)
+                elif place in scan.opaque or _shape_of(present) != _shape_of(value):
+                    differences.kept.append(name)
+                else:
+                    if is_a(holder.owner, torch.nn.Module) and _may_be_drawn(value, same_ranks):
+                        if _outline(value) == outline != _outline(present):
+                            differences.restored.append(name)
+                        outline = None
+                    holder.assign(place[1], _merge(name, present, value, outline, differences.kept))
+            except LookupError:
+                differences.kept.append(name)
+        for owner, key in reversed(saved.get("deleted", ())):  # the last items of a list first
+            with suppress(LookupError):
+                scan.find(owner).remove(key)
+        for owner, key in saved["transient"]:
+            with suppress(LookupError):
+                private.non_persistent_names(scan.find(owner.removesuffix(BUFFERS)).owner).add(key)
         for name, tensor in self._module.named_parameters():
             if name in saved["trainable"]:
                 tensor.requires_grad = saved["trainable"][name]
@@ -236,7 +223,7 @@ def _may_be_drawn(value: Any, same_ranks: bool) -> bool:
     return type(value) is float or (type(value) is int and same_ranks)
 
 
-def _items_of(value: Any) -> Any:
+def _fields_of(value: Any) -> Any:
     """Return the dict that holds the items of a dict or namespace, or None for other values."""
     if isinstance(value, SimpleNamespace | Namespace):
         return vars(value)
@@ -249,10 +236,13 @@ def _outline(value: Any) -> Any:
     The summary is `(repr(value),)` for a setting or a sequence of settings, a dict of summaries for
     a dict or namespace, and None for any other value.
     """
-    if (items := _items_of(value)) is not None:
+    if (items := _fields_of(value)) is not None:
         return {key: _outline(item) for key, item in items.items() if type(key) in (str, int)}
-    parts = value if isinstance(value, list | tuple) else [value]
-    return (repr(value),) if all(isinstance(part, _SETTINGS) for part in parts) else None
+    if type(value) in (list, tuple):
+        value = type(value)(map(plain_scalar, value))
+    parts = [item for _, item in items_of(value)] if is_a(value, list | tuple) else [value]
+    is_setting = all(is_a(part, _SETTINGS) for part in parts)
+    return (repr(plain_scalar(value)),) if is_setting else None
 
 
 def _merge(name: str, present: Any, saved: Any, initial: Any, kept: list[str]) -> Any:
@@ -269,7 +259,7 @@ def _merge(name: str, present: Any, saved: Any, initial: Any, kept: list[str]) -
         return present
     if not isinstance(initial, dict) or type(present) is not type(saved):
         return restore_into(present, saved)
-    items, saved_items = _items_of(present), _items_of(saved)
+    items, saved_items = _fields_of(present), _fields_of(saved)
     merged = {
         key: _merge(f"{name}.{key}", items[key], item, initial[key], kept)
         if key in items and initial.get(key) is not None

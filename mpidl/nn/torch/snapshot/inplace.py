@@ -9,6 +9,13 @@ import numpy as np
 import torch
 
 from mpidl.usercode import generators
+from mpidl.usercode.inspection import (
+    attributes_of,
+    container_base,
+    items_of,
+    plain_scalar,
+    set_attribute,
+)
 
 
 def restore_into(present: Any, saved: Any) -> Any:
@@ -16,32 +23,33 @@ def restore_into(present: Any, saved: Any) -> Any:
     if isinstance(present, torch.Tensor) and isinstance(saved, torch.Tensor):
         return _into_tensor(present, saved)
     if type(present) is not type(saved):
-        return saved
+        return restore_item(present, saved)
     if generators.kind_of(present):
         generators.load_state(present, generators.state_of(saved))
     elif isinstance(present, np.ndarray):
         if (present.shape, present.dtype) != (saved.shape, saved.dtype) or not _writable(present):
             return saved
         present[...] = saved
-    elif isinstance(present, dict):
-        items = [(key, restore_item(dict.get(present, key), item)) for key, item in saved.items()]
-        if hasattr(saved, "__dict__") and vars(saved):
-            return saved
-        present.clear()
-        for key, item in items:
-            present[key] = item
-    elif type(present) in (list, deque):
-        olds = [*present, *[None] * len(saved)]
-        present.clear()
-        present.extend(map(restore_item, olds, saved))
-    elif type(present) is set:
-        present.clear()
-        present.update(saved)
     elif type(present) is tuple and len(present) == len(saved):
         return tuple(map(restore_item, present, saved))
+    elif (base := container_base(present)) not in (None, tuple, frozenset):
+        _into_container(present, saved, base)
     else:
         return saved
     return present
+
+
+def _into_container(present: Any, saved: Any, base: Any) -> None:
+    before = dict(items_of(present))
+    items = {key: restore_item(before.get(key), item) for key, item in items_of(saved)}
+    base.clear(present)
+    for key, item in items.items():
+        if issubclass(base, dict):
+            base.__setitem__(present, key, item)
+        else:
+            (set.add if base is set else base.append)(present, item)
+    for name, item in attributes_of(saved).items():
+        set_attribute(present, name, item)
 
 
 def _writable(array: Any) -> bool:
@@ -56,7 +64,9 @@ def restore_item(present: Any, saved: Any) -> Any:
     if isinstance(present, torch.Tensor) and isinstance(saved, torch.Tensor):
         # An optimizer may refer to a trainable tensor; other tensors may alias unrelated ones.
         return _into_tensor(present, saved) if saved.requires_grad else saved.to(present.device)
-    if generators.kind_of(present):
+    if (plain := plain_scalar(present)) is not present:  # keep its class if it has not changed
+        return present if type(plain) is type(saved) and plain == saved else saved
+    if type(present) is type(saved) and generators.kind_of(present):
         return restore_into(present, saved)
     if type(present) is type(saved) and isinstance(saved, dict):
         for key in saved.keys() & present.keys():

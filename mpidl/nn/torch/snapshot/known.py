@@ -7,19 +7,11 @@ import dataclasses
 import enum
 import sys
 import types
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict
 from typing import Any
 
 from mpidl.nn.torch.snapshot.nodes import BUILTIN_CLASSES
-
-_CODE = (type, types.FunctionType)
-
-
-def is_function_or_class(value: Any) -> bool:
-    """Return whether a value is a class, or a function that is not bound to an object."""
-    if isinstance(value, types.BuiltinFunctionType):
-        return value.__self__ is None or isinstance(value.__self__, types.ModuleType | type)
-    return isinstance(value, _CODE)
+from mpidl.usercode.inspection import attributes_of, is_a, is_function_or_class, items_of
 
 
 def base_of(cls: type) -> type | None:
@@ -38,15 +30,6 @@ def base_of(cls: type) -> type | None:
         if issubclass(cls, base):
             return base
     return object if dataclasses.is_dataclass(cls) else None
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Return the instance attributes of an object, including the slots of a dataclass."""
-    attributes = dict(getattr(value, "__dict__", {}))
-    if dataclasses.is_dataclass(value):
-        names = [field.name for field in dataclasses.fields(value)]
-        attributes |= {name: getattr(value, name) for name in names if hasattr(value, name)}
-    return attributes
 
 
 def loaded_class(module: str, name: str) -> type | None:
@@ -73,7 +56,12 @@ class KnownCode:
     def __init__(self, initial: Any = None) -> None:
         self._by_name: dict[str, Any] = dict(BUILTIN_CLASSES)
         self._names = {id(code): name for name, code in self._by_name.items()}
-        self._collect(initial, {})
+        self._copies: list[type] = []  # keeps their ids unique
+        pending, seen = [initial], {}
+        while pending:
+            if id(value := pending.pop()) not in seen:
+                seen[id(value)] = value
+                pending += reversed(self._collect(value))
 
     def name_of(self, code: Any) -> str:
         """Return the stored name of a function or class, or "" if it is not known."""
@@ -89,6 +77,13 @@ class KnownCode:
             raise ValueError(f"the program's initial state has no function or class {name!r}")
         return self._by_name[name]
 
+    def accept_copies(self, value: Any) -> None:
+        """Accept the classes in `value` that another import of the same code has defined."""
+        for name, code in KnownCode(value)._by_name.items():
+            if is_a(code, type) and name in self._by_name:
+                self._names.setdefault(id(code), name)
+                self._copies.append(code)
+
     def _add(self, code: Any) -> None:
         if id(code) in self._names:
             return
@@ -97,23 +92,16 @@ class KnownCode:
             name += "'"
         self._by_name[name], self._names[id(code)] = code, name
 
-    def _collect(self, value: Any, seen: dict[int, Any]) -> None:
-        if id(value) in seen:
-            return
-        seen[id(value)] = value
+    def _collect(self, value: Any) -> list[Any]:
+        """Add a function or class, or the class of a value. Return the parts of the value."""
         children: list[Any] = []
+        base = base_of(type(value))
         if is_function_or_class(value):
             self._add(value)
-        elif base_of(type(value)) is enum.Enum:
+        elif base or is_a(value, types.SimpleNamespace | argparse.Namespace):
             self._add(type(value))
-        elif base_of(type(value)) or isinstance(value, types.SimpleNamespace | argparse.Namespace):
-            self._add(type(value))
-            children += attributes_of(value).values()
-        if isinstance(value, dict):
-            children += [*value, *value.values()]
-        elif isinstance(value, list | tuple | set | frozenset | deque):
-            children += value
-        if isinstance(value, defaultdict):
-            children.append(value.default_factory)
-        for child in children:
-            self._collect(child, seen)
+            children += () if base is enum.Enum else attributes_of(value).values()
+        if is_a(value, dict):
+            children += [key for key, _ in items_of(value)]
+        children += [item for _, item in items_of(value)]
+        return [*children, value.default_factory] if type(value) is defaultdict else children

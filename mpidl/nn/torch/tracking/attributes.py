@@ -7,13 +7,8 @@ when the module made the changes.
 
 from __future__ import annotations
 
-import io
-import sys
-from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, Literal
-from weakref import WeakValueDictionary
 
 import msgspec
 import numpy as np
@@ -21,167 +16,19 @@ import torch
 
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import codec
-from mpidl.nn.torch.snapshot.known import KnownCode, attributes_of, is_function_or_class
-from mpidl.usercode import generators
+from mpidl.nn.torch.snapshot.inplace import restore_into
+from mpidl.nn.torch.snapshot.known import KnownCode
+from mpidl.nn.torch.snapshot.walk import (
+    EXTRA_STATE,
+    Entry,
+    Path,
+    Walk,
+    display_name,
+    is_iterator,
+    is_mutable,
+)
+from mpidl.usercode.inspection import is_a, items_of, size_of
 from mpidl.usercode.python_state import Export
-
-Path = tuple[str | int, ...]
-Kind = Literal["value", "stored", "alias", "structure"]
-
-EXTRA_STATE = "_extra_state"
-MAX_DEPTH = 6  # of objects and containers below a registered submodule
-ATOMS = (type(None), bool, int, float, str)
-
-# By id, the optimizers and schedulers of a run. If a module refers to them, it is saved with None.
-SAVED_BY_RUN: WeakValueDictionary[int, Any] = WeakValueDictionary()
-
-_REGISTRIES = ("_parameters", "_buffers", "_modules")
-# Hooks, the training flag, and attributes that PyTorch or mpidl add to a module
-_IGNORED = frozenset(vars(torch.nn.Module())) | {
-    "_compiled_call_impl",
-    "_has_synchronized_original",
-}
-_COLLECTIONS = (list, tuple, set, frozenset, deque)
-_NAMESPACES = ("SimpleNamespace", "Namespace")
-_CLOSED_PACKAGES = sys.stdlib_module_names | {"mpi4py", "h5py", "numpy"}
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """One attribute or container item that was found inside a module.
-
-    Attributes:
-        holder: The dict, list or tuple that contains the value; for extra state, the module.
-        kind: "value" for data; "stored" for a tensor in the flat buffers; "alias" for an object
-            that was already found at the path `first`; "structure" for an object whose contents are
-            listed as separate entries.
-    """
-
-    holder: Any
-    value: Any
-    kind: Kind
-    first: Path = ()
-
-
-def display_name(path: Path) -> str:
-    """Format an attribute path as a dotted name, such as "encoder.0.running_mean"."""
-    return ".".join(str(key) for key in path if key not in _REGISTRIES)
-
-
-def is_buffer(path: Path) -> bool:
-    """Return whether an attribute path refers to a buffer or parameter of a module."""
-    return len(path) > 1 and path[-2] in _REGISTRIES[:2]
-
-
-class Walk:
-    """Lists the nested attributes and items of an object by path, parents before children.
-
-    Args:
-        root: A module or any other object with attributes.
-        stored: Ids of the tensors that the flat buffers hold.
-
-    Attributes:
-        holders: The dict, list or tuple that contains the children of each path.
-    """
-
-    def __init__(self, root: Any, stored: Collection[int] = ()) -> None:
-        self.entries: dict[Path, Entry] = {}
-        self.holders: dict[Path, Any] = {}
-        self._stored = stored
-        self._seen: dict[int, Path] = {id(root): ()}
-        if isinstance(root, torch.nn.Module):
-            self._modules(root, (), 0)
-        elif _is_open(root):
-            self._items(vars(root), (), 0)
-
-    def _modules(self, root: Any, path: Path, depth: int) -> None:
-        """Visit registered tensors and submodules first, so that tensors get their usual names."""
-        for module, prefix in list(self._register(root, path)):
-            self.holders[prefix] = attributes = vars(module)
-            for key, value in list(attributes.items()):
-                if key not in _IGNORED:
-                    self._visit(attributes, (*prefix, key), value, depth)
-            if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
-                entry = Entry(module, module.get_extra_state(), "value")
-                self.entries[*prefix, EXTRA_STATE] = entry
-
-    def _register(self, module: Any, prefix: Path) -> Iterator[tuple[Any, Path]]:
-        yield module, prefix
-        for registry in _REGISTRIES:
-            self.holders[*prefix, registry] = holder = getattr(module, registry)
-            for key, value in list(holder.items()):
-                path = (*prefix, registry, key)
-                if isinstance(value, torch.nn.Module) and id(value) not in self._seen:
-                    self._seen[id(value)] = path
-                    self.entries[path] = Entry(holder, value, "structure")
-                    yield from self._register(value, path)
-                else:
-                    self._visit(holder, path, value, 0)
-
-    def _items(self, holder: Any, path: Path, depth: int) -> None:
-        self.holders[path] = holder
-        for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
-            if type(key) in (str, int):
-                self._visit(holder, (*path, key), value, depth)
-
-    def _visit(self, holder: Any, path: Path, value: Any, depth: int) -> None:
-        if id(value) in SAVED_BY_RUN:
-            self.entries[path] = Entry(holder, None, "value")
-        elif type(value) in ATOMS or is_function_or_class(value):
-            self.entries[path] = Entry(holder, value, "value")
-        elif id(value) in self._seen:
-            self.entries[path] = Entry(holder, value, "alias", self._seen[id(value)])
-        elif id(value) in self._stored:
-            self._seen[id(value)] = path
-            self.entries[path] = Entry(holder, value, "stored")
-        elif self._is_data(value, depth) or depth >= MAX_DEPTH or not _is_open(value):
-            if is_mutable(value):
-                self._seen[id(value)] = path
-            self.entries[path] = Entry(holder, value, "value")
-        else:
-            self._seen[id(value)] = path
-            self.entries[path] = Entry(holder, value, "structure")
-            if isinstance(value, torch.nn.Module):
-                self._modules(value, path, depth + 1)
-            else:
-                is_container = isinstance(value, dict | list | tuple)
-                self._items(value if is_container else vars(value), path, depth + 1)
-
-    def _is_data(self, value: Any, depth: int) -> bool:
-        """Return whether a value is plain data that can be serialized as a whole."""
-        if type(value) in ATOMS or is_function_or_class(value):
-            return True
-        if id(value) in self._stored or depth > MAX_DEPTH:
-            return False
-        if isinstance(value, dict):
-            items = [*value, *value.values(), *attributes_of(value).values()]
-        elif isinstance(value, _COLLECTIONS):
-            items = list(value)
-        else:
-            return not _is_open(value)
-        return all(self._is_data(item, depth + 1) for item in items)
-
-
-def is_mutable(value: Any) -> bool:
-    """Return whether a value is data that can change in place, so that its identity matters."""
-    kinds = (torch.Tensor, np.ndarray, dict, list, set, deque)
-    return isinstance(value, kinds) or bool(generators.kind_of(value))
-
-
-def _is_open(value: Any) -> bool:
-    """Return whether to look inside a value for state. Loggers, files and locks are skipped."""
-    if isinstance(value, dict | list | tuple | torch.nn.Module):
-        return True
-    if (
-        isinstance(value, torch.Tensor)
-        or is_function_or_class(value)
-        or hasattr(type(value), "__members__")
-    ):
-        return False
-    kind = type(value)
-    is_closed = kind.__module__.partition(".")[0] in _CLOSED_PACKAGES
-    is_closed |= kind.__module__.startswith(("torch._", "torch.fx", "torch.jit"))
-    return hasattr(value, "__dict__") and (not is_closed or kind.__name__ in _NAMESPACES)
 
 
 class EntryRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -262,12 +109,17 @@ class Attributes:
             checksum = int(words.sum(dtype=torch.int32))
             return EntryRecord("opaque", f"{value.shape}{value.dtype}{checksum}".encode())
         if entry.kind == "value":
-            try:
-                return EntryRecord("value", codec.encode(value, "", self._known).tobytes())
-            except CheckpointError:
-                pass
-        size = len(value) if isinstance(value, dict | list | tuple | deque | set) else ""
-        return EntryRecord("opaque", f"{type(value).__qualname__}{size}".encode())
+            return self._encode(value)
+        # Items with these keys can be added or deleted one by one. Other items cannot.
+        is_dict = is_a(value, dict)
+        fixed = [key for key, _ in items_of(value) if not (is_dict and type(key) in (str, int))]
+        return EntryRecord("opaque", f"{type(value).__qualname__} of {len(fixed)}".encode())
+
+    def _encode(self, value: Any) -> EntryRecord:
+        try:
+            return EntryRecord("value", codec.encode(value, "", self._known).tobytes())
+        except Exception:  # `export_state` reports the value as lost if it has changed
+            return EntryRecord("opaque", f"{type(value).__qualname__}{size_of(value)}".encode())
 
     def changes(self, stored: Collection[int] = (), root: Any = None) -> list[Change]:
         """Return the attributes that differ from their initial values.
@@ -277,14 +129,21 @@ class Attributes:
             root: Another instance to compare instead of the tracked one.
         """
         entries = Walk(self._root if root is None else root, stored).entries
+        if root is not None:
+            self._known.accept_copies([entry.value for entry in entries.values()])
         now = self.records(entries)
         changes = []
         for path in differing(self.initial, now, self.unstable):
             record = now.get(path, DELETED)
+            before, after = self.entries.get(path), entries.get(path)
+            is_reshaped = after is not None and after.kind == "structure"
+            if is_reshaped and codec.can_encode(
+                after.value, lambda part: id(part) in stored, with_code=True
+            ):
+                record = self._encode(after.value)  # such as a list of dataclasses that has grown
             if record.kind != "stored":
-                before, after = self.entries.get(path), entries.get(path)
                 same = before is not None and after is not None and before.value is after.value
-                same = same and self.entries[path].kind == "value"
+                same = same and self.entries[path].kind in ("value", "structure")
                 changes.append(Change(path, record, same and is_mutable(entries[path].value)))
         return changes
 
@@ -315,48 +174,37 @@ class Attributes:
 
     def _apply(self, change: Change, walk: Walk) -> None:
         path, record = change.path, change.record
-        holder, key = walk.holders[path[:-1]], path[-1]
+        if record.kind in ("stored", "opaque"):
+            return
+        is_extra = path[-1] == EXTRA_STATE and path in walk.entries
+        holder = walk.entries[path].holder if is_extra else walk.holder(path[:-1])
         if record.kind == "deleted":
-            holder.pop(key, None)
+            holder.remove(path[-1])
         elif record.kind == "alias":
-            holder[key] = self._resolve(record.first, walk)
-        elif record.kind == "value":
+            first = record.first
+            holder.assign(path[-1], walk.holder(first[:-1])[first[-1]] if first else self._root)
+        else:
             raw = np.frombuffer(record.data, np.uint8)
             value = codec.decode(raw, display_name(path), self._known, self._device)
-            if key == EXTRA_STATE and isinstance(walk.entries[path].holder, torch.nn.Module):
-                walk.entries[path].holder.set_extra_state(value)
-                return
-            original = self.entries.get(path) if change.in_place else None
-            if (
-                original is not None
-                and original.kind == "value"
-                and _overwrite(original.value, value)
-            ):
-                value = original.value
-            if not (isinstance(holder, tuple) and holder[int(key)] is value):
-                holder[key] = value
-
-    def _resolve(self, path: Path, walk: Walk) -> Any:
-        return walk.holders[path[:-1]][path[-1]] if path else self._root
+            if change.in_place and not is_extra and path in self.entries:
+                value = _overwrite(self.entries[path], value)
+            holder.assign(path[-1], value)
 
     def untracked(self) -> Iterator[str]:
         """Yield the names of attributes that cannot be saved or restored, such as iterators."""
         for path, entry in self.entries.items():
-            if path[-1] == EXTRA_STATE and isinstance(entry.holder, torch.nn.Module):
-                inherited = type(entry.holder).set_extra_state is torch.nn.Module.set_extra_state
-                if inherited or self.initial[path].kind == "opaque":
+            if path[-1] == EXTRA_STATE:
+                if not entry.holder.is_writable or self.initial[path].kind == "opaque":
                     yield display_name(path)
-            elif isinstance(entry.value, Iterator) and not isinstance(entry.value, io.IOBase):
+            elif is_iterator(entry.value):
                 yield display_name(path)
 
     def is_restorable(self, change: Change) -> bool:
         """Return whether `restore` can apply a change to a newly constructed object."""
         entry = self.entries.get(change.path)
-        if entry is not None and isinstance(entry.holder, torch.nn.Module):
-            settable = type(entry.holder).set_extra_state is not torch.nn.Module.set_extra_state
-            return settable and change.record.kind == "value"
-        in_tuple = entry is not None and isinstance(entry.holder, tuple) and not change.in_place
-        return change.record.kind != "opaque" and not in_tuple
+        in_place = change.in_place and change.path[-1] != EXTRA_STATE
+        has_place = entry is None or entry.holder.is_writable or in_place
+        return has_place and change.record.kind != "opaque"
 
 
 def differing(before: Records, after: Records, always: Collection[Path] = ()) -> list[Path]:
@@ -369,27 +217,15 @@ def _order(change: Change) -> tuple[bool, bool]:
     return change.path[-1:] == (EXTRA_STATE,), change.record.kind == "alias"
 
 
-def _overwrite(target: Any, value: Any) -> bool:
-    """Copy a value into `target` in place, and return whether that was possible."""
-    if type(target) is not type(value):
-        return False
-    if generators.kind_of(target):
-        generators.load_state(target, generators.state_of(value))
-    elif isinstance(target, torch.Tensor):
-        target.data = value.data
-    elif isinstance(target, np.ndarray):
-        if (target.shape, target.dtype) != (value.shape, value.dtype) or not target.flags.writeable:
-            return False
-        target[...] = value
-    elif isinstance(target, list | deque):
-        target.clear()
-        target.extend(value)
-    elif isinstance(target, dict | set):
-        target.clear()
-        target.update(value)  # type: ignore[arg-type]
-    else:
-        return False
-    return True
+def _overwrite(initial: Entry, value: Any) -> Any:
+    """Copy a value into the object that the constructor made, if possible. Return the result."""
+    target = initial.value
+    if initial.kind not in ("value", "structure") or type(target) is not type(value):
+        return value
+    if not isinstance(target, torch.Tensor):
+        return restore_into(target, value)
+    target.data = value.data  # the shape and the dtype may have changed
+    return target
 
 
 class SavedState(msgspec.Struct, frozen=True):

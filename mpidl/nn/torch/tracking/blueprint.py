@@ -11,15 +11,9 @@ from torch.nn.parameter import is_lazy
 from mpidl.errors import ConfigError
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS
+from mpidl.nn.torch.snapshot.walk import Path, display_name, is_buffer, is_mutable
 from mpidl.nn.torch.tensors import Arguments
-from mpidl.nn.torch.tracking.attributes import (
-    Attributes,
-    Path,
-    differing,
-    display_name,
-    is_buffer,
-    is_mutable,
-)
+from mpidl.nn.torch.tracking.attributes import Attributes, differing
 from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
 from mpidl.nn.torch.tracking.factory import (
     ModuleFactory,

@@ -9,17 +9,11 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from mpidl.nn.torch.tracking.attributes import (
-    EXTRA_STATE,
-    Attributes,
-    Path,
-    Records,
-    Walk,
-    differing,
-    display_name,
-    is_buffer,
-)
+from mpidl.nn.torch.snapshot.walk import EXTRA_STATE, Path, Walk, display_name, is_buffer
+from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
+from mpidl.patches import private
 from mpidl.usercode import generators
+from mpidl.usercode.inspection import is_a
 
 
 @dataclass(frozen=True)
@@ -108,7 +102,7 @@ class EffectProbe:
 
 def _is_new(before: Any, after: Any) -> bool:
     """Return whether a tensor attribute was computed again, as weight norm does in every pass."""
-    is_tensor = isinstance(after.value, torch.Tensor) and after.kind == "value"
+    is_tensor = is_a(after.value, torch.Tensor) and after.kind == "value"
     return is_tensor and before.value is not after.value
 
 
@@ -140,14 +134,14 @@ def overlapping_tensors(module: Any) -> list[str]:
     spans: dict[int, list[tuple[int, int, Path]]] = {}
     for path, entry in Walk(module).entries.items():
         tensor = entry.value
-        if entry.kind == "value" and isinstance(tensor, torch.Tensor) and _has_memory(tensor):
+        if entry.kind == "value" and _has_memory(tensor):
             last = sum(
                 (n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)
             )
             start = tensor.storage_offset() * tensor.element_size()
             span = start, start + (last + 1) * tensor.element_size(), path
             # Not by address: a sharded parameter has none.
-            spans.setdefault(torch._C._storage_id(tensor), []).append(span)
+            spans.setdefault(private.storage_id(tensor), []).append(span)
     return [
         display_name(path)
         for group in spans.values()

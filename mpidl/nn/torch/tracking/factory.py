@@ -14,7 +14,9 @@ from torch.nn.parameter import is_lazy
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.sharded.construction import construction_pager
-from mpidl.nn.torch.tracking.attributes import Attributes, Path, Walk, is_buffer, is_mutable
+from mpidl.nn.torch.snapshot.walk import EXTRA_STATE, Path, Walk, is_buffer, is_mutable
+from mpidl.nn.torch.tracking.attributes import Attributes
+from mpidl.patches import private
 
 HALF = (torch.float16, torch.bfloat16)
 WIDE = (torch.float64, torch.complex128)
@@ -91,7 +93,7 @@ class ModuleFactory:
 
 def share_parts(first: Any, second: Any) -> bool:
     """Return whether two modules have a parameter, or a submodule with buffers, in common."""
-    parts = {id(part) for part in first.modules() if part._buffers} | {id(first)}
+    parts = {id(part) for part in first.modules() if private.buffer_table(part)} | {id(first)}
     parts |= set(map(id, first.parameters()))
     return any(id(part) in parts for part in (*second.modules(), *second.parameters()))
 
@@ -103,8 +105,9 @@ def shared_paths(first: Any, second: Any) -> list[Path]:
         path
         for path, entry in Walk(first).entries.items()
         if path in others
-        and entry.holder is not others[path].holder
-        and isinstance(entry.holder, dict | list)
+        and entry.holder.owner is not others[path].holder.owner
+        and entry.holder.is_writable
+        and path[-1] != EXTRA_STATE
         and is_mutable(entry.value)
         and _identity(entry.value) == _identity(others[path].value)
     ]
@@ -121,8 +124,8 @@ def separate(module: Any, paths: Collection[Path]) -> None:
     values = [entries[path] for path in paths if path in entries and entries[path].kind == "value"]
     copies = {id(entry.value): _copy(entry.value) for entry in values}
     for path, entry in entries.items():
-        if (path in paths or entry.first in paths) and hasattr(entry.holder, "__setitem__"):
-            entry.holder[path[-1]] = copies.get(id(entry.value), entry.value)
+        if (path in paths or entry.first in paths) and entry.holder.is_writable:
+            entry.holder.assign(path[-1], copies.get(id(entry.value), entry.value))
 
 
 def _copy(value: Any) -> Any:
@@ -139,13 +142,13 @@ def materialize(module: Any, first_pass: Callable[[Any], Any]) -> None:
         for part in module.modules()
         if any(map(is_lazy, (*part.parameters(recurse=False), *part.buffers(recurse=False))))
     ]
-    holders = {id(vars(part)) for part in lazy}  # with attributes such as `in_features`
+    holders = set(map(id, lazy))  # with attributes such as `in_features`
     attributes = Attributes(module)
     first_pass(module)
     created = []
     for change in attributes.changes():
         entry, path = attributes.entries.get(change.path), change.path
         was_lazy = is_buffer(path) and attributes.initial.get(path, change.record).kind == "opaque"
-        if was_lazy or (entry is not None and id(entry.holder) in holders):
+        if was_lazy or (entry is not None and id(entry.holder.owner) in holders):
             created.append(change)
     attributes.restore(created)

@@ -1,0 +1,115 @@
+"""Every kind of module state survives `mpidl train`, `State`, `save_model` and `mpidl check`."""
+
+import itertools
+import json
+import threading
+
+import numpy as np
+import pytest
+
+import mpidl
+from mpidl.cli.main import main
+
+torch = pytest.importorskip("torch")
+import mpidl.torch as hvd  # noqa: E402
+from tests.unit.torch import state_kinds  # noqa: E402
+from tests.unit.torch.state_kinds import KINDS, Net, Number  # noqa: E402
+
+X, Y = state_kinds.samples().tensors
+SETTINGS = f"""
+[data]
+train = "data"
+[model]
+name = "{state_kinds.__file__}:Net"
+[train]
+output = "run"
+epochs = 2
+global_batch = 4
+micro_batches = 1
+"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+
+
+@pytest.fixture
+def settings(tmp_path):
+    np.savez("raw.npz", x=X.numpy(), y=Y.numpy())
+    assert main(["shard", "raw.npz", "--label=y", "--real-labels", "--out=data"]) == 0
+    (tmp_path / "run.toml").write_text(SETTINGS)
+    return "run.toml"
+
+
+def advanced(steps, module=None):
+    module = module or Net()
+    for _ in range(steps):
+        module.train()(X)
+    return module
+
+
+def assert_state_after(steps, outputs):
+    """Compare each kind of state with a plain PyTorch module after so many training passes."""
+    initial, expected = (advanced(n).eval()(X)[0].detach().numpy() for n in (0, steps))
+    assert not np.isclose(initial, expected).any()
+    is_restored = np.isclose(np.asarray(outputs[0].tolist()), expected, atol=1e-6)
+    assert list(itertools.compress(KINDS, ~is_restored)) == []
+
+
+@pytest.mark.full
+def test_a_resumed_run_has_every_kind(settings, capfd):
+    assert main(["train", settings, "--set", "train.max_steps=1"]) == 0
+    assert main(["train", settings, "--resume"]) == 0
+    assert "cannot" not in capfd.readouterr().err
+    assert_state_after(4, mpidl.load("run").predict(X))
+
+
+def test_state_restores_every_kind(capfd):
+    for restart in range(2):
+        state = hvd.State("state", model=Net())
+        assert state.restore() == bool(restart)
+        outputs = advanced(2, state.model).eval()(X)
+        state.commit()
+        del state
+    assert "warning" not in capfd.readouterr().err
+    assert_state_after(4, outputs)
+
+
+def test_a_saved_model_has_every_kind():
+    hvd.save_model("saved", advanced(3), X, Y, model=f"{state_kinds.__file__}:Net")
+    assert_state_after(3, mpidl.load("saved").predict(X))
+
+
+@pytest.mark.full
+def test_check_passes_with_every_kind(settings, capsys):
+    assert main(["check", settings, "--json"]) == 0
+    checks = json.loads(capsys.readouterr().out.splitlines()[-1])["checks"]
+    assert checks["resume"]["status"] == checks["reload"]["status"] == "passed"
+
+
+def test_state_names_what_it_cannot_restore(capfd):
+    model = torch.nn.Identity()
+    model.ticks, model.activation, model.pair = itertools.count(), torch.relu, (threading.Lock(), 0)
+    state = hvd.State("state", model=model, options={"lock": threading.Lock()})
+    assert "options" in capfd.readouterr().err
+    model.activation, model.pair, state.options = torch.tanh, (model.pair[0], 1), {}
+    state.commit()
+    assert "model.ticks, model.activation, model.pair" in capfd.readouterr().err
+
+
+def test_subclasses_of_numbers_are_saved_and_edited_ones_are_kept():
+    def build(rate):
+        model = torch.nn.Linear(2, 1)
+        model.gain, model.options = Number(2), {"rate": Number(rate), "steps": 0}
+        optimizer = torch.optim.SGD(model.parameters(), Number(rate))
+        return hvd.State("state", model=model, optimizer=optimizer)
+
+    state = build(0.5)
+    state.model.options["steps"] = 3
+    state.commit()
+    del state
+    state = build(0.25)
+    assert state.restore() and state.optimizer.param_groups[0]["lr"] == 0.5
+    assert state.model.options == {"rate": 0.25, "steps": 3} and type(state.model.gain) is Number
