@@ -384,6 +384,7 @@ mpidl.train.step.rates mpidl.train.optimization.build
 
 _FIFTH_ROWS = """
 mpidl.backend.cuda.checks.ways mpidl.backend.cuda.checks.fast_paths
+mpidl.nn.torch.snapshot.generators mpidl.usercode.generators
 """
 
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())
