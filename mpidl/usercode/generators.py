@@ -101,7 +101,7 @@ def _children(
             members = (member for base in cls.__mro__[::-1] for member in vars(base).items())
             inherited[id(cls)] = {name: item for name, item in members if kind_of(item)}
         is_searched = inspection.size_of(value) <= MAX_ITEMS or _starts_with_owner(value, depth)
-        contents = inspection.Members(value) if is_searched else inspection.attributes_of(value)
+        contents = inspection.ObjectView(value) if is_searched else inspection.attributes_of(value)
         children = {**inherited[id(cls)], **contents}
         if is_a(value, loaded("torch.nn", "Module")):
             yield from children.pop("_modules", {}).items()

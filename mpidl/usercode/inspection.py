@@ -129,7 +129,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
         raise LookupError(f"cannot set the attribute {name} of a {type(owner).__name__}")
 
 
-class Members(dict[Key, Any]):
+class ObjectView(dict[Key, Any]):
     """A copy of the items and attributes of an object, with methods that change the object.
 
     A dict key that is not a string or an integer is replaced by its position, such as "#2". The

@@ -22,7 +22,7 @@ from mpidl.nn.torch.snapshot import walk
 from mpidl.patches import private
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import (
-    Members,
+    ObjectView,
     attributes_of,
     captured_by,
     container_base,
@@ -127,7 +127,7 @@ def _parts_of(value: Any) -> list[Any]:
     kind = type(value)
     if container_base(value):
         keys = [key for key, _ in items_of(value)] if is_a(value, dict) else []
-        return [*keys, *Members(value).values()]
+        return [*keys, *ObjectView(value).values()]
     if kind is types.FunctionType:
         code = value.__code__
         constants = [item for item in code.co_consts if isinstance(item, SCALARS)]

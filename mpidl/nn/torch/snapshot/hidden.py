@@ -20,7 +20,7 @@ from mpidl.nn.torch.snapshot.codec import can_encode
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, Entry, Path, Walk, is_buffer, is_iterator
 from mpidl.patches import private
-from mpidl.usercode.inspection import Members, is_a, is_function_or_class, items_of, plain_scalar
+from mpidl.usercode.inspection import ObjectView, is_a, is_function_or_class, items_of, plain_scalar
 
 Place = tuple[str, Any]  # the dotted name of an object or container, and a key in it
 BUFFERS = f".{private.BUFFERS_KEY}"
@@ -87,7 +87,7 @@ class _Scan(Walk):
             internal = {key for key in self.holders[path] if str(key).startswith("_mpidl")}
             self._visit_all(self.holders[path], path, depth, BOOKKEEPING | internal)
 
-    def find(self, name: str) -> Members:
+    def find(self, name: str) -> ObjectView:
         """Return the contents of the object with a dotted name.
 
         Raises:

@@ -15,7 +15,7 @@ import torch
 from mpidl.nn.torch.snapshot.codec import can_encode
 from mpidl.patches.private import BUFFERS_KEY, COMPILED_CALL_KEY, PARAMETERS_KEY, SUBMODULES_KEY
 from mpidl.usercode import generators
-from mpidl.usercode.inspection import ATOMS, Key, Members, container_base, is_a, is_open
+from mpidl.usercode.inspection import ATOMS, Key, ObjectView, container_base, is_a, is_open
 
 Path = tuple[Key, ...]
 
@@ -40,7 +40,7 @@ class Entry:
             listed as separate entries.
     """
 
-    holder: Members
+    holder: ObjectView
     value: Any
     kind: Literal["value", "stored", "alias", "structure"]
     first: Path = ()
@@ -67,7 +67,7 @@ def is_iterator(value: Any) -> bool:
     return is_a(value, Iterator) and not is_a(value, io.IOBase)
 
 
-class _ExtraState(Members):
+class _ExtraState(ObjectView):
     """Exposes a module's `get_extra_state` and `set_extra_state` as one attribute."""
 
     def __init__(self, module: Any) -> None:
@@ -85,7 +85,7 @@ class _ExtraState(Members):
         self.owner.set_extra_state(value)
 
 
-class _GeneratorMembers(Members):
+class _GeneratorView(ObjectView):
     """Adds the state to the attributes of a custom random generator, which has no encoding."""
 
     def __init__(self, generator: Any) -> None:
@@ -115,20 +115,20 @@ class Walk:
 
     def __init__(self, root: Any, stored: Collection[int] = ()) -> None:
         self.entries: dict[Path, Entry] = {}
-        self.holders: dict[Path, Members] = {}
+        self.holders: dict[Path, ObjectView] = {}
         self._stored = stored
         self._seen: dict[int, Path] = {id(root): ()}
         if is_open(root):
             self._open(root, (), 0)
 
-    def holder(self, path: Path) -> Members:
+    def holder(self, path: Path) -> ObjectView:
         """Return the contents of the object at `path`, even if it is an alias or part of a value.
 
         Raises:
             KeyError: There is no such object.
         """
         if path and path not in self.holders:
-            self.holders[path] = Members(self.holder(path[:-1])[path[-1]])
+            self.holders[path] = ObjectView(self.holder(path[:-1])[path[-1]])
         return self.holders[path]
 
     def is_whole(self, value: Any) -> bool:
@@ -150,16 +150,16 @@ class Walk:
             for module, prefix in list(self._register(value, path)):
                 self.visit_module(module, prefix, depth)
         else:
-            view = _GeneratorMembers if _is_custom_generator(value) else Members
+            view = _GeneratorView if _is_custom_generator(value) else ObjectView
             self.holders[path] = view(value)
             self._visit_all(self.holders[path], path, depth)
 
     def _register(self, module: Any, prefix: Path) -> Iterator[tuple[Any, Path]]:
-        self.holders[prefix] = Members(module)
+        self.holders[prefix] = ObjectView(module)
         yield module, prefix
         for registry in REGISTRIES:
             table = getattr(module, registry)  # a TorchScript module has wrappers instead of dicts
-            self.holders[*prefix, registry] = holder = Members(table, type(table))
+            self.holders[*prefix, registry] = holder = ObjectView(table, type(table))
             for key, value in holder.items():
                 path = (*prefix, registry, key)
                 if is_a(value, torch.nn.Module) and id(value) not in self._seen:
@@ -170,13 +170,13 @@ class Walk:
                     self._visit(holder, path, value, 0)
 
     def _visit_all(
-        self, holder: Members, path: Path, depth: int, skipped: Collection[Key] = ()
+        self, holder: ObjectView, path: Path, depth: int, skipped: Collection[Key] = ()
     ) -> None:
         for key, value in holder.items():
             if key not in skipped:
                 self._visit(holder, (*path, key), value, depth)
 
-    def _visit(self, holder: Members, path: Path, value: Any, depth: int) -> None:
+    def _visit(self, holder: ObjectView, path: Path, value: Any, depth: int) -> None:
         self.entries[path] = Entry(holder, None if id(value) in SAVED_BY_RUN else value, "value")
         if id(value) in SAVED_BY_RUN or type(value) in ATOMS:
             return
