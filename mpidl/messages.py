@@ -54,6 +54,7 @@ class Phrase(msgspec.Struct, frozen=True, tag=True):
         return self.text
 
 
+SAME_COMMAND = Phrase("command", "the same command with")  # the command line prints its arguments
 Reference = Option | SettingName | Phrase
 Parts = tuple[str | Reference, ...]
 

@@ -12,6 +12,7 @@ import importlib
 import io
 import json
 import os
+import shlex
 import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -24,6 +25,7 @@ from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment
 from mpidl.errors import MpidlError, nearest, wrap
 from mpidl.log import highlight_error, logger, print_traceback
+from mpidl.messages import SAME_COMMAND, parts_of
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
@@ -248,7 +250,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         launcher.set_parallel(name in PARALLEL_COMMANDS)
         result = perform(name, command)
     except MpidlError as error:
-        return _fail(error)
+        return _fail(_with_command(error, sys.argv[1:] if argv is None else argv))
     except BrokenPipeError:  # for example `mpidl look DATA | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return BROKEN_PIPE
@@ -271,6 +273,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     if status:
         _wait_for_root()
     return status
+
+
+def _with_command(error: MpidlError, argv: Sequence[str]) -> MpidlError:
+    """Write out the command line in a remedy that refers to it, so that it can be pasted."""
+    command = shlex.join(["mpidl", *argv])
+    error.remedy = "".join(command if p == SAME_COMMAND else str(p) for p in parts_of(error.remedy))
+    return error
 
 
 def _current_context() -> Context | None:

@@ -5,10 +5,13 @@ Under mpirun the ranks write their shards in parallel.
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
+from msgspec.structs import replace
 
 from mpidl.cli.arguments import (
     Missing,
@@ -21,9 +24,11 @@ from mpidl.cli.arguments import (
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
 from mpidl.data.formats import describe_formats, open_source
+from mpidl.data.sources.questions import combine_errors, suggested_options
 from mpidl.data.sources.source import name_files, rank_range
-from mpidl.errors import ConfigError
-from mpidl.log import logger
+from mpidl.errors import ConfigError, DataError, MpidlError
+from mpidl.log import logger, route_messages
+from mpidl.messages import SAME_COMMAND, MessageText
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -56,6 +61,7 @@ class ShardCommand(Command, frozen=True):
             window.
         stride: With --frames: steps between windows (default: 1, or the window length if there are
             no labels).
+        skip_unlabeled: Skip the samples that have no label, instead of rejecting them.
         like: Read the files like this existing dataset, so that both can be trained on together:
             same columns and column order, categories, classes, windows and --missing mean.
         arguments: A keyword argument of the Python dataset, as in split=train; may be repeated.
@@ -86,26 +92,20 @@ class ShardCommand(Command, frozen=True):
     arguments: Annotated[tuple[str, ...], Flag("--arg", metavar="KEY=VALUE")] = ()
     pad: Annotated[float | None, Flag(metavar="VALUE")] = None
     plaintext: Plaintext = False
+    skip_unlabeled: bool = False
 
     def run(self) -> JsonObject:
         """Write the shards. Collective."""
-        from mpidl.data.prepare.matching import fit_to, load_earlier
         from mpidl.data.prepare.writer import WriteOptions, write_parts
         from mpidl.observe.progress import Progress
 
         context = init()
-        with context.fail_together("reading the options"):
-            earlier = load_earlier(self.like) if self.like else None
-            given = _source_options(self, earlier) | {"context": context}
-        source = _open(self, given, earlier)
-        with context.fail_together("cutting the series"):
-            if earlier is not None:
-                source = fit_to(source, earlier, name_files(self.source))
-            fractions = _fractions(self)
-            parts = _given_parts(self, source, fractions, given)
-            source = _cut(self, source, given)
-        if not parts:
-            parts = {"": source} if fractions is None else _parts(self, source, fractions, context)
+        try:
+            source, parts = _read(self, context)
+        except DataError as error:
+            if context.size > 1 and not error.agreed:
+                raise
+            raise _all_questions(self, error, context) from None
         shards = self.shards or _default_shards(parts, context.size)
         replaced = self.overwrite, tuple(self.seal_for), tuple(self.source)
         options = WriteOptions(shards, self.shared, self.compress, *replaced)
@@ -121,6 +121,77 @@ class ShardCommand(Command, frozen=True):
         for note in notes if context.is_root else ():
             logger.notice(note)
         return _summary(self, manifests, notes, show=context.is_root and not self.json)
+
+
+def _read(args: ShardCommand, context: Context) -> tuple[Source, dict[str, Source]]:
+    """Return all samples, and the samples of each split by its folder name. Collective."""
+    from mpidl.data.prepare.matching import fit_to, load_earlier
+    from mpidl.data.sources.selection import labeled_only
+
+    where = name_files(args.source)
+    with context.fail_together("reading the options"):
+        earlier = load_earlier(args.like) if args.like else None
+        given = _source_options(args, earlier) | {"context": context}
+    source = _open(args, given, earlier)
+    with context.fail_together("cutting the series"):
+        if earlier is not None:
+            source = fit_to(source, earlier, where)
+        fractions = _fractions(args)
+        parts = _given_parts(args, source, fractions, given)
+        source = _cut(args, source, given)
+    if args.skip_unlabeled:
+        source = labeled_only(source, where, context)
+        parts = {name: labeled_only(part, where, context) for name, part in parts.items()}
+    if not parts:
+        parts = {"": source} if fractions is None else _parts(args, source, fractions, context)
+    return source, parts
+
+
+def _all_questions(args: ShardCommand, error: DataError, context: Context) -> DataError:
+    """Return one error with `error` and the errors that would follow it. Collective.
+
+    An option can reveal a further problem: a sentinel becomes a missing value, which must then be
+    allowed. The files are therefore read again with the suggested options until none is left.
+    """
+    errors, options = [error], list[str]()
+    while new := [option for option in suggested_options(errors[-1]) if option not in options]:
+        options += new
+        args = _with_options(args, new)
+        try:
+            with route_messages(None):
+                _read(args, context)
+        except MpidlError as later:
+            if context.size > 1 and not later.agreed:
+                raise
+            if isinstance(later, DataError):  # other errors are not about the files
+                errors.append(later)
+                continue
+        break
+    combined = combine_errors(errors)
+    if not new:
+        return combined
+    accept = "\n  to accept these suggestions, run: "
+    return combined.replace(
+        remedy=MessageText(combined.remedy, accept, SAME_COMMAND, " ", " ".join(options))
+    )
+
+
+def _with_options(args: ShardCommand, options: Sequence[str]) -> ShardCommand:
+    """Return the command with further shell-quoted options, as errors suggest them."""
+    lists = {"--read": "words", "--missing-value": "missing_value", "--time-format": "time_format"}
+    reading, words = args.reading, iter(shlex.split(" ".join(options)))
+    for option in words:
+        if option == "--skip-unlabeled":
+            args = replace(args, skip_unlabeled=True)
+        elif option == "--missing":
+            args = replace(args, missing=next(words))
+        elif key := lists.get(option):
+            reading = replace(reading, **{key: (*getattr(reading, key), next(words))})
+        else:
+            key, value = option[2:].replace("-", "_"), next(words)
+            typed = int(value) if key == "skip_footer" else value
+            reading = replace(reading, formats=reading.formats | {key: typed})
+    return replace(args, reading=reading)
 
 
 def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -> Source:
@@ -179,6 +250,8 @@ def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, A
     given = args.reading.for_source()
     if args.missing == "mean":
         given["missing"] = True
+    if args.skip_unlabeled:
+        given["unlabeled"] = True
     if earlier is not None:
         given = options_like(earlier, given)
     if _windows(args, given) is not None:

@@ -84,8 +84,8 @@ def open_source(
         missing: Allow missing feature values, to be imputed by the mean.
         plan: How to interpret the columns and arrays, as specified by the user or stored with a
             trained model.
-        options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`
-            and `training` (see `Roles`), and `context` (the ranks that read together).
+        options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`,
+            `training` and `unlabeled` (see `Roles`), and `context` (the ranks that read together).
 
     Raises:
         DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
@@ -95,7 +95,7 @@ def open_source(
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
-    where = name_files(paths)
+    unlabeled, where = options.pop("unlabeled", False), name_files(paths)
     with together(context, f"opening {where}"):
         current_operation().admit_data(*filter(Path.exists, paths))
         importer, given = _choose_importer(paths, format, options)
@@ -103,6 +103,7 @@ def open_source(
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
             labels += tuple(name for name in _user_roles(plan, "label") if name not in labels)
         roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
+        roles = replace(roles, unlabeled=unlabeled)
         _check_roles(roles, where)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
             importer, given = _choose_importer(paths, other, options)
@@ -117,7 +118,8 @@ def open_source(
     with together(context, f"opening {where}"):
         source = source if importer.HEEDS_ROLES else _with_roles(source, roles, where)
         source = real_labels(source, plan, where)
-        notes = *source.notes, *doubtful_words(source.class_names or ())
+        in_table = issubclass(importer, TableImporter)
+        notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
         source = replace(source, notes=notes, missing=missing)
         source = channels_last(source, channels, where, plan, training)
         return source if known else _check_plan_applies(source, plan, where)
@@ -345,7 +347,7 @@ def _with_roles(source: Source, roles: Roles, where: str) -> Source:
     said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
     source = plain_labels(source, said_labels, where, trained=bool(roles.known))
     try:
-        return number_words(source, where)
+        return number_words(source, where, unlabeled=roles.unlabeled)
     except DataError:
         if roles.labels or not roles.known:  # a trained model needs no labels
             raise

@@ -269,6 +269,9 @@ class _Records:
         batches = [piece.batch.column(0) for piece in self._table.whole().pieces([name])]
         if _is_string(batches[0].type):
             return np.array([cell for cells in batches for cell in cells.to_pylist()], object)
+        if name == self.label and self._roles.unlabeled and not is_array(batches[0].type):
+            gap = np.nan if arrow.types.is_floating(batches[0].type) else -1
+            batches = [cells.fill_null(gap) if cells.null_count else cells for cells in batches]
         return np.concatenate([self._numbers(cells, name) for cells in batches])
 
     def _groups(self, name: str) -> NDArray[Any]:
@@ -285,9 +288,10 @@ class _Records:
         try:
             labels = self._values(self.label)
             is_class = bool(names) and labels.dtype.kind in "iu"
-            if is_class and (bad := (labels < 0) | (labels >= len(names))).any():
+            lowest = -1 if self._roles.unlabeled else 0
+            if is_class and (bad := (labels < lowest) | (labels >= len(names))).any():
                 what = f"row {bad.argmax()} has no class in {self.label!r}, but {labels[bad][0]}"
-                remedy = f"for unlabeled data, add --read {self.label}=drop"
+                remedy = f"add --skip-unlabeled, or for unlabeled data --read {self.label}=drop"
                 raise self._error(what, remedy, self.label)
         except DataError:
             if self._roles.labels or not self._roles.known:
@@ -345,7 +349,8 @@ class _Records:
         for field, name in self.columns.items():
             if name in self._readers:
                 source = self._readers[name].describe(source, field)
-        return number_words(without_missing(source, self._roles.plan), self._where)
+        source = without_missing(source, self._roles.plan)
+        return number_words(source, self._where, unlabeled=self._roles.unlabeled)
 
 
 def _text_bytes(cells: Any) -> Ragged:

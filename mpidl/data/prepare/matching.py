@@ -51,7 +51,8 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
     for name, before in fields.items():
         words = source.fields[name].class_names
         if words and before.class_names:
-            tables[name] = _numbers(words, before.class_names, where)
+            # The class -1 of an unlabeled sample selects the last entry.
+            tables[name] = np.append(_numbers(words, before.class_names, where), -1)
 
     continuous = {
         name

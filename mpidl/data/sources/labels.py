@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,6 +19,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
+from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import MISSING, Source
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -217,10 +219,13 @@ def _no_class(name: str, where: str, what: str, advice: str) -> DataError:
     return DataError(what, file=where, column=name, remedy=remedy)
 
 
-def number_words(source: Source, where: str) -> Source:
+def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Source:
     """Return the source with its string label replaced by class indices in alphabetical order.
 
     A source is unchanged unless it has exactly one label with one string per sample.
+
+    Args:
+        unlabeled: Give an empty label the class -1 instead of rejecting it.
 
     Raises:
         DataError: A label is empty or not valid UTF-8.
@@ -233,9 +238,10 @@ def number_words(source: Source, where: str) -> Source:
     if len(labels) != 1:
         return source
     (label,) = labels
-    words = _all_words(source, label, where)
+    words = _all_words(source, label, where, unlabeled=unlabeled)
     names, numbers = np.unique(words, return_inverse=True)
-    classes = tuple(map(str, names))
+    numbers -= "" in names  # the empty string sorts first
+    classes = tuple(filter(None, map(str, names)))
 
     def read(start: int, stop: int) -> Arrays:
         return {**source.read(start, stop), label: column(label, start, stop)}
@@ -249,19 +255,24 @@ def number_words(source: Source, where: str) -> Source:
     return source.with_metadata({label: metadata}, read=read, column=column)
 
 
-def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:
+def doubtful_words(
+    names: Iterable[str], kind: str = "classes", *, in_table: bool = False
+) -> list[str]:
     """Return a note if a class name looks like a missing value or like a misspelled duplicate.
 
     Args:
         names: Distinct names.
         kind: What the names are, for the note.
+        in_table: Whether they come from a table, to whose strings --missing-value applies.
     """
     seen: dict[str, str] = {}
     for name in names:
         if name.lower() in MISSING:
             if kind != "classes":
                 return [f"{name!r} is one of them"]
-            return [f"{name!r} is a class; if it means a missing label, remove its samples"]
+            skip = f"--missing-value {shlex.quote(name)} --skip-unlabeled"
+            remedy = f"add {skip}" if in_table else "remove its samples"
+            return [f"{name!r} is a class; if it means a missing label, {remedy}"]
         key = re.sub(r"(?<!^)[\s_-]+", " ", normalize("NFKC", name.strip()).casefold()).strip(" .")
         if key in seen:
             return [
@@ -271,19 +282,19 @@ def doubtful_words(names: Iterable[str], kind: str = "classes") -> list[str]:
     return []
 
 
-def _all_words(source: Source, label: str, where: str) -> NDArray[Any]:
+def _all_words(source: Source, label: str, where: str, *, unlabeled: bool) -> NDArray[Any]:
     words: list[str] = []
     for start in range(0, source.samples, _PIECE):
         stop = min(start + _PIECE, source.samples)
         for text in source.read_field(label, start, stop).tolist():
             word = _class_name(text)
-            if not word:
+            if not (word or unlabeled):
                 raise DataError(
                     f"sample {len(words)} has {text!r} as its label {label!r}, which is not a "
                     "valid class",
                     file=where,
                     column=label,
-                    remedy="give it a class, or remove the sample",
+                    remedy="give it a class, or add " + suggest_option("--skip-unlabeled"),
                 )
             words.append(word)
     return np.array(words)

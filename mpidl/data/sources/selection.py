@@ -7,11 +7,15 @@ from dataclasses import replace
 from functools import cache, partial
 
 import numpy as np
+from numpy.typing import NDArray
 
+from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import join_samples
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Source, gather_ranks, rank_range, together
+from mpidl.errors import DataError
 
 READ_BYTES = 32 << 20  # bytes per read while reordering
 HELD_BYTES = 2 << 30  # largest source that is reordered in memory
@@ -35,6 +39,42 @@ def subset(source: Source, numbers: Indices) -> Source:
         cut=None if source.cut is None else source.cut.of(numbers),
         sizes={name: sizes[numbers] for name, sizes in source.sizes.items()},
     )
+
+
+def labeled_only(source: Source, where: str, context: Context | None) -> Source:
+    """Return the samples that have a label, with a note on the others. Collective.
+
+    A label is missing if all its values are NaN, fill values or negative classes.
+
+    Raises:
+        DataError: No sample has a label.
+    """
+    local, masks = rank_range(source.samples, context), [np.empty(0, np.bool_)]
+    with together(context, "reading the labels"):
+        step = 1 + READ_BYTES // (1 + sum(field.sample_bytes for field in source.fields.values()))
+        for low in local[::step]:
+            masks.append(_has_label(source, low, min(low + step, local.stop)))
+    masks = gather_ranks(context, np.concatenate(masks), np.ndarray)
+    numbers = np.flatnonzero(np.concatenate(masks))
+    if not len(numbers):
+        remedy = "name the label with --label, or omit --skip-unlabeled"
+        raise DataError("no sample has a label", file=where, remedy=remedy, agreed=True)
+    if len(numbers) == source.samples:
+        return source
+    note = (
+        f"skipped {source.samples - len(numbers):,} of {source.samples:,} samples without a label"
+    )
+    return replace(subset(source, numbers), notes=(*source.notes, note))
+
+
+def _has_label(source: Source, start: int, stop: int) -> NDArray[np.bool_]:
+    """Return a mask of the samples [start, stop) that have a value in some label."""
+    mask = np.zeros(stop - start, np.bool_)
+    for name, field in source.labels.items():
+        values = source.read_field(name, start, stop).reshape(stop - start, -1)
+        is_missing = np.isnan(values) if values.dtype.kind == "f" else values < 0
+        mask |= ~(is_missing | find_fill(values, field.fill)).all(axis=1)
+    return mask
 
 
 def reordered(source: Source, rows: Indices) -> Source:

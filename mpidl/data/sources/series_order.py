@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, nearest
 
@@ -40,6 +41,13 @@ _RANGES = {
     "hour": (0, 24),
     "minute": (0, 59),
     "second": (0, 60),
+}
+# Date part -> the first value of the next finer part, and how many values that part may take
+_PERIODS: dict[str | None, tuple[int, tuple[int, ...]]] = {
+    "year": (1, (12, 52, 53, 365, 366)),
+    "month": (1, (28, 29, 30, 31)),
+    "day": (0, (24,)),
+    "hour": (0, (60,)),
 }
 _WITHIN_DAY = ("hour", "minute", "second")
 _EXACT = {"MM": "month", "mm": "minute", "hh": "hour", "ss": "second"}  # as in NOAA's buoy files
@@ -237,6 +245,14 @@ def order_steps(source: Source, where: str) -> Steps:
         return _in_file_order(source, said, marks)
     times, named = read_times(source, clock, where), _quote_names(clock)
     by, notes = said.by, []
+    is_open = marks is None and not said.order and not is_steady(times)
+    if is_open and (finer := _finer_part(source, clock, times)):
+        clock = (*clock, finer)
+        times, named = read_times(source, clock, where), _quote_names(clock)
+        notes.append(
+            f"the rows are one series in the order of {named} "
+            f"({_read_options([finer], 'series')} makes a series of each {finer!r})"
+        )
     if marks is None and not is_steady(times):
         by, marks = _infer_series(source, clock, times, where)
         if by:
@@ -287,6 +303,25 @@ def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
         codes = np.unique(codes * source.samples + values, return_inverse=True)[1]
     first = np.unique(codes, return_index=True)[1]
     return np.asarray(np.argsort(np.argsort(first))[codes])
+
+
+def _finer_part(source: Source, clock: Sequence[str], times: NDArray[Any]) -> str | None:
+    """Return the column that continues the date parts `clock`, such as the day of the month.
+
+    The rows must be in order, and the column must count through each period as a calendar does.
+    """
+    ends = np.flatnonzero(np.diff(times))  # the last row of each period
+    if not len(ends) or (np.diff(times) < 0).any() or _part_of(clock[-1]) not in _PERIODS:
+        return None
+    first, lengths = _PERIODS[_part_of(clock[-1])]
+    for name in _candidate_columns(source, clock):
+        values = _require(source, name, "")
+        if _kind(source, name) != "number" or not (values[ends + 1] == first).all():
+            continue
+        steps = np.delete(np.diff(values), ends)
+        if (steps == 1).all() and np.isin(values[ends] - first + 1, lengths).all():
+            return name
+    return None
 
 
 def _infer_series(
@@ -373,7 +408,7 @@ def _check_unique_times(
             file=where,
             column=clock[0],
             remedy="name the column that identifies a series, as in --read station=series; or take "
-            f"rows in the order of the file: {_read_options(clock, 'drop')}",
+            "rows in the order of the file: " + suggest_option(_read_options(clock, "drop")),
         )
 
 
@@ -394,8 +429,9 @@ def _check_cycle(
             f"{'midnight' if is_date else 'December'}",
             file=where,
             column=clock[0],
-            remedy=f"add {_read_options(clock, 'drop')} to keep the row order, or "
-            f"{_read_options(clock, 'time')} to sort the rows",
+            remedy="add "
+            + suggest_option(_read_options(clock, "drop"))
+            + f" to keep the row order, or {_read_options(clock, 'time')} to sort the rows",
         )
 
 

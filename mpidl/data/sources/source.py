@@ -147,6 +147,7 @@ class Roles:
         apart: Whether the labels are supplied separately, so that no column is a label.
         few: If not 0, the importer may read a subsample of about this many samples.
         training: Shapes and label kind of the training data, if a model is to read the samples.
+        unlabeled: Read a missing label as NaN, or as the class -1, instead of rejecting it.
     """
 
     features: tuple[str, ...] = ()
@@ -157,6 +158,7 @@ class Roles:
     apart: bool = False
     few: int = 0
     training: TrainingData = UNTRAINED
+    unlabeled: bool = False
 
     @property
     def label(self) -> str | None:

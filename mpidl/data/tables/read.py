@@ -18,9 +18,11 @@ from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
+from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
+from mpidl.data.tables.columns.counters import is_counter, is_grouped, is_row_number, why_identifier
 from mpidl.data.tables.columns.dates import (
     dates_to_seconds,
     form_of,
@@ -31,7 +33,7 @@ from mpidl.data.tables.columns.dates import (
 )
 from mpidl.data.tables.columns.encoding import Columns, Encoder, label_candidates, spell
 from mpidl.data.tables.columns.kinds import is_doubtful_date
-from mpidl.data.tables.columns.layout import Planner, TableLayout, not_a_time
+from mpidl.data.tables.columns.layout import Planner, TableLayout, group_notes, not_a_time
 from mpidl.data.tables.columns.names import match_names
 from mpidl.data.tables.columns.summaries import SUBTOTAL, find_subtotal
 from mpidl.data.tables.scan import (
@@ -104,18 +106,54 @@ def read_table(file: TableFile, roles: Roles, where: str, context: Context | Non
         planner = Planner(file.names, whole.profiles, choice, roles, where, marks, file.units)
         layout = _settle_dates(table, planner, planner.plan(arrays))
     keys = _keys(table, layout, kept)
-    if layout.key and layout.fields.number and len(widths := set(map(len, keys))) == 1:
-        form = "0" * widths.pop()  # restores the leading zeros of a dataset's integer ids
-        layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     ragged = _ragged_columns(table, layout.fields.arrays)
     columns = _lazy_columns(table, layout, ragged) if stored else _load_columns(table, layout, kept)
-    with together(context, "looking for subtotals"):
+    with together(context, "looking for subtotals and row counters"):
         is_in_memory = not stored or isinstance(file, HeldTable)
         for name, profile in whole.profiles.items() if is_in_memory and not roles.known else ():
             if "total" in profile.first and not choice.of(name).kind:
                 _reject_subtotals(table, layout, name, columns)
+        layout = _without_counters(table, planner, layout, whole.rows, columns)
+    if layout.key and layout.fields.number and len(widths := set(map(len, keys))) == 1:
+        form = "0" * widths.pop()  # restores the leading zeros of a dataset's integer ids
+        layout.columns[layout.key] = structs.replace(layout.columns[layout.key], form=form)
     sizes = {name: column.sizes for name, column in ragged.items()}
     return replace(_source(table, layout, whole.rows, columns), keys=keys, sizes=sizes)
+
+
+def _without_counters(
+    table: Table, planner: Planner, layout: TableLayout, rows: int, columns: Columns
+) -> TableLayout:
+    """Drop the row counters from the features, and add a note on each feature that may be an id.
+
+    A column is dropped if its name and its values both say that it counts rows, or if it holds the
+    row numbers of a table that is sorted by class, and so gives away the label.
+    """
+    slots, labels = layout.fields.slots, layout.fields.labels
+    names = [slot.name for slot in slots if _is_guessed_integer(slot.name, planner)]
+    values = columns(names, 0, min(rows, SHOWN)) if names else {}
+    counters = [name for name in names if is_counter(name, values[name])]
+    numbers = [name for name in names if is_row_number(values[name])]
+    has_classes = len(labels) == 1 and layout.columns[labels[0]].kind == "class"
+    if numbers and has_classes and table.roles.plan.series is None:
+        counters += numbers if is_grouped(columns(labels, 0, rows)[labels[0]]) else []
+    if 0 < len(set(counters)) < len(slots):
+        planner = planner._replace(counters=counters)
+        layout = _settle_dates(table, planner, planner.plan(layout.arrays))
+    notes = [
+        (name, f"a feature, but it may be an id, as {why}; to ignore it, add --read NAME=drop")
+        for name in names
+        if name not in planner.counters and (why := why_identifier(name, values[name]))
+    ]
+    return layout._replace(notes=(*layout.notes, *group_notes(notes)))
+
+
+def _is_guessed_integer(name: str, planner: Planner) -> bool:
+    """Return whether a feature holds integers, and nobody has specified its type or its role."""
+    profile, choice = planner.profiles[name], planner.choice
+    is_open = not (choice.features or choice.of(name).kind or name in choice.series)
+    is_integer = profile.whole and profile.plain == profile.cells
+    return is_open and is_integer and profile.extent[1] - profile.extent[0] > 1
 
 
 def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Columns) -> None:
@@ -130,7 +168,9 @@ def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Col
         place, remedy = table.file.whole().place(row), "delete these rows"
         is_prefix = name == table.file.names[0] and len({*labels.values()}) == 1
         if is_prefix and place.startswith("line"):
-            remedy += f", or skip them with --comment {shlex.quote(labels[row])}"
+            remedy += ", or skip them with " + suggest_option(
+                f"--comment {shlex.quote(labels[row])}"
+            )
         keep = write_option("--read", name, layout.columns[name].kind or "")
         what = "and the sums or means of the rows next to it: such rows may be subtotals"
         remedy += f"; if they are samples, add {keep}"
@@ -182,14 +222,18 @@ def _settle_dates(table: Table, planner: Planner, layout: TableLayout) -> TableL
         if not known.why and (other := prefer_year_first(cells, plan.form or "")):
             first, last = (write_option("--time-format", name, f or "") for f in (other, plan.form))
             what = "and the year may come first or last"
-            raise cell_error(cell, name, table.where, what, f"add {first} or {last}")
+            raise cell_error(
+                cell, name, table.where, what, "add " + suggest_option(first) + f" or {last}"
+            )
         if not is_doubtful:
             continue
         times = dates_to_seconds(cells)  # with the month first
         day, month = (write_option("--read", name, word) for word in ("day", "month"))
         if (is_day_first := prefer_swapped(times)) is None:
             what = "and it is unclear whether the day or the month comes first"
-            raise cell_error(cell, name, table.where, what, f"add {day} or {month}")
+            raise cell_error(
+                cell, name, table.where, what, "add " + suggest_option(day) + f" or {month}"
+            )
         if is_day_first:
             layout.columns[name] = structs.replace(plan, form=form_of(cell[1], day_first=True))
             note = f"column {name!r}: the day comes first, as the steps are then even (or {month})"

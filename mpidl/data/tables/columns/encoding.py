@@ -103,8 +103,10 @@ class Encoder(NamedTuple):
         return numbers
 
     def _whole(self, column: Any, place: Place) -> NDArray[np.int64]:
-        """Return the cells as int64, rejecting missing and fractional values."""
+        """Return the cells as int64, rejecting fractions. A missing class becomes `GAP`."""
         numbers = self._real(column, place)
+        if self.plan.kind == "class":
+            numbers = np.where(np.isnan(numbers), GAP, numbers)
         bad = ~np.isfinite(numbers) | (numbers != np.rint(numbers))
         if bad.any():
             raise self._refuse(column, bad, place)

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 from itertools import compress
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan, Kind
 from mpidl.data.schema.plan_options import SCALED, SERIAL, write_option
+from mpidl.data.sources.questions import join_messages, suggest_option
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import STAMPS, fits, form_of
-from mpidl.data.tables.columns.profile import COMMA, POINT, TIMES, Profile, describe_numbers
+from mpidl.data.tables.columns.profile import (
+    COMMA,
+    COUNTED,
+    PLAIN,
+    POINT,
+    TIMES,
+    Profile,
+    describe_numbers,
+)
 from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
@@ -31,6 +42,10 @@ _CLOCK = re.compile(
 )
 _PERIOD = re.compile(r"(?i).*(month|period|yyyy|doy).*|ym")  # a name for 202401 or 2024031
 _SOME, _DAYS = 10, (36_526, 54_788)  # minimum rows, and range of values, for `may_be_days`
+_LISTED = 8  # maximum number of strings that an error offers to read as missing values
+_EVEN = 12  # a label with more distinct integers may be a measurement with mostly unused values
+_CLASSES = re.compile(r"(?i)class|label|categor|cluster|code|species|(type|[ _-]id|^id)$")
+_TARGET = re.compile(r"(?i)y|targets?|column\d+")  # names that fit classes and measurements
 _BOOLEANS = {"true", "false"}
 _MONEY = re.compile(r"[A-Z]{0,3}[$€£¥₹₩₽₪₫₺฿₴%]|[A-Z]{3}|")
 _CODE = re.compile(r"[A-Z]+\W?\d")  # E11.9, A/5
@@ -74,6 +89,7 @@ class Column(NamedTuple):
         said: The plan from the user or a trained model.
         named: Whether the user or a trained model names the column as a feature.
         marks: The decimal marks of the whole table.
+        imputes: Whether missing values are allowed.
     """
 
     name: str
@@ -83,6 +99,7 @@ class Column(NamedTuple):
     named: bool = False
     where: str = ""
     marks: DecimalMarks = DecimalMarks()
+    imputes: bool = False
 
     def error(self, what: str, remedy: str) -> DataError:
         return DataError(what, file=self.where, column=self.name, remedy=remedy)
@@ -94,6 +111,17 @@ class Column(NamedTuple):
     def say(self, word: str, option: str = "--read") -> str:
         """Return the command-line argument that applies the keyword `word` to this column."""
         return write_option(option, self.name, word)
+
+    def suggest(self, word: str, option: str = "--read") -> MessageText:
+        """Return the argument of `say`, marked as the suggested answer to an error."""
+        return suggest_option(self.say(word, option))
+
+    def otherwise(self, *, is_suggested: bool) -> str:
+        """Return the remedy for cells that are not numbers: make them categories, or drop them."""
+        option = self.suggest if is_suggested else self.say
+        if self.is_label or len(self.profile.strings) <= MOST:
+            return option("word") + " if these are categories"
+        return "" if self.named else option("drop") + " to ignore the column"
 
     def plan(self, kind: Kind, why: str, unit: str | None = None, **more: Any) -> ColumnPlan:
         """Return a plan for this column, with the user's unit and missing values."""
@@ -151,12 +179,23 @@ def _are_signs(profile: Profile) -> bool:
     return profile.gaps.get("-", 0) > 0 and "+" in others and not re.search(r"\w", others)
 
 
+def _are_levels(profile: Profile) -> bool:
+    """Return whether a column repeats a few strings, such as the ranges "1-2" and "3 or more"."""
+    words = _non_numbers(frozenset(profile.strings))
+    if not 0 < len(profile.strings) <= min(max(FEW, 2 * len(words)), profile.cells / 3):
+        return False
+    are_limits = bool(words) and all(map(NO_CODE.fullmatch, words))
+    return not are_limits and sum(not re.fullmatch(PLAIN, text) for text in profile.strings) > 1
+
+
 def _are_codes(profile: Profile) -> bool:
     """Return whether a mix of numbers and strings is categorical, not measurements with remarks."""
     words = _non_numbers(frozenset(profile.strings))
-    if len(words) < 2 or 10 * (profile.words + profile.dates) < profile.cells:
+    if 10 * (profile.words + profile.dates) < profile.cells:
         return False
-    if (any if len(words) <= FEW else all)(map(NO_CODE.fullmatch, words)):
+    if _are_levels(profile):
+        return True
+    if len(words) < 2 or (any if len(words) <= FEW else all)(map(NO_CODE.fullmatch, words)):
         return False
     are_measured = (
         not profile.whole
@@ -212,12 +251,13 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
     if len(units) > 1:
         are_codes = all(map(_LETTERED.fullmatch, profile.strings))
         are_phrases = len(units) > FEW or any(len(unit) > 7 or " " in unit for unit in units)
-        if (are_codes or are_phrases) and not (column.said.kind == "number" or column.named):
+        are_categories = are_codes or are_phrases or _are_levels(profile)
+        if are_categories and not (column.said.kind == "number" or column.named):
             return None
         raise column.cell_error(
             "written",
             f"which has numbers in {units[0]!r} and in {units[1]!r}",
-            f"write them in one unit; if they are categories, train with {column.say('word')}",
+            _either("write them in one unit", _add(column.otherwise(is_suggested=True))),
         )
     form = form_of_numbers(column)
     why = "all cells are numbers"
@@ -235,8 +275,7 @@ def _counted_form(column: Column) -> str | None:
     low, high = column.profile.extent
     declared = column.said.kind == "date"
     stamp = STAMPS.get(len(f"{low:.0f}")) if column.profile.stamps and high < 10 * low else None
-    is_named = any(names.fullmatch(column.name.strip()) for names in (_CLOCK, _DATED, _PERIOD))
-    if stamp and (stamp == "%Y%m%d" or declared or is_named):
+    if stamp and (stamp == "%Y%m%d" or declared or is_dated(column.name)):
         return stamp
     if 20_000 <= low <= high <= 80_000 and (declared or _DATED.fullmatch(column.name.strip())):
         return SERIAL
@@ -254,6 +293,11 @@ def may_be_days(name: str, profile: Profile) -> bool:
     return is_likely and profile.plain == profile.cells and _DAYS[0] <= low < high <= _DAYS[1]
 
 
+def is_dated(name: str) -> bool:
+    """Return whether a column name suggests dates or periods."""
+    return any(names.fullmatch(name.strip()) for names in (_CLOCK, _DATED, _PERIOD))
+
+
 def is_clock(name: str) -> bool:
     """Return whether a column name suggests Unix timestamps."""
     return _CLOCK.fullmatch(name.strip()) is not None
@@ -263,39 +307,39 @@ def _units(column: Column) -> list[str]:
     """Return the distinct units of a numeric column. With multipliers (5K) it is `SCALED`.
 
     Raises:
-        DataError: A letter may be something other than a unit, or only some numbers have the unit.
+        DataError: Percentages are mixed with fractions, or degrees may need a minus sign.
     """
     profile, said = column.profile, column.said
     written = sorted(unit for unit in profile.units if unit)
     units = sorted({unit.removeprefix(TIMES) for unit in written})
-    has_letters = any(unit.startswith(TIMES) for unit in written)
+    are_letters = [unit.startswith(TIMES) for unit in written]
     # In a trained model's plan (`why` is set), the letters are multipliers unless they are the unit
-    if has_letters and (said.unit == SCALED or (said.why and said.form and said.unit not in units)):
+    is_scaled = said.unit == SCALED or (said.why and said.form and said.unit not in units)
+    may_scale = all(are_letters) and all(len(unit) == 2 for unit in written)
+    is_unit = said.kind == "number" and len(units) == 1
+    if any(are_letters) and (is_scaled or (may_scale and not is_unit)):
         bare = {unit[2:] if unit[0] == TIMES else unit for unit in written}
         return sorted(bare - {""}) or [SCALED]
-    may_scale = has_letters and all(len(unit) == 2 and unit[0] == TIMES for unit in written)
-    is_partial = "" in profile.units or (profile.plain and profile.extent != (0, 0))
-    is_partial = (
-        is_partial and len(units) == 1 and (units == ["%"] or not _MONEY.fullmatch(units[0]))
-    )
-    text = profile.first.get("written", ("", ""))[1]
-    what = "only some numbers have a unit" if is_partial else ""
-    if len(units) == 1 and re.fullmatch(r"\d+[A-Za-c]", text) and not profile.points:
-        what = "the letter may be a unit or part of a code"
-    if len(units) == 1 and units[0].lstrip("°º ") in ("S", "W") and profile.bounds[1] <= 180:
-        what = "the letter may be a unit, or mean south or west, which needs a minus sign"
-    what = "the letters may be multipliers or units" if may_scale else what
-    if what and (said.kind != "number" or len(units) > 1):
-        cells = [text, *(cell for cell in sorted(profile.strings) if cell.endswith(units[-1]))][:2]
-        cells += [profile.first["plain"][1]] if profile.plain else []
-        choices = [f"{column.say('scaled')} if 5K is 5000"] * may_scale
-        choices += [f"{column.say('number')} to drop the unit {units[0]}"] * (len(units) == 1)
-        raise column.cell_error(
-            "written",
-            f"and in cells such as {', '.join(map(repr, dict.fromkeys(cells)))} {what}",
-            f"add {', '.join(choices)}, or {column.say('word')} if they are categories",
-        )
-    return units
+    if is_unit or len(units) != 1:
+        return units
+    low, high = profile.extent
+    if units == ["%"] and 0 < max(-low, high) <= 1:
+        what = f"and {profile.first['plain'][1]!r} without a percent sign, which may be a fraction"
+    elif re.fullmatch("[°º] ?[SW]", units[0]):
+        what = "which may be a coordinate that needs a minus sign"
+    else:
+        return units
+    number = column.suggest("number") + f" to drop the unit {units[0]}"
+    raise column.cell_error("written", what, _add(number, column.otherwise(is_suggested=False)))
+
+
+def _either(*remedies: str) -> MessageText:
+    return join_messages(", or ", filter(None, remedies))
+
+
+def _add(*choices: str) -> str:
+    """Return the remedy that offers the non-empty `choices`, or "" if there are none."""
+    return "add " + _either(*choices) if any(choices) else ""
 
 
 def form_of_numbers(column: Column) -> str | None:
@@ -306,12 +350,16 @@ def form_of_numbers(column: Column) -> str | None:
     """
     profile = column.profile
     forms = _possible_forms(column) if profile.written or profile.grouped else {POINT}
+    if len(_proven(profile)) > 1:
+        what = "and the column has both decimal commas and decimal points"
+        remedy = _either("use one decimal mark", _add(column.otherwise(is_suggested=True)))
+        raise column.cell_error("written", what, remedy)
     if len(forms) > 1:
+        comma = column.suggest("comma") + " if 1.234,5 is a number"
         raise column.cell_error(
             "written" if profile.written else "grouped",
             "and it is unclear whether the column has decimal commas or decimal points",
-            f"add {column.say('comma')} if 1.234,5 is a number, or {column.say('point')} if "
-            "1,234.5 is one",
+            _add(comma, f"{column.say('point')} if 1,234.5 is one"),
         )
     return COMMA if COMMA in forms else POINT if profile.written else None
 
@@ -333,7 +381,7 @@ def _possible_forms(column: Column) -> set[str]:
     if separator == "," or (point and separator != ";"):
         return {POINT}
     is_uniform = profile.grouped in (0, profile.cells)  # false for 1.234 beside 345
-    are_decimals = separator == " " or (separator != ";" and is_uniform)
+    are_decimals = separator == " " or is_uniform
     return {POINT} if not has_commas and (point or said.why or are_decimals) else {POINT, COMMA}
 
 
@@ -345,9 +393,10 @@ def _refuse_marks(column: Column) -> None:
         raise column.error(
             f"the column {column.name!r} has {mark:g}, far from all its other numbers: "
             "this outlier may be a code for missing data",
-            f"if it means a missing value, add --missing-value {mark:g}, or for this column only "
-            f"{column.say(f'{mark:g}', '--missing-value')}; if it is data, add "
-            f"{column.say('number')}",
+            _add(
+                column.suggest(f"{mark:g}", "--missing-value") + " if it means a missing value",
+                f"{column.say('number')} if it is data",
+            ),
         )
 
 
@@ -355,60 +404,92 @@ def no_number(column: Column) -> DataError:
     """Return the error for the first non-numeric cell of a numeric column."""
     profile = column.profile
     kind = next(kind for kind in ("word", "date", "gap") if kind in profile.first)
-    text = profile.first[kind][1]
     numbers = profile.plain + profile.written
-    remedy = (
-        f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; or "
-        f"add {column.say(text, '--missing-value')} if it means a missing value, or "
-        f"{column.say('word')} if these are categories; {_NO_DATA}"
-    )
-    if not numbers:
-        remedy = "the column must hold numbers, or true and false, but none of its cells does"
+    remedy: str = "the column must hold numbers, or true and false, but none of its cells does"
+    if numbers:
+        remedy = (
+            f"correct that cell: {numbers} of {profile.cells} values in this column are numbers; "
+            "or "
+        ) + _gaps_or_words(column, profile.first[kind][1])
     return column.cell_error(kind, "which is not a number", remedy)
+
+
+def _gaps_or_words(column: Column, first: str) -> str:
+    """Return the remedy for strings among numbers, of which `first` comes first in the file."""
+    profile = column.profile
+    words = sorted({first, *_non_numbers(frozenset(profile.strings))})
+    gaps: str = ""
+    if len(words) <= _LISTED and not any("=" in word for word in words):  # "=" ends the name
+        are_repeated = len(profile.strings) <= FEW and 10 * profile.words >= profile.cells
+        option = column.say if are_repeated else column.suggest
+        gaps = join_messages(" ", (option(word, "--missing-value") for word in words))
+        gaps += " for missing values"
+    is_suggested = not gaps or are_repeated
+    return _either(_add(gaps, column.otherwise(is_suggested=is_suggested)), _NO_DATA)
 
 
 # --- words ---
 def _words(column: Column) -> ColumnPlan:
     """Return the plan of a string column: one-hot encoded, an id, or ignored."""
     profile, said = column.profile, column.said
-    words = tuple(sorted(profile.strings))
-    if _are_signs(profile):
-        words = tuple(sorted({*words, "-"}))
-    elif said.kind == "class" and not profile.plain + profile.written:
-        words = tuple(sorted({*words, *filter(None, profile.gaps)}))
+    spelled = _gaps_as_categories(column)
+    words = tuple(sorted({*profile.strings, *spelled}))
     wanted = said.kind is not None or column.named
     if said.words:
         return column.plan("word", "its categories are known", words=said.words)
     if wanted and len(words) <= MOST:
-        _refuse_word_or_gap(column)
+        _refuse_word_or_gap(column, words)
         return column.plan("word", "as requested", words=words)
     if wanted:
         raise column.error(
             f"the column {column.name!r} is not a number and holds more than {MOST} different "
             "values, too many for one-hot encoding",
-            f"ignore it with {column.say('drop')}, or merge rare categories",
+            _either("merge rare categories", _add(column.otherwise(is_suggested=True))),
         )
     if profile.unique and profile.cells >= 5:
         return column.plan("id", "each row has a different string")
     if len(words) > MOST:
         long = profile.length > 40 * profile.words
         return column.plan("text" if long else "drop", f"it has more than {MOST} different words")
-    if profile.missing > profile.cells and not _are_signs(profile):
-        return column.plan("drop", "most of its cells are empty")
-    _refuse_word_or_gap(column)
+    if profile.missing > profile.cells and not spelled:
+        text = max(profile.gaps, key=profile.gaps.__getitem__)
+        why = f"most of its cells are missing values ({text!r})" if text else ""
+        return column.plan("drop", why or "most of its cells are empty")
+    _refuse_word_or_gap(column, words)
     return column.plan("word", f"it has {len(words)} different words", words=words)
 
 
-def _refuse_word_or_gap(column: Column) -> None:
-    """Reject cells such as "None" among categories, which may be a category or missing."""
-    spelled = sorted(_WORD_OR_GAP.intersection(column.profile.gaps))
-    if spelled and column.said.kind != "class" and not _are_signs(column.profile):
-        raise column.cell_error(
-            f"gap {spelled[0]}",
-            "which may be a category or missing",
-            f"add {column.say('class')} if it is a category, or "
-            f"{column.say(spelled[0], '--missing-value')} and --missing mean if it is missing",
-        )
+def class_spellings(profile: Profile) -> set[str]:
+    """Return the spellings of missing values that `--read NAME=class` turns into categories."""
+    if not profile.plain + profile.written:
+        return set(filter(None, profile.gaps))
+    return _WORD_OR_GAP.intersection(profile.gaps if profile.plain < profile.cells else ())
+
+
+def _gaps_as_categories(column: Column) -> set[str]:
+    """Return the spellings of missing values that are categories in this column."""
+    profile = column.profile
+    if _are_signs(profile):
+        return {"-"}
+    if column.said.kind == "class":
+        return class_spellings(profile)
+    # Programs write NaN or nan. Among strings in the same case, these are a code and a name.
+    cases = {"NAN": str.isupper, "Nan": str.istitle}
+    spelled = {t for t in cases.keys() & profile.gaps if all(map(cases[t], profile.strings))}
+    for text in _WORD_OR_GAP & class_spellings(profile):
+        is_majority = 2 * profile.gaps[text] > profile.cells + profile.missing
+        if is_majority and (column.imputes or len(profile.gaps) == 1) and not column.said.kind:
+            spelled.add(text)
+    return spelled
+
+
+def _refuse_word_or_gap(column: Column, words: Collection[str]) -> None:
+    """Reject cells such as "None" among categories, unless missing values are allowed."""
+    spelled = sorted((_WORD_OR_GAP & class_spellings(column.profile)).difference(words))
+    if spelled and not column.imputes:
+        category = column.suggest("class") + " if it is a category"
+        remedy = _add(category, "--missing mean if it is a missing value")
+        raise column.cell_error(f"gap {spelled[0]}", "which may be a category or missing", remedy)
 
 
 # --- labels ---
@@ -427,8 +508,7 @@ def _label(column: Column) -> ColumnPlan:
         raise column.error(
             f"the label column {column.name!r} mixes numbers ({number}: {example!r}) and words "
             f"({word}: {other!r})",
-            f"repair these lines; if all values are class names, add {column.say('word')}; add "
-            f"{column.say(other, '--missing-value')} if it means a missing value; {_NO_DATA}",
+            "repair these lines; or " + _gaps_or_words(column, other),
         )
     units = [unit for unit in profile.units if not unit.startswith(TIMES)]
     are_codes = not all(map(_MONEY.fullmatch, units)) and len(profile.strings) <= FEW
@@ -444,7 +524,7 @@ def _label(column: Column) -> ColumnPlan:
     if max(high, -low) >= 2.0**63:
         raise column.error(
             f"the label column {column.name!r} holds numbers too large for a class",
-            f"number the classes from 0; for a continuous target, add {column.say('number')}",
+            "number the classes from 0; for a continuous target, add " + column.suggest("number"),
         )
     if why := _why_continuous(profile):
         return column.plan("number", why)
@@ -488,3 +568,22 @@ def _why_continuous(profile: Profile) -> str:
     if high >= max(SPARSE, 10 * different):
         return f"it has {different:,} different whole numbers up to {high:,.0f}"
     return ""
+
+
+def why_measured(name: str, profile: Profile, *, in_series: bool) -> str:
+    """Return the reason that a label, whose integers could be classes, is a measurement, or "".
+
+    Class indices have no gaps, and each has several rows. Measurements have rare extreme values,
+    and may start far from 0 or rise in even steps.
+    """
+    count, (low, high) = len(profile.values), profile.extent
+    if count <= _EVEN or _CLASSES.search(name):
+        return ""
+    rows = np.array([*profile.counts.values()] if count <= COUNTED else [profile.cells / count])
+    if 2 * count <= high:
+        steps = (high - low) / np.gcd.reduce(np.diff(profile.values).astype(np.int64))
+        if 2 * count > steps or np.mean(rows < 3) >= 0.25:
+            return f"only {count:,} of the integers from 0 to {high:,.0f} occur"
+    is_many = count > FEW if in_series else count > MOST and not _TARGET.fullmatch(name)
+    are_indices = low <= 1 and high - low < count and 5 * rows.min() >= rows.mean()
+    return f"it has {count:,} different integers" if is_many and not are_indices else ""

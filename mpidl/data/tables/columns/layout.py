@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -11,8 +11,9 @@ import numpy as np
 from msgspec import structs
 
 from mpidl.data.schema.plan import ColumnPlan, Role
-from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.sources.labels import doubtful_words
+from mpidl.data.sources.questions import IMPUTE, collect_error, combine_errors, suggest_option
 from mpidl.data.sources.source import Roles
 from mpidl.data.tables.columns.choice import ColumnRoles
 from mpidl.data.tables.columns.encoding import Fields, check_labels, make_slots
@@ -21,9 +22,12 @@ from mpidl.data.tables.columns.kinds import (
     MOST,
     Column,
     DecimalMarks,
+    class_spellings,
     decide,
     gaps_of,
+    is_dated,
     may_be_days,
+    why_measured,
 )
 from mpidl.data.tables.columns.profile import COMMA, Profile
 from mpidl.data.tables.source import cell_error
@@ -31,9 +35,8 @@ from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase
 
 FEATURES = ("number", "word", "class")  # kinds that features can have
-_CLASSES = re.compile(r"(?i)class|label|categor|cluster|code|species|(type|[ _-]id|^id)$")
-_TARGET = re.compile(r"(?i)y|targets?|column\d+")  # names that fit classes and measurements
-_IMPUTE = MessageText(Phrase("shard", "shard"), " with ", Option("--missing", "mean"))
+_MONTHS = "%Y%m"  # numbers such as 202401 are dates only in a time series
+_IMPUTE = MessageText(Phrase("shard", "shard"), " with ", IMPUTE)
 _doubtful_words = lru_cache(256)(doubtful_words)  # columns often have the same categories
 _OPTION = re.compile(r"(--[a-z-]+) NAME=([^\s;:)]+)")  # option placeholders in notes
 
@@ -70,6 +73,7 @@ class Planner(NamedTuple):
         profiles: Cell statistics of each column that was read.
         marks: The table's decimal marks.
         units: The unit of each column for which the file states one.
+        counters: The columns that number the rows, which are no features.
     """
 
     names: Sequence[str]
@@ -79,28 +83,41 @@ class Planner(NamedTuple):
     where: str
     marks: DecimalMarks
     units: Mapping[str, str] = {}
+    counters: Collection[str] = ()
 
     def plan(self, arrays: Sequence[str]) -> TableLayout:
         """Return the layout of the table, whose list columns are `arrays`.
 
         Raises:
-            DataError: A column does not fit its role, or has missing values that are not allowed.
+            DataError: Columns do not fit their roles, or have missing values that are not allowed.
+                The message lists all of them.
         """
-        try:
-            labels = {name: self._decide(name, arrays) for name in self.choice.labels}
-            for name, plan in labels.items():
-                if name not in arrays:
-                    self._check_label(name, plan)
+        errors: list[DataError] = []
+        labels = self._decide_all(self.choice.labels, arrays, errors)
+        for name in (name for name in labels if name not in arrays):
+            with collect_error(errors):
+                self._check_label(name, labels[name])
+        with collect_error(errors):
             check_labels(labels, arrays, self.where)
-        except DataError:
-            if not self.choice.optional:
-                raise
-            labels = {}  # prediction needs no labels
-        plans = {name: labels.get(name) or self._decide(name, arrays) for name in self.names}
+        if errors and self.choice.optional:
+            labels, errors = {}, []  # prediction needs no labels
+        others = [name for name in self.names if name not in labels]
+        decided = labels | self._decide_all(others, arrays, errors)
+        plans = {name: decided[name] for name in self.names if name in decided}
         features = self._features(plans, labels)
-        scalars = [name for name in features if name not in arrays]
+        scalars = [name for name in features if name not in arrays and name in plans]
         for name in scalars:
-            self._check_feature(name, plans[name])
+            with collect_error(errors):
+                self._check_feature(name, plans[name])
+        if errors:
+            raise combine_errors(errors[:MOST])
+        if not features and not (labels and self.roles.plan.series):  # past labels are features
+            raise DataError(
+                "has no other column that can be a feature" if labels else "has no features",
+                file=self.where,
+                remedy="add columns with numbers, or specify a column's type, as in --read "
+                "NAME=word; for free text in Parquet, Arrow or JSONL files, add --text NAME",
+            )
         for name in features:
             taken = (name == "features" and scalars) or (name == "label" and labels)
             if name in arrays and taken:
@@ -113,6 +130,16 @@ class Planner(NamedTuple):
                 )
         return self._layout(plans, tuple(labels), features, tuple(arrays))
 
+    def _decide_all(
+        self, names: Sequence[str], arrays: Sequence[str], errors: list[DataError]
+    ) -> dict[str, ColumnPlan]:
+        """Return the plans of the columns that have one, and add the others' errors to `errors`."""
+        plans = {}
+        for name in names:
+            with collect_error(errors):
+                plans[name] = self._decide(name, arrays)
+        return plans
+
     def _decide(self, name: str, arrays: Sequence[str] = ()) -> ColumnPlan:
         said = self.choice.of(name)
         if name in arrays:
@@ -120,6 +147,8 @@ class Planner(NamedTuple):
         if name not in self.profiles:
             why = "as requested" if said.kind == "drop" else "the model does not need it"
             return ColumnPlan(said.kind or "drop", why=why)
+        if name in self.counters:
+            return ColumnPlan("drop", why="it numbers the rows")
         named = name in self.choice.features
         is_label = name in self.choice.labels
         profile = self.profiles[name]
@@ -129,8 +158,11 @@ class Planner(NamedTuple):
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
             said = structs.replace(said, kind=said.kind or "date")
+        imputes = self.roles.missing
         try:
-            plan = decide(Column(name, profile, said, is_label, named, self.where, self.marks))
+            plan = decide(
+                Column(name, profile, said, is_label, named, self.where, self.marks, imputes)
+            )
         except DataError:
             is_unused = said.role == "other" or (self.choice.features and not named)
             if not is_unused or is_label or name in self.choice.series:
@@ -138,10 +170,11 @@ class Planner(NamedTuple):
             plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
         if is_time and plan.kind != "date" and profile.words:  # strings do not sort by time
             raise not_a_time(profile.first["word"], name, self.where)
-        count, is_guess = len(profile.values), is_label and not (said.kind or plan.words)
-        is_many = count > FEW if series else count > MOST and not _TARGET.fullmatch(name)
-        if is_guess and plan.kind == "class" and is_many and not _CLASSES.search(name):
-            plan = structs.replace(plan, kind="number", why=f"it has {count:,} different integers")
+        is_guess = is_label and plan.kind == "class" and not (said.kind or plan.words)
+        if is_guess and (why := why_measured(name, profile, in_series=series is not None)):
+            plan = structs.replace(plan, kind="number", why=why)
+        if plan.form == _MONTHS and profile.plain and not said.kind and series is None:
+            plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit) if unit else plan
 
@@ -151,21 +184,13 @@ class Planner(NamedTuple):
         """Return the named feature columns, or else all suitable columns."""
         if self.choice.features:
             return tuple(self.choice.features)
-        features = tuple(
+        return tuple(
             name
             for name, plan in columns.items()
             if name not in labels
             and plan.kind in FEATURES
             and self.choice.of(name).role not in ("other", "label")
         )
-        if not features and not (labels and self.roles.plan.series):  # past labels are features
-            raise DataError(
-                "has no other column that can be a feature" if labels else "has no features",
-                file=self.where,
-                remedy="add columns with numbers, or specify a column's type, as in --read "
-                "NAME=word; for free text in Parquet, Arrow or JSONL files, add --text NAME",
-            )
-        return features
 
     def _check_feature(self, name: str, plan: ColumnPlan) -> None:
         """Reject a feature of an unusable type, or with missing values that are not allowed."""
@@ -180,7 +205,8 @@ class Planner(NamedTuple):
         if gaps_of(self.profiles[name], plan) and not self.roles.missing:
             text = self.profiles[name].first["gap"][1]
             remedy = _IMPUTE + ", fill the gap, or remove that row or column"
-            if text and plan.kind == "word" and name not in self.choice.learned:
+            is_open = plan.kind == "word" and name not in self.choice.learned
+            if is_open and text in class_spellings(self.profiles[name]):
                 remedy += (
                     f"; if {text!r} is a category, add {write_option('--read', name, 'class')}"
                 )
@@ -198,14 +224,15 @@ class Planner(NamedTuple):
                 option="--label",
                 remedy=MessageText("name another column with ", Option("--label")),
             )
-        if not gaps_of(profile, plan) or (continuous and self.roles.missing):
+        is_allowed = self.roles.unlabeled or (continuous and self.roles.missing)
+        if is_allowed or not gaps_of(profile, plan):
             return
-        remedy = "fill the gap, or remove that line"
+        remedy: str = "add " + suggest_option("--skip-unlabeled") + ", or fill the gap"
         if continuous:
-            remedy = _IMPUTE + f", {remedy}"
+            remedy = _IMPUTE + ", add --skip-unlabeled, or fill the gap"
         elif not plan.words:
             number = write_option("--read", name, "number")
-            remedy += f"; if these are measurements and not classes, add {number} or --real-labels"
+            remedy += f"; for measurements instead of classes, add {number} and --missing mean"
         if profile.first["gap"][0].startswith("line"):
             remedy += "; skip lines that hold no data with --header-row, --skip-rows, --skip-footer"
         raise self._gap_error(name, "label", remedy)
@@ -240,16 +267,8 @@ class Planner(NamedTuple):
         }
         dates = [name for name in self.profiles if columns[name].kind == "date"]
         dates = [] if self.roles.plan.series is None else dates
-        key, notes = next(iter(ids), None), tuple(self._notes(planned))
-        return TableLayout(planned, fields, key, tuple(dates), arrays, notes)
-
-    def _notes(self, columns: Mapping[str, ColumnPlan]) -> list[str]:
-        """Return the notes on all columns, combining columns that have the same note."""
-        names_by_note: dict[str, list[str]] = {}
-        for name, plan in columns.items():
-            if name in self.profiles and (text := self._note(name, plan)):
-                names_by_note.setdefault(text, []).append(name)
-        return [_format_note(names, text) for text, names in names_by_note.items()]
+        notes = group_notes((name, self._note(name, planned[name])) for name in self.profiles)
+        return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
 
     def _note(self, name: str, plan: ColumnPlan) -> str:
         """Return a note that explains a non-obvious decision about a column, or ""."""
@@ -265,21 +284,30 @@ class Planner(NamedTuple):
         if plan.role == "other" and known.kind is None and not self.choice.features:
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
+            more += " and --missing mean" if more and profile.missing else ""
             return f"ignored, as {plan.why}{more}"
         if plan.kind == "word" and plan.role == "feature":
             doubts = _doubtful_words(plan.words, "categories")
             more = f"; {doubts[0]}" if doubts else ""
-            if gaps := sorted(text for text in profile.gaps if text and text not in plan.words):
+            if spelled := sorted(profile.gaps.keys() & plan.words):
+                more += f" (--missing-value NAME={spelled[0]}: a missing value)"
+            if gaps := sorted(class_spellings(profile).difference(plan.words)):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
             count = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
             return f"{count}, one-hot encoded{more}"
         is_guess = plan.role == "label" and known.kind is None
         most = FEW if self.roles.plan.series is None else 2
-        if is_guess and plan.kind == "class" and not plan.words and len(profile.values) > most:
-            return f"{len(profile.values):,} classes; if these are measurements, add --real-labels"
+        if is_guess and plan.kind == "class" and not plan.words:
+            count, classes = len(profile.values), int(profile.extent[1]) + 1
+            if count > most or 2 * count < classes:
+                rows = f", of which {count:,} occur" if count < classes else ""
+                return f"{classes:,} classes{rows}; if these are measurements, add --real-labels"
         amounts = is_guess and plan.kind == "number"
         if amounts and profile.whole and profile.plain:
             return f"a continuous target, as {plan.why}; for classes add --read NAME=class"
+        is_unproven = self.marks.separator == ";" and not (self.marks.point or plan.form)
+        if plan.kind == "number" and profile.grouped and is_unproven and not known.form:
+            return "points are decimal marks; if they separate thousands, add --read NAME=comma"
         return _numbers_note(name, plan, profile, told=known.kind is not None)
 
 
@@ -295,7 +323,10 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
     if plan.form == COMMA:
         return "numbers have decimal commas: 1,5 is 1.5"
     if plan.kind == "number" and (plan.form or plan.unit) and "written" in profile.first:
-        return f"numbers are written as {profile.first['written'][1]!r}"
+        other = "" if told else _other_reading(plan, profile)
+        return f"numbers are written as {profile.first['written'][1]!r}{other}"
+    if plan.kind == "number" and not told and profile.stamps and profile.plain and is_dated(name):
+        return "read as numbers; if they are months (202401 is January), add --read NAME=date"
     if plan.kind == "number" and not told and may_be_days(name, profile):
         return (
             "read as numbers; if they are Excel dates (45000 is 2023-03-15), add --read NAME=date"
@@ -309,6 +340,16 @@ def _numbers_note(name: str, plan: ColumnPlan, profile: Profile, *, told: bool) 
     return ""
 
 
+def _other_reading(plan: ColumnPlan, profile: Profile) -> str:
+    """Return the end of a note on numbers with letters, which names their other reading."""
+    if plan.unit == SCALED:
+        unit = "; if it is a unit, add --read NAME=number" if len(profile.units - {""}) == 1 else ""
+        return f", and the letter is a multiplier{unit}"
+    if not (plan.unit or "").isalpha() or len(profile.strings) > MOST:
+        return ""
+    return ", and the unit is dropped; if they are categories, add --read NAME=word"
+
+
 def _feature_word(profile: Profile) -> str:
     """Return the --read keyword that would make a column a feature, or ""."""
     if not profile.cells or profile.dates == profile.cells:
@@ -316,6 +357,14 @@ def _feature_word(profile: Profile) -> str:
     if profile.plain + profile.written == profile.cells:
         return "number"
     return "word" if len(profile.strings) <= MOST else ""
+
+
+def group_notes(notes: Iterable[tuple[str, str]]) -> tuple[str, ...]:
+    """Return one note for each distinct non-empty text among the pairs (column, text)."""
+    names_by_note: dict[str, list[str]] = {}
+    for name, text in notes:
+        names_by_note.setdefault(text, []).append(name)
+    return tuple(_format_note(names, text) for text, names in names_by_note.items() if text)
 
 
 def _format_note(names: Sequence[str], text: str) -> str:

@@ -109,6 +109,7 @@ def _units(parts: Any) -> Any:
 
 PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
 GROUPED = r"^[+-]?[1-9]\d{0,2}\.\d{3}$"
+COUNTED = 10_000  # distinct integers of a label up to which the rows of each are counted
 Place = Callable[[int], str]
 _GAP, _PLAIN, _DATE, _WRITTEN, _WORD = range(5)
 _TYPES = ("gap", "plain", "date", "written", "word")
@@ -193,6 +194,7 @@ class Profile(msgspec.Struct):
         marks: Count of each common sentinel value, such as -999, if the minimum or maximum is one.
         bounds: Minimum and maximum of the formatted numbers, without `marks`.
         values: The distinct numbers, if `counted`.
+        counts: Number of cells with each of `values`, if they are at most `COUNTED` integers.
         strings: Count of each string. Only the `limit` + 1 strings that sort last are kept, so
             that the result does not depend on how the rows are split among batches and ranks.
         written: Number of cells with formatted numbers, such as $1,200.
@@ -220,6 +222,7 @@ class Profile(msgspec.Struct):
     marks: dict[float, int] = {}
     bounds: tuple[float, float] = (np.inf, -np.inf)
     values: list[float] = []
+    counts: dict[float, int] = {}
     strings: dict[str, int] = {}
     written: int = 0
     points: set[str] = set()
@@ -308,11 +311,16 @@ class Profile(msgspec.Struct):
     def _miss(self, text: str, cells: int) -> None:
         self.gaps[text] = self.gaps.get(text, 0) + cells
 
-    def _add_numbers(self, numbers: NDArray[np.floating[Any]]) -> None:
+    def _add_numbers(self, numbers: NDArray[Any], cells: NDArray[np.int64] | None = None) -> None:
+        """Record plain numbers. `cells` says how often each occurs; by default once."""
         if self.counted and len(self.values) <= self.limit:
             distinct = np.union1d(self.values, np.unique(numbers))
             self.values = distinct[: self.limit + 1].tolist()
         self.whole = self.whole and bool((numbers == np.rint(numbers)).all())
+        if self.counted and self.whole and len(self.values) <= COUNTED:
+            distinct, places = np.unique(numbers, return_inverse=True)
+            for value, count in zip(distinct.tolist(), np.bincount(places, cells), strict=True):
+                self.counts[value] = self.counts.get(value, 0) + int(count)
         low, high = float(numbers.min()), float(numbers.max())
         self.stamps = self.stamps and self.whole and are_stamps(numbers, low, high)
         low, high = self._count_marks(numbers, low, high)
@@ -345,7 +353,7 @@ class Profile(msgspec.Struct):
                     self._miss("" if text in gaps else text, int(counts[index]))
                     see(f"gap {text}", index)
             elif kind == _PLAIN:
-                self._add_numbers(cells.numbers[mask])
+                self._add_numbers(cells.numbers[mask], counts[mask])
                 self.pointed += int(counts[mask & (cells.points == 1)].sum())
                 grouped = mask & (cells.points == 2)
                 self.grouped += int(counts[grouped].sum())

@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
+from mpidl.data.sources.questions import suggest_option
 from mpidl.data.tables.arrays import to_numpy, to_texts
 from mpidl.data.tables.columns.profile import COMMA, POINT, to_numbers
 from mpidl.data.tables.columns.summaries import EXTREME, SUMMARY, summarized
@@ -118,7 +119,9 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
         "may be a summary or a sample",
         file=rows.text.path,
         option="--skip-footer",
-        remedy=f"add --skip-footer {count} to drop the summary, or --skip-footer 0 to keep it",
+        remedy="add "
+        + suggest_option(f"--skip-footer {count}")
+        + " to drop the summary, or --skip-footer 0 to keep it",
     )
 
 

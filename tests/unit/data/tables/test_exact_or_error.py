@@ -116,12 +116,6 @@ AMBIGUOUS = {
         {"--read x=comma": [345, 1234], "--read x=point": [345, 1.234]},
     ),
     "point in tabs": (column(["345", "1.234"], "\t"), "1.234", {"--read x=comma": [345, 1234]}),
-    "kelvin": (
-        column(["77K", "300K"]),
-        "77K",
-        {"--read x=number": [77, 300], "--read x=scaled": [77e3, 300e3], "--read x=word": [0, 1]},
-    ),
-    "millions": (column(["5", "2k", "1.5M"]), "2k", {"--read x=scaled": [5, 2e3, 1.5e6]}),
     "percent": (column(["8%", "0.08"]), "0.08", {"--read x=number": [8, 0.08]}),
     "detection limit": (
         column(["<0.5", "1", "2"]),
@@ -135,19 +129,12 @@ AMBIGUOUS = {
         "ND",
         {"--missing-value x=ND": [NAN, 1, 3]},
     ),
-    "none": (
-        column(["Drug", "None"]),
-        "None",
-        {"--read x=class": [1, 0], "--missing-value x=None": [1, NAN]},
-    ),
     "commented out": (column(["1", "#2", "3", "4"]), "#2", {"--comment '#'": [1, 3, 4]}),
     "South Dakota": (
         "state,year,z,x,y\nIA,2020,0,1,0.5\nMN,2021,0,2,1.5\nSD,2021,0,9,7.5\n",
         "SD",
         {"--skip-footer 0": [1, 2, 9]},
     ),
-    "a letter": (column(["1A", "2A"]), "1A", {"--read x=number": [1, 2], "--read x=word": [1, 0]}),
-    "south": (column(["12.5 S", "13.5 S"]), "12.5 S", {"--read x=number": [12.5, 13.5]}),
     "west": (column(["12.5°W", "13.5°W"]), "12.5°W", {"--read x=number": [12.5, 13.5]}),
     "two units": (column(["5 MB", "7 kB"]), "5 MB", {"--read x=word": [1, 0]}),
     "subtotals": (
@@ -189,6 +176,33 @@ def test_an_ambiguous_file_names_the_cell_and_the_options(read, name):
         np.testing.assert_array_equal(first_feature(source), np.float32(values))
 
 
+# Cells that an earlier release accepted -> the first feature, and the other reading with its option
+NOTED = {
+    "kelvin": (column(["77K", "300K"]), [77e3, 300e3], "--read x=number", [77, 300]),
+    "a letter": (column(["1A", "2A"]), [1, 2], "--read x=word", [1, 0]),
+    "watts": (column(["12.5 W", "13.5 W"]), [12.5, 13.5], "--read x=word", [1, 0]),
+    "some units": (column(["5 km", "12"]), [5, 12], "--read x=word", [0, 1]),
+    "none": (column(["Drug", "None"]), [1, NAN], "--read x=class", [1, 0]),
+    "mostly none": (
+        column(["A", "None", "None"]),
+        [1, 0, 0],
+        "--missing-value x=None",
+        [1, NAN, NAN],
+    ),
+    "Nadi": (column(["LAX", "NAN"]), [1, 0], "--missing-value x=NAN", [1, NAN]),
+    "points": (column(["1.250", "2.500"], ";"), [1.25, 2.5], "--read x=comma", [1250, 2500]),
+}
+
+
+@pytest.mark.parametrize("name", NOTED)
+def test_a_note_names_the_other_reading(read, name):
+    text, values, flags, others = NOTED[name]
+    source = read(text)
+    np.testing.assert_array_equal(first_feature(source), np.float32(values))
+    assert any(flags in note for note in source.notes)
+    np.testing.assert_array_equal(first_feature(read(text, flags)), np.float32(others))
+
+
 @pytest.mark.parametrize(
     ("text", "line", "flags"),
     [
@@ -222,7 +236,7 @@ INTERVALS = [f"2023-12-0{day}T00:00:00.0/2023-12-0{day + 1}T00:00:00.0" for day 
     ("name", "cells", "formats", "days"),
     [
         ("span", INTERVALS, [], 1),
-        ("month", ["202312", "202401"], [], 31),
+        ("month", ["202312", "202401"], ["month=%Y%m"], 31),
         ("date", ["2023335", "2024001"], [], 31),
         ("time", ["45261", "45261.25", ""], ["time=excel"], 0.25),
         ("time", ["45261,0", "45261,5"], ["time=excel"], 0.5),

@@ -1,0 +1,46 @@
+"""Marks the option that an error suggests, and combines the errors about one file into one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+from mpidl.errors import DataError
+from mpidl.messages import MessageText, Option, Phrase, parts_of
+
+IMPUTE = Option("--missing", "mean")
+
+
+def suggest_option(option: str) -> MessageText:
+    """Mark a shell-quoted option in a remedy as the suggested answer to its error."""
+    return MessageText(Phrase("answer", option))
+
+
+def suggested_options(error: DataError) -> list[str]:
+    """Return the distinct options that an error suggests. `IMPUTE` always counts as suggested."""
+    parts = parts_of(error.remedy)
+    marked = (p for p in parts if p == IMPUTE or (isinstance(p, Phrase) and p.name == "answer"))
+    return list(dict.fromkeys(map(str, marked)))
+
+
+def join_messages(separator: str, messages: Iterable[str]) -> MessageText:
+    """Join messages like `str.join`, keeping their references to options."""
+    return MessageText(*[part for message in messages for part in (separator, message)][1:])
+
+
+@contextmanager
+def collect_error(errors: list[DataError]) -> Iterator[None]:
+    """Append a `DataError` of the `with` block to `errors` instead of raising it."""
+    try:
+        yield
+    except DataError as error:
+        errors.append(error)
+
+
+def combine_errors(errors: Sequence[DataError]) -> DataError:
+    """Return one error with a line for each problem and for each distinct remedy."""
+    problems = dict.fromkeys(error.what for error in errors)
+    remedies = dict.fromkeys(error.remedy for error in errors)
+    return errors[0].replace(
+        what=join_messages("\n  ", problems), remedy=join_messages("\n    ", remedies)
+    )

@@ -1,0 +1,54 @@
+"""Recognizes row counters and integer ids among the numeric features, by their values."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+FEWEST = 5  # rows, or distinct values, below which any pattern may be a coincidence
+MANY = 20  # distinct values from which a pattern counts without further evidence
+_COUNTER = re.compile(
+    r"(?i)row[ ._-]?(names?|no|num|number|id)?|obs|observation|index|idx|n[or]\.?|#"
+)
+_IDENTIFIER = re.compile(
+    r"(?i)(.*[ ._-])?(id|subject|subj|patient|participant|person|individual|case|serial)"
+    r"([ ._-]?(id|no|nr|num|number|code|\d+))?|id[ ._-].*|.*\.id"
+)
+
+
+def is_counter(name: str, values: NDArray[Any]) -> bool:
+    """Return whether the name of an integer column suggests a row counter, and its values agree."""
+    if len(values) < FEWEST or not _COUNTER.fullmatch(name):
+        return False
+    is_permuted = len(np.unique(values)) == len(values) and np.ptp(values) < 2 * len(values)
+    return bool(is_permuted or _counts_up(values))
+
+
+def is_row_number(values: NDArray[Any]) -> bool:
+    """Return whether many values count the rows from 0 or 1, without exception."""
+    return len(values) > MANY and values[0] in (0, 1) and bool((np.diff(values) == 1).all())
+
+
+def is_grouped(values: NDArray[Any]) -> bool:
+    """Return whether there are several values, and equal values are in adjacent rows."""
+    return 1 < len(np.unique(values)) == np.count_nonzero(np.diff(values)) + 1
+
+
+def why_identifier(name: str, values: NDArray[Any]) -> str:
+    """Return the reason that an integer column may hold ids or row numbers, or ""."""
+    distinct = len(np.unique(values))
+    if distinct < FEWEST:
+        return ""
+    if _counts_up(values):
+        return "its values mostly rise by 1 from row to row"
+    if (distinct >= MANY or np.ptp(values) < distinct) and is_grouped(values):
+        return "no value repeats" if distinct == len(values) else "equal values are adjacent"
+    is_named = _IDENTIFIER.fullmatch(name) or _COUNTER.fullmatch(name)
+    return "its name suggests one" if is_named else ""
+
+
+def _counts_up(values: NDArray[Any]) -> bool:
+    return bool(np.mean(np.diff(values) == 1) >= 0.8)
