@@ -453,8 +453,8 @@ def _words(column: Column) -> ColumnPlan:
         return column.plan("text" if long else "drop", f"it has more than {MOST} different words")
     if profile.missing > profile.cells and not spelled:
         text = max(profile.gaps, key=profile.gaps.__getitem__)
-        why = f"most of its cells are missing values ({text!r})" if text else ""
-        return column.plan("drop", why or "most of its cells are empty")
+        what = f"missing values ({text!r})" if text else "missing" if said.missing else "empty"
+        return column.plan("drop", f"most of its cells are {what}")
     _refuse_word_or_gap(column, words)
     return column.plan("word", f"it has {len(words)} different words", words=words)
 

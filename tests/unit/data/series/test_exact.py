@@ -179,8 +179,10 @@ def test_month_names_and_zones():
         ("dust", 300, read_words(["dust=class"]), False),
     ],
 )
-def test_many_integers_are_classes_only_by_name(tmp_path, name, count, plan, is_regression):
-    path = write(tmp_path / "a.csv", x=levels(6 * count), **{name: [*range(count)] * 6})
+def test_many_uneven_integers_are_classes_only_by_name(tmp_path, name, count, plan, is_regression):
+    path = write(
+        tmp_path / "a.csv", x=levels(6 * count + 1), **{name: [*range(count)] * 6 + [count]}
+    )
     source = open_source([path], name, plan=plan)
     assert (source.read(0, 1)["label"].dtype.kind == "f") == is_regression
     assert bool(source.notes) == (not plan.columns)

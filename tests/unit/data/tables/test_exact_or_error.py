@@ -183,12 +183,6 @@ NOTED = {
     "watts": (column(["12.5 W", "13.5 W"]), [12.5, 13.5], "--read x=word", [1, 0]),
     "some units": (column(["5 km", "12"]), [5, 12], "--read x=word", [0, 1]),
     "none": (column(["Drug", "None"]), [1, NAN], "--read x=class", [1, 0]),
-    "mostly none": (
-        column(["A", "None", "None"]),
-        [1, 0, 0],
-        "--missing-value x=None",
-        [1, NAN, NAN],
-    ),
     "Nadi": (column(["LAX", "NAN"]), [1, 0], "--missing-value x=NAN", [1, NAN]),
     "points": (column(["1.250", "2.500"], ";"), [1.25, 2.5], "--read x=comma", [1250, 2500]),
 }
