@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +23,8 @@ from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.state import stored
-from mpidl.nn.torch.step.terms import SUM, TorchReductions, depends_on_split, to_number
+from mpidl.nn.torch.step.split import find_split_difference
+from mpidl.nn.torch.step.terms import SUM, TorchReductions, to_number
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, display_name, export_state
@@ -205,22 +207,26 @@ class TorchLoss(Loss, PythonState):
         The test resets the attributes of the loss. It returns False for a loss that draws random
         numbers, because such a loss cannot be compared.
         """
+        leaf, size = outputs.detach().requires_grad_(), len(outputs)
 
-        def term(x: Any, part: Any, *variant: int) -> tuple[Any, float]:
-            self._attributes.restore((), self._stored)
-            with self._user_code(x, part, *variant):
-                value, factor, count = self._reduce(x, part)
-            count = len(x) / len(outputs) if count is SUM else count
-            return value * factor if factor else 0.0, len(x) if count is None else count
+        def evaluate(parts: Sequence[tuple[int, ...]]) -> Iterator[list[tuple[Any, float]]]:
+            for low, high, *seed in parts:
+                x, y = leaf[low:high], targets[low:high]
+                self._attributes.restore((), self._stored)
+                with self._user_code(x, y, *seed):
+                    value, factor, count = self._reduce(x, y)
+                count = len(x) / size if count is SUM else count
+                yield [(value * factor if factor else 0.0, len(x) if count is None else count)]
 
-        with torch.enable_grad():
-            leaf = outputs.detach().requires_grad_()
-            if term(leaf, targets, 1)[0] != term(leaf, targets, 2)[0]:
-                return False
-            try:
-                return depends_on_split(term, leaf, targets, tolerance)
-            except MpidlError:  # it fails on a part
-                return True
+        parts = list(pairwise(sorted({0, size // 4, size // 2, size})))
+        try:
+            with torch.enable_grad():
+                difference = find_split_difference(
+                    evaluate, (0, size), parts, tolerance, leaves=[leaf], repeats=[(0, size, 1)]
+                )
+        except MpidlError:  # it fails on a part
+            return True
+        return bool(difference)
 
     @contextmanager
     def _user_code(self, x: Any, targets: Any, *variant: int) -> Iterator[None]:

@@ -13,13 +13,10 @@ import torch
 from mpidl.collectives import Group
 from mpidl.distributed.arrays import TensorBuffer
 from mpidl.errors import NumericsError
+from mpidl.nn.torch.step.graph import IGNORED, has_summed_term, has_weighted_mean
 from mpidl.sync.consistency import require_identical
 from mpidl.torch.gradients.tracking import is_lazy
 
-_MEAN, _SUM = 1, 2  # PyTorch's codes for the argument `reduction`
-_DEFAULT_IGNORE_INDEX = -100
-_ADDITIVE = ("AddBackward0", "SubBackward0", "NegBackward0")
-_SEARCH_DEPTH = 6
 _SUMMED = (
     "the loss is a sum over the samples, but gradients are averaged over the ranks, so they are "
     "too small by the number of ranks; use a mean, or, if the number of ranks divides every "
@@ -35,14 +32,9 @@ _NORMALIZED_LOCALLY = (
 def loss_problem() -> str:
     """Return a warning if the loss being backpropagated depends on the rank count, else ""."""
     roots = [tensor.grad_fn for tensor in _backward_roots() if tensor.grad_fn is not None]
-    if any(root.name() == "SumBackward0" or _has_summed_term(root) for root in roots):
+    if any(root.name() == "SumBackward0" or has_summed_term(root) for root in roots):
         return _SUMMED
-    nodes = set(roots)
-    for _ in range(_SEARCH_DEPTH):
-        if any(map(_is_weighted_mean, nodes)):
-            return _NORMALIZED_LOCALLY
-        nodes = {successor for node in nodes for successor in _successors(node)}
-    return ""
+    return _NORMALIZED_LOCALLY if has_weighted_mean(roots) else ""
 
 
 def batch_problem(batch: Any) -> str:
@@ -53,8 +45,8 @@ def batch_problem(batch: Any) -> str:
         return next(filter(None, map(batch_problem, batch)), "")
     if not torch.is_tensor(batch) or batch.dtype != torch.int64 or batch.layout != torch.strided:
         return ""
-    if batch.numel() and batch.min() == _DEFAULT_IGNORE_INDEX:
-        return f"a batch has targets of {_DEFAULT_IGNORE_INDEX}: {_NORMALIZED_LOCALLY}"
+    if batch.numel() and batch.min() == IGNORED:
+        return f"a batch has targets of {IGNORED}: {_NORMALIZED_LOCALLY}"
     return ""
 
 
@@ -67,27 +59,6 @@ def _backward_roots() -> list[Any]:
             return [root for root in frame.f_locals.get("tensors", ()) if torch.is_tensor(root)]
         frame = frame.f_back
     return []
-
-
-def _successors(node: Any) -> list[Any]:
-    return [successor for successor, _ in node.next_functions if successor is not None]
-
-
-def _has_summed_term(node: Any, depth: int = _SEARCH_DEPTH) -> bool:
-    if node.name() in _ADDITIVE and depth:
-        return any(_has_summed_term(term, depth - 1) for term in _successors(node))
-    return getattr(node, "_saved_reduction", None) == _SUM
-
-
-def _is_weighted_mean(node: Any) -> bool:
-    if not node.name().startswith("NllLoss") or node._saved_reduction != _MEAN:
-        return False
-    if (node._saved_ignore_index - _DEFAULT_IGNORE_INDEX) % 2**64:  # reported as unsigned
-        return True
-    try:
-        return node._saved_weight is not None
-    except RuntimeError:  # the backward pass has freed it, so it existed
-        return True
 
 
 _EARLY_CHECKS = (1, 2, 3, 8, 32, 128)

@@ -2,7 +2,7 @@
 
 A result consists of terms: the loss and other named values, each stored as a sum and a denominator.
 To weight micro-batches correctly, mpidl needs the denominator of a loss that PyTorch has already
-averaged. `TorchReductions` and `count_targets` recover that denominator.
+averaged. `TorchReductions` and `graph.count_targets` recover that denominator.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.nn import _reduction, functional
+from torch.nn import functional
 
 from mpidl.errors import ConfigError, NumericsError
+from mpidl.nn.torch.step.graph import IGNORED, count_targets
+from mpidl.patches import private
 from mpidl.step import DatasetTerm
 
 SUM = math.inf  # in place of a denominator: the loss is a sum
-IGNORED = -100  # PyTorch's default for `ignore_index`
-_MEAN = _reduction.get_enum("mean")
 _CLASSES = ("cross_entropy", "nll_loss", "linear_cross_entropy")
 _WEIGHTED = ("mse_loss", "l1_loss")  # their `weight` is also the denominator
 _ELEMENTWISE = (
@@ -70,7 +70,7 @@ class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         else:
             return result
         if denominator is not None:
-            self._results[id(result)] = result, denominator, result._version
+            self._results[id(result)] = result, denominator, private.tensor_version(result)
         return result
 
     def _follow(self, name: str, first: Any, second: Any) -> Any:
@@ -86,7 +86,8 @@ class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         if id(value) not in self._results:
             return None
         _, denominator, version = self._results[id(value)]
-        return denominator if value._version == version else None  # else `loss += ...`
+        is_unchanged = private.tensor_version(value) == version  # not after `loss += ...`
+        return denominator if is_unchanged else None
 
     def denominator_of(self, value: Any) -> float | None:
         """Return the denominator of a mean loss, `SUM` for a summed loss, or None if unknown."""
@@ -101,7 +102,7 @@ def _denominator(name: str, given: Mapping[str, Any]) -> Any:
     """Return what a call of a loss function divides its sum by, as a number or tensor."""
     reduction, weight = given.get("reduction", "mean"), given.get("weight")
     if given.get("size_average") is not None or given.get("reduce") is not None:
-        reduction = _reduction.legacy_get_string(
+        reduction = private.legacy_reduction(
             given.get("size_average"), given.get("reduce"), emit_warning=False
         )
     first, second, *_ = given.values()
@@ -127,48 +128,6 @@ def _class_denominator(target: Any, weight: Any, ignore_index: int | None) -> An
     if weight is None:
         return is_known.sum()
     return weight[target[is_known].long()].sum(dtype=torch.float64)
-
-
-def count_targets(term: Any) -> float | None:
-    """Return the denominator of a mean `cross_entropy` or `nll_loss` result; None for other values.
-
-    The denominator is read from the autograd graph, because intercepting every operation of a step
-    would be slow.
-    """
-    node = getattr(term, "grad_fn", None)
-    if node is None or not node.name().startswith("NllLoss") or node._saved_reduction != _MEAN:
-        return None
-    try:
-        return float(node._saved_total_weight)
-    except RuntimeError:  # the step has differentiated it already
-        return None
-
-
-def depends_on_split(
-    term: Callable[[Any, Any], Sequence[Any]], outputs: Any, targets: Any, tolerance: float
-) -> bool:
-    """Return whether splitting a batch into micro-batches changes the loss or its gradient.
-
-    Args:
-        term: Returns the sum and the count of a loss for (outputs, targets). The loss of a batch is
-            the total of the sums over the total of the counts.
-        tolerance: Relative to the loss, and to the largest element of its gradient.
-    """
-    leaf, size = outputs.detach().requires_grad_(), len(outputs)
-
-    def combine(*borders: int) -> list[Any]:
-        parts = map(slice, (0, *borders), (*borders, size))
-        sums, counts = zip(*(term(leaf[part], targets[part]) for part in parts), strict=True)
-        loss = sum(sums) / (sum(counts) or 1)
-        is_constant = not getattr(loss, "requires_grad", False)
-        gradient = None if is_constant else torch.autograd.grad(loss, leaf, allow_unused=True)[0]
-        return [torch.as_tensor(loss), torch.zeros_like(leaf) if gradient is None else gradient]
-
-    whole, split = combine(), combine(*sorted({size // 4, size // 2} - {0}))
-    return any(
-        a.isfinite().all() and not (a - b).abs().max() <= tolerance * a.abs().max() + 1e-7
-        for a, b in zip(whole, split, strict=True)
-    )
 
 
 def move_batch(batch: Any, device: str, *, clone: bool = False) -> Any:

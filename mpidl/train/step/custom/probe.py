@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
-import torch
 
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
@@ -15,6 +15,7 @@ from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.forward import GatherPending
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
+from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext
 
@@ -27,8 +28,8 @@ class SplitProbe:
     """Checks that the loss of `training_step` does not depend on the split into micro-batches.
 
     It compares the loss of a small batch with the combined loss of two parts of that batch, in
-    evaluation mode. There is no warning if `training_step` calls `step.gather`, draws random
-    numbers or fails.
+    evaluation mode. There is no warning if `training_step` calls `step.gather` or fails, or if it
+    or the collate function draws random numbers.
     """
 
     def __init__(
@@ -58,54 +59,36 @@ class SplitProbe:
 
     def _depends_on_split(self, size: int) -> bool:
         indices = np.linspace(0, len(self._source) - 1, size).astype(np.int64)
-        whole = self._combine([indices], seed=0)
-        if self._differ(whole, self._combine([indices], seed=1), 1e-2):
-            return False
-        return self._differ(whole, self._combine(np.split(indices, [-(-size // 3)]), seed=0), 1)
-
-    def _differ(self, first: list[Any], second: list[Any], factor: float) -> bool:
-        tolerance = factor * TOLERANCE * (1 if self._train.precision == "float32" else 50)
-        return any(
-            abs(a - b).max() > tolerance * abs(a).max() + 1e-7
-            for a, b in zip(first, second, strict=True)
+        trained = [p for p in self._layer.module.parameters() if p.requires_grad]
+        difference = find_split_difference(
+            self._evaluate,
+            (indices, 0),
+            [(part, 0) for part in np.split(indices, [-(-size // 3)])],
+            TOLERANCE * (1 if self._train.precision == "float32" else 50),
+            leaves=[] if self._layer.parameters.gathers_in_passes else trained[-PARAMETERS:],
+            # Both reseed the step and the collate function. Only the first also changes random
+            # transforms, and only the second changes a loss that depends on the order.
+            repeats=[(indices, 1), (indices[::-1].copy(), 0)],
         )
+        return bool(difference)
 
-    def _combine(self, parts: list[Any], seed: int) -> list[Any]:
-        """Return the loss and some of its gradients, combined over micro-batches as in training."""
-        rows = sum(self._measure(indices, seed) for indices in parts)
-        total = (rows[:, 1:] / np.where(rows[:, :1], rows[:, :1], np.inf)).sum(0)
-        return [total[:1], total[1:]]
-
-    def _measure(self, indices: Any, seed: int) -> Any:
-        """Return one row per loss term, with its count, its sum and a gradient summary."""
+    def _evaluate(self, parts: Sequence[tuple[Any, int]]) -> Iterator[list[tuple[Any, float]]]:
+        """Yield the terms of the loss for each pair of sample indices and a seed."""
         layer = self._layer
-
-        def measure(batch: Any) -> Any:
-            terms = parse_result(layer.invoke(TRAINING, batch), indices, layer.title).loss
-            sums = [term.value * term.weight for term in terms]
-            rows = zip(terms, map(self._gradient, sums), strict=True)
-            return np.array([[term.count, term.total, *gradient] for term, gradient in rows])
 
         def abandon(tensors: Any) -> Any:
             raise GatherPending([])
 
-        with layer.gathering():
-            batch = self._source.take(indices, seed=seed)
-            # The first index seeds the pass.
-            context = replace(self._position, samples=indices - indices[0] + seed)
-            return layer.run(measure, batch, context, abandon).result
-
-    def _gradient(self, value: Any) -> Any:
-        """Return partial sums of the gradient of `value` for the module's last few parameters."""
-        projections = np.zeros((PARAMETERS, 4))
-        if getattr(value, "requires_grad", False) and not self._layer.parameters.gathers_in_passes:
-            last = [p for p in self._layer.module.parameters() if p.requires_grad][-PARAMETERS:]
-            with suppress(RuntimeError):  # `create_graph=self.training` has freed the graph
-                gradients = torch.autograd.grad(value, last, retain_graph=True, allow_unused=True)
-                for row, gradient in zip(projections, gradients, strict=False):
-                    parts = () if gradient is None else gradient.flatten().real.chunk(len(row))
-                    row[: len(parts)] = [part[::2].sum().item() for part in parts]
-        return projections.ravel()
+        for indices, seed in parts:
+            with layer.gathering():
+                batch = self._source.take(indices, seed=seed)
+                # The first index seeds the pass.
+                context = replace(self._position, samples=np.roll(indices, seed))
+                result = layer.run(TRAINING, batch, context, abandon).result
+                terms = parse_result(result, indices, layer.title).loss
+                sums = [(term.value * term.weight, term.count) for term in terms]
+            with layer.working():
+                yield sums
 
 
 _WARNING = (

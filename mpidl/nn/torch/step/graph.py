@@ -1,0 +1,60 @@
+"""Reads from the autograd graph how a loss was reduced, without evaluating the loss again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from mpidl.patches.private import reduction_code, saved_argument
+
+IGNORED = -100  # PyTorch's default for `ignore_index`
+_MEAN, _SUM = reduction_code("mean"), reduction_code("sum")
+_ADDITIVE = ("AddBackward0", "SubBackward0", "NegBackward0")
+_SEARCH_DEPTH = 6
+
+
+def count_targets(term: Any) -> float | None:
+    """Return the denominator of a mean `cross_entropy` or `nll_loss` result; None for other values.
+
+    The denominator is read from the autograd graph, because intercepting every operation of a step
+    would be slow.
+    """
+    node = getattr(term, "grad_fn", None)
+    try:
+        return float(saved_argument(node, "total_weight")) if _is_class_mean(node) else None
+    except RuntimeError:  # the step has differentiated it already
+        return None
+
+
+def has_summed_term(node: Any, depth: int = _SEARCH_DEPTH) -> bool:
+    """Return whether a node adds up terms of which one is a loss with `reduction="sum"`."""
+    if node.name() in _ADDITIVE and depth:
+        return any(has_summed_term(term, depth - 1) for term in _successors(node))
+    return bool(saved_argument(node, "reduction") == _SUM)
+
+
+def has_weighted_mean(nodes: Iterable[Any]) -> bool:
+    """Return whether a loss near these nodes is a mean with class weights or an `ignore_index`."""
+    for _ in range(_SEARCH_DEPTH):
+        if any(_is_class_mean(node) and _is_weighted(node) for node in nodes):
+            return True
+        nodes = {successor for node in nodes for successor in _successors(node)}
+    return False
+
+
+def _successors(node: Any) -> list[Any]:
+    return [successor for successor, _ in node.next_functions if successor is not None]
+
+
+def _is_class_mean(node: Any) -> bool:
+    is_class_loss = node is not None and node.name().startswith("NllLoss")
+    return is_class_loss and saved_argument(node, "reduction") == _MEAN
+
+
+def _is_weighted(node: Any) -> bool:
+    if (saved_argument(node, "ignore_index") - IGNORED) % 2**64:  # reported as unsigned
+        return True
+    try:
+        return saved_argument(node, "weight") is not None
+    except RuntimeError:  # the backward pass has freed it, so it existed
+        return True
