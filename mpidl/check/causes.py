@@ -17,7 +17,7 @@ _CAUSES = {
         f"make the loss return the mean of per-sample terms or a pair (sum, count), {_ONE_PASS}",
     ),
     "term": (
-        "training_step does not return a mean over samples: {} on the whole batch",
+        "training_step does not return a mean over samples: {}",
         "return (sum, count) for a mean over tokens, atoms or weights, a list for a sum of such "
         "terms, and use step.gather where samples interact",
     ),
@@ -42,8 +42,8 @@ _CAUSES = {
     "strategy": ("[sync] approximates the gradient of the global batch ({})", ""),
     "activations": ("pipeline stages round the activations that they send", ""),
     "unseeded": (
-        "two runs with the same seed differ: the job uses unseeded random numbers, the clock, or "
-        "global state",
+        "two runs with the same seed differ: the dataset or the model uses unseeded random "
+        "numbers, the clock, or global state",
         "draw random numbers from PyTorch's default generator, which mpidl seeds, and keep state "
         "in buffers",
     ),
@@ -81,12 +81,16 @@ class Randomness(msgspec.Struct, frozen=True):
     """The random numbers that a model draws in training.
 
     Attributes:
-        replaceable: Whether the model draws random numbers that the check can replace by constants.
-        others: Sources that the check cannot disable.
+        replaceable: Whether the model draws random numbers that the check can fix.
+        others: Sources that the check cannot fix.
+        axes: The kinds of the axes of each draw, for `FixedRandomness`.
+        constant: The draws of uniform numbers, as for a mask, that can only be made constant.
     """
 
     replaceable: bool = False
     others: tuple[str, ...] = ()
+    axes: dict[str, str] = {}
+    constant: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

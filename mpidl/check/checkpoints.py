@@ -6,6 +6,7 @@ import copy
 import math
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +22,16 @@ from mpidl.comm import phases
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.task import Task
+from mpidl.task import Evaluation, Task
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
 
 BATCHES = 2  # global batches of held-out samples that are evaluated
+GROWTH = 8  # factor by which their number grows if they are not enough
 
 
 class FirstSamples(CheckedReader):
@@ -52,6 +55,31 @@ def limit_evaluator(evaluator: Any, limit: int) -> Any:
     return shortened
 
 
+def _evaluate_few(
+    evaluator: Any, limit: int, run: Callable[[Any], Evaluation]
+) -> tuple[Any, Evaluation]:
+    """Evaluate as few samples as give a result; return their evaluator and the result. Collective.
+
+    A metric such as the AUC is undefined on the first samples of a sorted dataset, so a failure
+    counts only on the whole dataset.
+    """
+    while limit < len(evaluator.reader):
+        try:
+            result = run(shortened := limit_evaluator(evaluator, limit))
+            if _has_valid_loss(evaluator, result):
+                return shortened, result
+        except MpidlError as error:
+            if not error.agreed:
+                raise
+        limit *= GROWTH
+    return evaluator, run(evaluator)
+
+
+def _has_valid_loss(evaluator: Any, result: Evaluation) -> bool:
+    # A custom step rejects terms that are not finite itself, and need not return a loss.
+    return hasattr(evaluator, "source") or math.isfinite(result.loss)
+
+
 def check_evaluation(trial: Trial) -> CheckResult:
     """Check that evaluation works on a few validation and test samples. Collective."""
     validation = trial.trainer.parts.evaluator
@@ -59,14 +87,12 @@ def check_evaluation(trial: Trial) -> CheckResult:
         return CheckResult(
             "not checked", "the job has no held-out data", remedy="set data.validation"
         )
-    limit = BATCHES * trial.trainer.config.train.global_batch
+    limit, step = BATCHES * trial.trainer.config.train.global_batch, trial.trainer.at.step
     phases.enter("evaluate")
     results = []
     for evaluator in filter(None, (validation, validation.final_test)):
-        shortened = limit_evaluator(evaluator, limit)
-        results.append(shortened.run(trial.trainer.at.step))
-        # A custom step rejects terms that are not finite itself, and need not return a loss.
-        if not (hasattr(evaluator, "source") or math.isfinite(results[-1].loss)):
+        results.append(_evaluate_few(evaluator, limit, lambda few: few.run(step))[1])
+        if not _has_valid_loss(evaluator, results[-1]):
             return CheckResult(
                 "failed",
                 f"the loss on {evaluator.reader.folder} is {results[-1].loss}",
@@ -163,15 +189,21 @@ def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
     trainer = trial.trainer
     if trainer.parts.evaluator is None:
         return {}, lambda predictor: {}
-    evaluator = limit_evaluator(trainer.parts.evaluator, trainer.config.train.global_batch)
-    plan = evaluator.plan_at(trainer.at.step)
+    parts, limit = trainer.parts, trainer.config.train.global_batch
 
-    def evaluate(model: Any, context: Any) -> Tensors:
-        result = evaluate_steps(model, trainer.parts.task, evaluator.source, context, plan)
+    def evaluate(model: Any, context: Any, evaluator: Any) -> Evaluation:
+        plan = evaluator.plan_at(trainer.at.step)
+        return evaluate_steps(model, parts.task, evaluator.source, context, plan)
+
+    def as_tensors(result: Evaluation) -> Tensors:
         return {name: np.array([value]) for name, value in result.record().items()}
 
-    outputs = evaluate(trainer.parts.model, trainer.context)
-    return outputs, lambda predictor: evaluate(predictor.model, trainer.context.alone())
+    few, result = _evaluate_few(
+        parts.evaluator, limit, partial(evaluate, parts.model, trainer.context)
+    )
+    return as_tensors(result), lambda predictor: as_tensors(
+        evaluate(predictor.model, trainer.context.alone(), few)
+    )
 
 
 def _predict(parts: Parts, arrays: Arrays) -> NDArray[Any]:

@@ -63,7 +63,7 @@ class Comparison(msgspec.Struct, frozen=True):
     Attributes:
         difference: The first difference that rounding does not explain.
         error: Largest relative difference of a step's gradients, all tensors taken together.
-        steps: Number of steps whose gradients were compared.
+        steps: Number of steps whose gradients were compared, and were not zero.
     """
 
     difference: Difference | None
@@ -243,7 +243,7 @@ def _update_deviations(
 
 
 def _gradient_errors(deviations: dict[Key, _Deviation]) -> list[float]:
-    """Return, for each step, the relative difference of all its gradients together."""
+    """Return, for each step with a nonzero gradient, the relative difference of its gradients."""
     steps: dict[int, list[_Deviation]] = {}
     for (step, quantity, _), deviation in deviations.items():
         if quantity == "gradient":
@@ -255,6 +255,7 @@ def _gradient_errors(deviations: dict[Key, _Deviation]) -> list[float]:
             0.0,
         ).relative
         for tensors in steps.values()
+        if any(tensor.size for tensor in tensors)
     ]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from mpidl.check.trials import (
     Settings,
     Trials,
     is_asynchronous,
+    is_plain_step,
     open_on_one_rank,
     with_settings,
 )
@@ -38,7 +39,6 @@ from mpidl.train.optimization.module_optimizers import PhasedStep
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
-    from mpidl.check.pytorch.custom import PlainSteps
     from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
@@ -88,7 +88,7 @@ class JobFacts:
             has_dropout=has_dropout,
             data_ranks=parts.feed.sampler.size,
             loss=next(iter(parts.task.losses), "") if loss == AUTO else loss,
-            is_plain=parts.teacher is None and parts.task.through_steps(model) is model,
+            is_plain=is_plain_step(parts),
             is_custom=isinstance(parts.task, CustomTask),
             has_optimizers=isinstance(parts.step, PhasedStep),
         )
@@ -99,12 +99,17 @@ class JobFacts:
         return self.is_module or self.origins is not None
 
 
+FIXED = "random numbers fixed"
 CONCLUSIVE = 0.05  # larger rounding errors of the gradients could hide a fault
 ASYNCHRONOUS = CheckResult(
     "not checked",
     "the ranks of an asynchronous strategy take their steps in an order that depends on timing",
     remedy="check the model with --set sync.strategy=allreduce",
 )
+
+
+class _UnfixableRandomness(MpidlError):
+    """A comparison needs fixed random numbers from a source that the check cannot replace."""
 
 
 Compare = Callable[[Settings], tuple[Comparison, str]]  # also returns how randomness was treated
@@ -166,8 +171,8 @@ class Equivalence:
 
         randomness = self._randomness
         _require_replaceable(randomness, "")
-        constant = randomness.replaceable
-        steps = self._trials.record(settings, constant=constant)
+        fixed = randomness if randomness.replaceable else None
+        steps = self._trials.record(settings, fixed=fixed)
 
         def compare() -> Comparison:
             if self._facts.is_custom:
@@ -179,7 +184,7 @@ class Equivalence:
             return self._compare(converted, reference)
 
         comparison = self._trials.on_root(compare, "training in plain PyTorch", Comparison)
-        return comparison, "random numbers disabled" if constant else ""
+        return comparison, FIXED if fixed else ""
 
     def _compare_with_replay(self, settings: Settings) -> tuple[Comparison, str]:
         if "train.micro_batches" in settings:  # the reference keeps the original value
@@ -202,21 +207,22 @@ class Equivalence:
             _require_replaceable(
                 randomness, "use a number of ranks that divides train.micro_batches"
             )
-        disabled = randomness.replaceable and not same_split
-        constant = disabled and self._facts.is_module
-        if disabled and not constant:
+        is_replaced = randomness.replaceable and not same_split
+        fixed = randomness if is_replaced and self._facts.is_module else None
+        treatment = (
+            FIXED if fixed else f"random numbers {'disabled' if is_replaced else 'replayed'}"
+        )
+        if is_replaced and not fixed:
             settings = {**settings, "model.dropout": 0.0}
 
-        steps = self._trials.record(settings, constant=constant)
+        steps = self._trials.record(settings, fixed=fixed)
 
         def compare() -> Comparison:
-            reference = OneRank(with_settings(self._config, settings), context, constant=constant)
+            reference = OneRank(with_settings(self._config, settings), context, fixed=fixed)
             return compare_with_reference(steps, reference, self._rounding)
 
         comparison = self._trials.on_root(compare, "training on one rank", Comparison)
-        if not (randomness.replaceable or randomness.others):
-            return comparison, ""
-        return comparison, f"random numbers {'disabled' if disabled else 'replayed'}"
+        return comparison, treatment if randomness.replaceable or randomness.others else ""
 
     def _has_same_split(self, settings: Settings) -> bool:
         """Return whether a single-rank run has the same micro-batches and random numbers."""
@@ -231,7 +237,8 @@ class Equivalence:
         except MpidlError as error:
             if not error.agreed:
                 raise
-            return CheckResult.of_error("not checked", error)
+            finding = CheckResult.of_error("not checked", error)
+            return replace(finding, inconclusive=not isinstance(error, _UnfixableRandomness))
         suffix = f"; {treatment}" if treatment else ""
         if (difference := comparison.difference) is not None:
             finding = CheckResult("failed", difference.describe() + suffix, difference)
@@ -240,8 +247,17 @@ class Equivalence:
             cause = Cause.of("unseeded")
             return CheckResult("not checked", cause.text, remedy=cause.remedy)
         if not comparison.steps:
-            reason = "float16 gradients overflowed in all steps"
-            return CheckResult("not checked", reason, remedy="raise --steps")
+            overflow = " or overflowed" if self._config.train.precision == "float16" else ""
+            reason = f"the gradients were zero{overflow} in all steps{suffix}"
+            remedy = "raise --steps, or look for the reason why the loss has no gradient"
+            return CheckResult("not checked", reason, remedy=remedy, inconclusive=True)
+        if treatment == FIXED and self._randomness.constant:
+            return CheckResult(
+                "not checked",
+                f"gradients agree, but a mask from {self._randomness.constant[0]} selects all rows "
+                "or none in the check, because no axis of it indexes the samples",
+                remedy="draw the mask in the dataset, or with one row per sample",
+            )
         if comparison.error > CONCLUSIVE:
             return CheckResult(
                 "not checked",
@@ -304,15 +320,8 @@ class Equivalence:
             if not is_code(self._config.model.name):
                 return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
             return Randomness(others=("dropout layers",) if self._facts.has_dropout else ())
-        from mpidl.check.pytorch.probes import find_randomness
-
-        def find() -> Randomness:
-            if self._facts.is_custom:
-                return cast("PlainSteps", self._pytorch).find_randomness()
-            return find_randomness(self._pytorch, with_loss=self._facts.is_plain)
-
         activity = "running the module on a whole batch"
-        randomness = self._trials.on_root(find, activity, Randomness)
+        randomness = self._trials.on_root(lambda: self._pytorch.randomness, activity, Randomness)
         if randomness.replaceable and not self._facts.is_module:
             return Randomness(others=("the dropout layers that model.kernels has made",))
         return randomness
@@ -338,10 +347,9 @@ class Equivalence:
 
 def _require_replaceable(randomness: Randomness, remedy: str) -> None:
     if randomness.others:
-        raise MpidlError(
+        raise _UnfixableRandomness(
             f"the model draws random numbers from {', '.join(randomness.others)}, which mpidl "
-            "check can neither "
-            "replay nor disable",
+            "check can neither replay nor fix",
             remedy=remedy or "disable that randomness for the check, by an option of the model",
             agreed=True,
         )
@@ -355,4 +363,4 @@ def _removes_difference(chosen: tuple[Experiment, ...], compare: Compare) -> boo
         if not error.agreed:
             raise
         return False  # the job does not run with these settings
-    return comparison.difference is None and comparison.error <= CONCLUSIVE
+    return comparison.difference is None and comparison.steps > 0 and comparison.error <= CONCLUSIVE

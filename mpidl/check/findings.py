@@ -44,6 +44,7 @@ class CheckResult(msgspec.Struct, frozen=True):
         cause: The likely cause of a failure.
         remedy: What to change so that the check passes, or can run at all.
         settings: Settings with which the check was repeated, and passed.
+        inconclusive: The check applies to the job, but has compared nothing.
     """
 
     status: Status
@@ -52,6 +53,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     cause: str = ""
     remedy: str = ""
     settings: tuple[str, ...] = ()
+    inconclusive: bool = False
 
     @classmethod
     def of_error(cls, status: Status, error: MpidlError) -> CheckResult:
@@ -88,6 +90,11 @@ def format_table(rows: Sequence[CheckRow]) -> str:
         explanations += ["", f"{row.title}: {status}"]
         labeled = {"": finding.detail, "cause: ": finding.cause, "what to do: ": finding.remedy}
         explanations += [_wrap(label + text) for label, text in labeled.items() if text]
+    if titles := [row.title for row in rows if row.finding.inconclusive]:
+        explanations += [
+            "",
+            f"The job has not passed, because nothing was compared for: {'; '.join(titles)}",
+        ]
     return "\n".join(lines + explanations)
 
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
+from msgspec.structs import replace
+
 from mpidl.check.causes import Cause
 from mpidl.check.checkpoints import check_evaluation, check_reload, check_resume
 from mpidl.check.equivalence import ASYNCHRONOUS, Equivalence, JobFacts
@@ -75,6 +77,11 @@ class CheckReport:
         """Return whether any check failed."""
         return any(row.finding.status == "failed" for row in self.rows)
 
+    @property
+    def has_passed(self) -> bool:
+        """Return whether no check has failed or was inconclusive."""
+        return not self.has_failures and not any(row.finding.inconclusive for row in self.rows)
+
 
 def check_job(
     config: Config, context: Context, *, steps: int = 4, scratch: Path | None = None
@@ -93,6 +100,8 @@ def check_job(
         facts, reload, evaluation = _check_first_trial(trials)
         with muted_warnings(), route_messages(None):
             rows = _repeat_job(trials, facts)
+    if reload.difference and (resume := rows[-1].finding).cause == Cause.of("unseeded").text:
+        reload = replace(reload, cause=resume.cause, remedy=resume.remedy)
     rows += [
         CheckRow("reload", "equal after reload", reload),
         CheckRow("evaluation", "evaluation works", evaluation),

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl.check.causes import Randomness
 from mpidl.check.steps import StepCapture, StepInput, TakenStep, Tensors, split_flat
 from mpidl.comm import phases
 from mpidl.comm.context import Context
@@ -22,7 +23,9 @@ from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.log import current_writer
 from mpidl.modeling.build import fill_model
+from mpidl.step import StepContext, current
 from mpidl.sync import AsynchronousStrategy
+from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.events import Observer, StepRecord
@@ -54,13 +57,13 @@ class OneRank:
     """Repeats a job's training steps with mpidl on a single rank, for comparison.
 
     Args:
-        constant: Replace the random numbers of a PyTorch module by constants.
+        fixed: The random numbers of a PyTorch module to fix per sample, if any.
     """
 
-    def __init__(self, config: Config, context: Context, *, constant: bool) -> None:
+    def __init__(self, config: Config, context: Context, *, fixed: Randomness | None) -> None:
         self._config = config
         self._context = context
-        self._constant = constant
+        self._fixed = fixed
 
     def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
         """Repeat the recorded steps, starting each from its recorded parameters."""
@@ -70,7 +73,7 @@ class OneRank:
             for number, start in enumerate(inputs):
                 _load_parameters(parts, start.parameters)
                 parts.rate.at(number)  # sets the momentum of a one-cycle schedule
-                with random_numbers(disabled=self._constant):
+                with _fix_random_numbers(self._fixed, parts):
                     sums = parts.step.run(batches, start.lr, step=number)
                 steps.append(capture.finish(start, sums.mean_loss))
         return steps
@@ -103,13 +106,22 @@ def is_asynchronous(config: Config) -> bool:
     return issubclass(config.sync.chosen, AsynchronousStrategy)
 
 
-def random_numbers(*, disabled: bool) -> AbstractContextManager[Any]:
-    """Return a context manager that disables PyTorch's randomness if `disabled` is true."""
-    if not disabled:
-        return nullcontext()
-    from mpidl.check.pytorch.randomness import ConstantRandomness
+def is_plain_step(parts: Parts) -> bool:
+    """Return whether a step is `loss(model(x), y)` or a custom step, unlike a rollout."""
+    return parts.teacher is None and parts.task.through_steps(parts.model) is parts.model
 
-    return ConstantRandomness()
+
+def _fix_random_numbers(fixed: Randomness | None, parts: Parts) -> AbstractContextManager[Any]:
+    """Return a context manager that fixes the random numbers of a job, if `fixed` is set."""
+    if fixed is None:
+        return nullcontext()
+    from mpidl.check.pytorch.randomness import FixedRandomness
+
+    def locate() -> StepContext:
+        runtime, staged = parts.model.runtime, parts.feed.staged or [()]
+        return StepContext(runtime.step, samples=staged[runtime.micro_batch % len(staged)])
+
+    return FixedRandomness(fixed.axes, current if isinstance(parts.task, CustomTask) else locate)
 
 
 class _Recorder(Observer):
@@ -189,12 +201,12 @@ class Trials:
 
     @contextmanager
     def train(
-        self, config: Config, last: int, *, resume: bool = False, constant: bool = False
+        self, config: Config, last: int, *, resume: bool = False, fixed: Randomness | None = None
     ) -> Iterator[Trial]:
         """Train to step `last` without evaluating; the trainer stays open within the `with` block.
 
         Args:
-            constant: Replace the random numbers of a PyTorch module by constants.
+            fixed: The random numbers of a PyTorch module to fix per sample, if any.
         """
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
@@ -210,7 +222,7 @@ class Trials:
             trainer.config = replace(trainer.config, train=train)
             parts.step.lag = 0  # a GPU must not start a step before the previous one is recorded
             trainer.parts = dataclasses.replace(parts, evaluator=None)
-            with random_numbers(disabled=constant):
+            with _fix_random_numbers(fixed, parts):
                 trainer.run()
             trainer.parts = parts
             yield Trial(trainer, recorder.steps)
@@ -220,12 +232,12 @@ class Trials:
         self._recorded[repr({}), False] = trial.steps
         self.steps = trial.trainer.at.step
 
-    def record(self, settings: Settings, *, constant: bool = False) -> list[TakenStep]:
+    def record(self, settings: Settings, *, fixed: Randomness | None = None) -> list[TakenStep]:
         """Train the job's first steps with `settings` applied, and return the recorded steps."""
-        key = repr(dict(settings)), constant
+        key = repr(dict(settings)), fixed is not None
         if key in self._recorded:
             return self._recorded[key]
-        with self.train(self.new_run(settings), self.steps, constant=constant) as trial:
+        with self.train(self.new_run(settings), self.steps, fixed=fixed) as trial:
             if not settings:
                 self._recorded[key] = trial.steps
         return trial.steps

@@ -1,7 +1,8 @@
 """Check on a few steps that a job gives exact results; launch it with mpirun, like the job.
 
 Compares the job with plain PyTorch and with one rank, stops and resumes it, reloads its checkpoint
-and evaluates it. The exit status is 1 if a check fails. The run directory is not touched.
+and evaluates it. The exit status is 1 if a check fails or is inconclusive. The run directory is
+not touched.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class CheckCommand(Command, frozen=True):
         return {
             "checks": {row.name: msgspec.to_builtins(row.finding) for row in report.rows},
             "failed": [row.name for row in report.rows if row.finding.status == "failed"],
+            "inconclusive": [row.name for row in report.rows if row.finding.inconclusive],
             "ranks": context.size,
             "steps": report.steps,
-            "status": int(report.has_failures),
+            "status": int(not report.has_passed),
         }

@@ -26,7 +26,7 @@ from mpidl.check.compare import ROUNDING, compare_with_reference
 from mpidl.check.equivalence import CONCLUSIVE
 from mpidl.check.findings import format_table
 from mpidl.check.job import check_job
-from mpidl.check.pytorch.randomness import ConstantRandomness
+from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host
 from mpidl.check.steps import StepInput, TakenStep
 from mpidl.comm.context import Context, init
@@ -163,7 +163,7 @@ class Loop:
             start = StepInput({n: copy_to_host(p) for n, p in named.items()}, LR, None, 1.0)
             criterion = torch.nn.MSELoss() if y.is_floating_point() else torch.nn.CrossEntropyLoss()
             optimizer.zero_grad()
-            with ConstantRandomness():
+            with FixedRandomness():
                 loss = criterion(model(x), y)
             loss.backward()
             gradients = {

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any
 
 import numpy as np
 import torch
+from msgspec import structs
 
 from mpidl import step
 from mpidl.check.causes import Cause, Randomness
-from mpidl.check.pytorch.probes import without_batch_statistics
-from mpidl.check.pytorch.randomness import ConstantRandomness, watch_randomness
-from mpidl.check.pytorch.reference import Objective, PlainTraining
+from mpidl.check.pytorch.randomness import FixedRandomness
+from mpidl.check.pytorch.reference import Objective, PlainTraining, without_batch_statistics
 from mpidl.check.trials import read_batches
 from mpidl.config import Config
 from mpidl.data.custom.reader import CustomReader
 from mpidl.modeling.custom.batches import BatchSource, field_collator
+from mpidl.nn.torch.step.graph import count_targets
 from mpidl.nn.torch.step.layer import TRAINING, call_step
-from mpidl.nn.torch.step.terms import count_targets, map_leaves, move_batch
+from mpidl.nn.torch.step.split import find_split_difference
+from mpidl.nn.torch.step.terms import map_leaves, move_batch
 from mpidl.train.assemble import Parts
 
 MicroBatch = tuple[int, Any, Any]  # its index in the global batch, the batch, its samples
@@ -42,7 +44,7 @@ class PlainSteps(PlainTraining):
 
     def __init__(self, config: Config, parts: Parts, steps: int) -> None:
         super().__init__(config, parts)
-        self._is_constant = False
+        self._is_whole = False
         self._batches: list[list[MicroBatch]] = [
             [
                 (index, *item)
@@ -53,53 +55,61 @@ class PlainSteps(PlainTraining):
         ]
         source = BatchSource(config, parts.data.train)
         self._whole: list[list[MicroBatch]] = []
+        self._halves: list[list[MicroBatch]] = []
         for number, micro_batches in enumerate(self._batches):
+            read = partial(source.take, seed=config.train.seed, epoch=self.position(number).epoch)
             samples = np.concatenate([samples for _, _, samples in micro_batches])
-            batch = source.take(samples, seed=config.train.seed, epoch=self.position(number).epoch)
-            self._whole.append([(0, batch, samples)])
+            self._whole.append([(0, read(samples), samples)])
+            halves = np.array_split(samples, min(2, len(samples)))
+            self._halves.append([(index, read(half), half) for index, half in enumerate(halves)])
         self._collates_randomly = _collates_randomly(config, parts.data.train, samples)
 
     def on_whole_batches(self) -> PlainSteps:
-        """Return a copy that runs each global batch in one pass, with randomness disabled."""
+        """Return a copy that runs each global batch in one pass, with fixed random numbers."""
         whole = copy.copy(self)
-        whole._batches, whole._is_constant = self._whole, True
+        whole._batches, whole._is_whole = self._whole, True
         return whole
 
     def objective(self, module: Any) -> tuple[Objective, dict[str, Any]]:
         """Return a function that computes a step's loss, and the module's parameters by name."""
 
         def total(position: step.StepContext) -> Any:
-            terms = self._terms(module, self._batches[position.step], position)
+            with self._fix_random_numbers():
+                rows = self._terms(module, self._batches[position.step], position)
+            terms = [
+                sum(total for total, _ in pairs) / (sum(float(n) for _, n in pairs) or np.inf)
+                for pairs in zip(*rows, strict=True)
+            ]
             return sum(terms, torch.zeros((), device=self._device)) if terms else None
 
         return total, dict(module.named_parameters())
 
-    def backward(self, loss: Any) -> None:
-        """Run the backward pass. Recomputed forward passes get the same random numbers."""
-        with self._randomness():
+    def backward(self, loss: Any, position: step.StepContext) -> None:
+        ((_, _, samples),) = self._whole[position.step]
+        with step.activate(replace(position, samples=samples)), self._fix_random_numbers():
             loss.backward()
 
-    def _randomness(self) -> Any:
-        return ConstantRandomness() if self._is_constant else nullcontext()
+    def _fix_random_numbers(self) -> Any:
+        return FixedRandomness(self.randomness.axes) if self._is_whole else nullcontext()
 
     def _terms(
         self, module: Any, micro_batches: Sequence[MicroBatch], position: step.StepContext
-    ) -> list[Any]:
-        """Return each term of the loss: its sum over the global batch, divided by its count."""
-        with self._randomness():
-            results = self._run(module, micro_batches, position)
-        rows = []
+    ) -> list[list[Any]]:
+        """Return for each micro-batch the pair (sum, count) of each term of the loss."""
+        rows, results = [], self._run(module, micro_batches, position)
         for result, (_, _, samples) in zip(results, micro_batches, strict=True):
             loss = result.get("loss") if isinstance(result, Mapping) else result
             terms = [] if loss is None else loss if isinstance(loss, list) else [loss]
             rows.append([_as_pair(term, len(samples)) for term in terms])
-        return [
-            sum(total for total, _ in pairs) / (sum(float(count) for _, count in pairs) or np.inf)
-            for pairs in zip(*rows, strict=True)
-        ]
+        return rows
 
     def _run(
-        self, module: Any, micro_batches: Sequence[MicroBatch], position: step.StepContext
+        self,
+        module: Any,
+        micro_batches: Sequence[MicroBatch],
+        position: step.StepContext,
+        *,
+        seeded: bool = True,
     ) -> list[Any]:
         """Run `training_step` on each micro-batch. Each new `step.gather` call restarts all."""
         buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
@@ -113,7 +123,7 @@ class PlainSteps(PlainTraining):
                 try:
                     with (
                         step.activate(context, gather),
-                        self._layer.seeding(context),
+                        self._layer.seeding(context) if seeded else nullcontext(),
                         self.autocast(),
                     ):
                         results.append(call_step(module, TRAINING, moved))
@@ -125,38 +135,40 @@ class PlainSteps(PlainTraining):
             for buffer, saved in buffers:
                 buffer.data.copy_(saved)
 
-    def find_randomness(self) -> Randomness:
-        """Find out which random numbers the step and the collate function draw."""
-        module = self.new_module()
+    def _list_positions(self, module: Any) -> list[step.StepContext]:
+        """Return the position of each phase of each step."""
         phases = range(len(self.new_updates(module, dict(module.named_parameters())).phases))
-        with watch_randomness() as watch:
-            for number, ((_, batch, samples),) in enumerate(self._whole):
-                for phase in phases:
-                    context = replace(self.position(number), phase=phase, samples=samples)
-                    with step.activate(context), self.autocast():
-                        call_step(
-                            module, TRAINING, move_batch(batch, self._device.type, clone=True)
-                        )
-        randomness = watch.result
+        return [replace(self.position(n), phase=p) for n in range(len(self._whole)) for p in phases]
+
+    @cached_property
+    def randomness(self) -> Randomness:
+        """The random numbers that the step and the collate function draw."""
+        module = without_batch_statistics(self.new_module())
+        positions = self._list_positions(module)
+        with FixedRandomness() as draws:
+            for position in positions:
+                self._run(module, self._whole[position.step], position, seeded=False)
+                if draws.summarize().axes:
+                    with suppress(Exception):  # the step may need whole batches
+                        self._run(module, self._halves[position.step], position, seeded=False)
+        randomness = draws.summarize()
         others = (*randomness.others, *["the collate function"] * self._collates_randomly)
-        return Randomness(randomness.replaceable, others)
+        return structs.replace(randomness, others=others)
 
     def find_split_dependence(self, tolerance: float) -> Cause | None:
         """Return a `Cause` if micro-batching changes a term of the loss, else None."""
-        whole = self.on_whole_batches()
-        for number, micro_batches in enumerate(self._batches):
-            modules = [without_batch_statistics(self.new_module()) for _ in range(2)]
-            named = dict(modules[0].named_parameters())
-            for phase in range(len(self.new_updates(modules[0], named).phases)):
-                position = replace(self.position(number), phase=phase)
-                split = whole._terms(modules[0], micro_batches, position)
-                joined = whole._terms(modules[1], self._whole[number], position)
-                for index, pair in enumerate(zip(split, joined, strict=False), 1):
-                    first, second = (torch.as_tensor(term).item() for term in pair)
-                    if abs(first - second) > tolerance * abs(second):
-                        name = f"term {index} of the loss" if len(split) > 1 else "the loss"
-                        values = f"{first:.6g} from micro-batches, but {second:.6g}"
-                        return Cause.of("term", f"in step {number + 1}, {name} is {values}")
+
+        def evaluate(position: step.StepContext, micro_batches: Sequence[MicroBatch]) -> Any:
+            module = without_batch_statistics(self.new_module())
+            with FixedRandomness(self.randomness.axes):
+                return self._terms(module, micro_batches, position)
+
+        for position in self._list_positions(self.new_module()):
+            (whole,), parts = self._whole[position.step], self._batches[position.step]
+            if len(parts) == 1:  # only the ranks split the batch
+                parts = self._halves[position.step]
+            if text := find_split_difference(partial(evaluate, position), whole, parts, tolerance):
+                return Cause.of("term", f"in step {position.step + 1}, {text}")
         return None
 
 
@@ -189,7 +201,7 @@ def _collates_randomly(config: Config, reader: Any, indices: Any) -> bool:
         collator, first = field_collator(config, reader), np.arange(min(len(reader), len(indices)))
         collate = collator.collate
         samples = replace(collator, collate=list)(reader.read([(0, len(first))]), first)
-    with watch_randomness() as watch:
+    with FixedRandomness() as draws:
         if collate is not None:
             collate(samples)
-    return watch.result != Randomness()
+    return draws.summarize() != Randomness()

@@ -7,7 +7,9 @@ import inspect
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
@@ -15,17 +17,19 @@ import msgspec
 import numpy as np
 import torch
 
+from mpidl.check.causes import Randomness
 from mpidl.check.pytorch.counterparts import OPTIMIZERS, make_criterion, make_optimizer
-from mpidl.check.pytorch.randomness import ConstantRandomness
+from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host, widen
 from mpidl.check.steps import StepInput, TakenStep, Tensors, add_phase, find_module_layer
-from mpidl.check.trials import read_batches
+from mpidl.check.trials import is_plain_step, read_batches
 from mpidl.config import Config
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.optim import SEED_KEY, read_optimizers
 from mpidl.nn.torch.tensors import channels_second
 from mpidl.optim import ParameterGroup
+from mpidl.patches.private import BatchNormBase
 from mpidl.step import StepContext, activate
 from mpidl.task import AUTO
 from mpidl.train.assemble import Parts
@@ -57,7 +61,8 @@ class PlainTraining(ABC):
     def new_module(self) -> Any:
         """Return a new instance of the user's module in the job's initial state."""
         module = self._layer.new_module().to(self._device)
-        module.load_state_dict(copy.deepcopy(self._state))
+        # A `state_dict` override may add keys that only its own class can load.
+        torch.nn.Module.load_state_dict(module, copy.deepcopy(self._state), strict=False)
         for name, parameter in module.named_parameters():
             if name in self._frozen:
                 parameter.requires_grad_(False)
@@ -75,9 +80,9 @@ class PlainTraining(ABC):
     def objective(self, module: Any) -> tuple[Objective, dict[str, Any]]:
         """Return the loss function of a new module, and all parameters by name."""
 
-    def backward(self, loss: Any) -> None:
-        """Compute the gradients of a loss."""
-        loss.backward()
+    @abstractmethod
+    def backward(self, loss: Any, position: StepContext) -> None:
+        """Run the backward pass. Recomputed forward passes get the same random numbers."""
 
     def position(self, number: int) -> StepContext:
         """Return the `StepContext` (step, epoch and batch index) of step `number`."""
@@ -105,7 +110,7 @@ class PlainTraining(ABC):
             position, gradients, losses = self.position(number), Tensors(), {}
             for phase in range(len(updates.phases)):
                 run = _Phase(self, objective, named, updates.phases[phase], start.loss_scale)
-                run.take(replace(position, phase=phase), updates, self._config, self._seeded)
+                run.update(replace(position, phase=phase), updates, self._config, self._seeded)
                 if run.loss is not None:
                     losses[phase] = run.loss
                     add_phase(
@@ -142,7 +147,7 @@ class _Phase:
     loss: float | None = None
     first: Tensors = field(default_factory=dict)
 
-    def take(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
+    def update(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
         loss, is_finite = self._evaluate(position, config.optim.clip_norm)
         if loss is None:
             return
@@ -169,7 +174,7 @@ class _Phase:
             if loss is None:
                 return None, False
             if loss.requires_grad:
-                self.training.backward(loss * self.loss_scale)
+                self.training.backward(loss * self.loss_scale, position)
         used = [parameter for parameter in self.optimized if parameter.grad is not None]
         for parameter in used:
             parameter.grad = parameter.grad.to_dense() / self.loss_scale
@@ -277,7 +282,7 @@ def _list_arrays(x: Any) -> list[Any]:
 
 
 class PlainPyTorch(PlainTraining):
-    """Trains with `loss(model(x), y)` in plain PyTorch, with randomness disabled.
+    """Trains with `loss(model(x), y)` in plain PyTorch, with fixed random numbers.
 
     Args:
         steps: Number of batches to read.
@@ -290,7 +295,11 @@ class PlainPyTorch(PlainTraining):
         super().__init__(config, parts)
         self._loss = parts.step.loss
         self._loss_name = parts.task.losses[0] if config.loss.name == AUTO else config.loss.name
-        self.batches = [self._join(batch, parts) for batch in islice(read_batches(parts), steps)]
+        self._is_plain = is_plain_step(parts)
+        self.batches, self._samples = [], []
+        for batch in islice(read_batches(parts), steps):
+            self.batches.append(self._join(batch, parts))
+            self._samples.append(np.concatenate(parts.feed.staged))
 
     def _join(self, batch: StepBatch, parts: Parts) -> Batch:
         pieces = [  # copies: the next micro-batch reuses the memory
@@ -324,12 +333,47 @@ class PlainPyTorch(PlainTraining):
 
         def loss(position: StepContext) -> Any:
             inputs, targets = self.batches[position.step]
-            with ConstantRandomness():
+            with self.fix_random_numbers(position.step):
                 return criterion(self.forward(module, inputs), targets)
 
         return loss, dict(module.named_parameters()) | getattr(criterion, "parameters", {})
 
-    def backward(self, loss: Any) -> None:
-        """Run the backward pass. Recomputed forward passes get the same random numbers."""
-        with ConstantRandomness():
+    def backward(self, loss: Any, position: StepContext) -> None:
+        with self.fix_random_numbers(position.step):
             loss.backward()
+
+    def fix_random_numbers(self, number: int, rows: slice = slice(None)) -> FixedRandomness:
+        """Return a context manager for a pass over some rows of the batch of step `number`."""
+        position = StepContext(number, samples=self._samples[number][rows])
+        return FixedRandomness(self.randomness.axes, lambda: position)
+
+    @cached_property
+    def randomness(self) -> Randomness:
+        """The random numbers that the module and the loss draw in the first steps."""
+        module = without_batch_statistics(self.new_module())
+        criterion = self.new_criterion() if self._is_plain else None
+        position = StepContext()
+
+        def run(number: int, size: int) -> None:
+            nonlocal position
+            position = StepContext(number, samples=self._samples[number][:size])
+            inputs, targets = self.batches[number]
+            outputs = self.forward(module, inputs[:size])
+            if criterion is not None:
+                criterion(outputs, targets[:size])
+
+        with FixedRandomness(locate=lambda: position) as draws:
+            for number, samples in enumerate(self._samples):
+                run(number, len(samples))
+                if draws.summarize().axes:
+                    with suppress(Exception):  # the module may need whole batches
+                        run(number, -(-len(samples) // 2))
+        return draws.summarize()
+
+
+def without_batch_statistics(module: Any) -> Any:
+    """Put the batch norms of a module into evaluation mode, and return the module."""
+    for layer in module.modules():
+        if isinstance(layer, BatchNormBase):
+            layer.eval()
+    return module

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
@@ -33,6 +33,7 @@ class Feed:
         ranks: If set, and if the forward or backward pass contains collectives, these ranks check
             after each read whether the read failed on any of them. This costs one small collective
             per step.
+        staged: The dataset indices of each of this rank's micro-batches in the current step.
     """
 
     loader: Loader
@@ -41,6 +42,7 @@ class Feed:
     micro_batches: int
     augmented: AugmentedInputs | None = None
     ranks: Context | None = None
+    staged: list[Any] = field(default_factory=list, init=False)
 
     @property
     def local_micro_batches(self) -> int:
@@ -106,6 +108,7 @@ class Feed:
 
     def _stage(self, batch: Batch) -> Iterator[MicroBatch | None]:
         cuts = self.sampler.cuts(batch.step, self.micro_batches, batch.epoch)
+        self.staged = [batch.samples[low:high] for low, high in pairwise(cuts)]
         for low, high in pairwise(cuts):
             if low == high and not (self.stages_empty or self._counts_passes):
                 yield None

@@ -86,7 +86,7 @@ def test_asynchronous_strategy_is_not_shown_as_passed(check):
 def test_module_with_dropout_passes(check):
     findings = check("model.dropout=0.3", "optim.weight_decay=0.01", "optim.clip_norm=0.5")
     assert statuses(findings) == EXACT | {"pytorch": "passed"}
-    assert "disabled" in findings["pytorch"].detail and "replayed" in findings["ranks"].detail
+    assert "fixed" in findings["pytorch"].detail and "replayed" in findings["ranks"].detail
 
 
 def test_frozen_parameters_with_zero_stage_3_pass(check):

@@ -39,31 +39,3 @@ def test_infinities_and_large_integers_are_compared_exactly():
     for name, changed in {"mask": [np.inf, np.nan, 1.0], "count": [2**60 + 1]}.items():
         other = tensors | {name: np.array(changed)}
         assert compare_tensors(1, "buffer", other, tensors, 1e-5).tensor == name
-
-
-@pytest.mark.full
-def test_disabled_random_operations_do_not_depend_on_the_generator():
-    torch = pytest.importorskip("torch")
-    from mpidl.check.pytorch.randomness import ConstantRandomness
-
-    x, functional = torch.rand(2, 3, 4, 4), torch.nn.functional
-    lstm = torch.nn.LSTM(4, 4, 2, dropout=0.5)
-
-    def draw():
-        return [
-            functional.dropout(x, 0.5),
-            functional.dropout2d(x, 0.5),
-            torch.native_dropout(x, 0.5, True)[0],
-            functional.scaled_dot_product_attention(x, x, x, dropout_p=0.5),
-            functional.scaled_dot_product_attention(x, x, x),
-            functional.gumbel_softmax(x),
-            lstm(x[0])[0],
-            torch.normal(x, 2.0),
-            torch.randn_like(x) + torch.rand(4) + torch.randint(9, (4,)) + torch.randperm(4),
-            torch.empty(4).uniform_(-1, 2),
-        ]
-
-    with ConstantRandomness() as mode:
-        assert all(map(torch.equal, draw(), draw())) and not mode.unsupported
-        torch.multinomial(x[0, 0], 1)
-    assert mode.unsupported == {"multinomial"}
