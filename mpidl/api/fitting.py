@@ -40,6 +40,7 @@ from mpidl.log import logger
 from mpidl.modeling.custom.build import is_custom
 from mpidl.modeling.datasets import DatasetObject, check_supported, open_reader, open_split
 from mpidl.modeling.model_source import is_module
+from mpidl.nn.torch.memory import release_memory
 from mpidl.options import Place
 from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security
@@ -421,6 +422,7 @@ def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
 def _train(tree: Tree, start: StartingPoint, context: Context, call: FitCall) -> FinishedRun:
     with offer_objects(call.objects):
         outcome = train(tree, start, context, split_callbacks(call.given)[1], verbose=call.verbose)
+    release_memory()
     result, folder = outcome.result, tree["train"]["output"]
     state = "interrupted: run.fit() continues it" if result.stopped else "done"
     quality = f"{result.evaluated_on} {result.quality.describe()}"

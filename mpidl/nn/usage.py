@@ -98,6 +98,9 @@ class Binding(Protocol):
     def end_step(self, *, keep_changes: bool) -> None:
         """Clear the recorded use. Undo the layer's parameter changes unless `keep_changes`."""
 
+    def release(self) -> None:
+        """Remove the layer's hooks and patches. Another pass installs them again."""
+
     def accept_update(self) -> None:
         """Record that an optimizer, not the layer, has changed the parameters in place."""
 

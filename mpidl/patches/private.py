@@ -67,6 +67,16 @@ def pruned_name(hook: Any) -> str | None:
     return getattr(hook, "_tensor_name", None)
 
 
+def parametrization_name(step: Any) -> str:
+    """Return the function of `torch.nn.utils.parametrizations` that has added a module, or ""."""
+    names = {
+        "_WeightNorm": "weight_norm",
+        "_SpectralNorm": "spectral_norm",
+        "_Orthogonal": "orthogonal",
+    }
+    return names.get(type(step).__name__, "")
+
+
 # Operators and dispatch
 TorchDispatchMode = _find("torch.utils._python_dispatch.TorchDispatchMode", "observe operators")
 no_torch_function = _find("torch._C.DisableTorchFunction", "inspect sharded tensors")

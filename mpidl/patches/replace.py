@@ -14,7 +14,7 @@ from mpidl.patches.lookup import MissingName, find_name
 _INHERITED = object()
 
 
-class Patch:
+class AttributePatch:
     """An attribute of a module or class that mpidl may replace.
 
     Uses may overlap and end in any order. The newest one applies, and the original returns after
@@ -30,15 +30,20 @@ class Patch:
         self._original: Any = None
         self._replacements: dict[object, Any] = {}
 
+    @property
+    def is_applied(self) -> bool:
+        """Whether mpidl is replacing the attribute."""
+        return bool(self._replacements)
+
+    def current(self) -> Any:
+        """Return the attribute's value; raise PlatformError if this PyTorch does not have it."""
+        value = find_name(self.path, self.purpose)
+        return value() if isinstance(value, MissingName) else value
+
     @contextmanager
     def replaced(self, replacement: Any) -> Iterator[None]:
-        """Replace the attribute in a `with` block.
-
-        Raises:
-            PlatformError: This version of PyTorch does not have the attribute.
-        """
-        if isinstance(current := find_name(self.path, self.purpose), MissingName):
-            current()
+        """Replace the attribute in a `with` block, or until this context manager is collected."""
+        self.current()
         parent, _, name = self.path.rpartition(".")
         owner, use = find_name(parent, self.purpose), object()
         if not self._replacements:
@@ -56,6 +61,17 @@ class Patch:
                 setattr(owner, name, previous)
 
 
-LEN = Patch("builtins.len", "find out whether a module branches on `len(batch)`")
-ONNX_LOG = Patch("torch._C._jit_onnx_log", "keep the ONNX exporter from printing its whole graph")
-PARAMETER_DATA = Patch("torch.nn.Parameter.data", "detect changes of parameters through `.data`")
+LEN = AttributePatch("builtins.len", "find out whether a module branches on `len(batch)`")
+ONNX_LOG = AttributePatch(
+    "torch._C._jit_onnx_log", "keep the ONNX exporter from printing its whole graph"
+)
+PARAMETER_DATA = AttributePatch(
+    "torch.nn.Parameter.data", "detect changes of parameters through `.data`"
+)
+BATCH_NORM = AttributePatch("torch.batch_norm", "synchronize batch norm")
+VERIFY_BATCH_SIZE = AttributePatch(
+    "torch.nn.functional._verify_batch_size", "allow one sample per rank"
+)
+DYNAMO_RULES = AttributePatch(
+    "torch._dynamo.trace_rules.torch_name_rule_map", "synchronize batch norm in compiled code"
+)

@@ -13,6 +13,7 @@ import torch
 from mpidl.config import SyncConfig
 from mpidl.errors import ConfigError
 from mpidl.fleet import DistributedStrategy
+from mpidl.patches import private
 from mpidl.torch.collectives import Adasum, Average, Sum, grouped_allreduce_
 from mpidl.torch.compression import Compression, settings_of
 from mpidl.torch.gradients.step import StepExchange
@@ -134,7 +135,7 @@ class _Adasum(_Local):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a local step, and combine the update with the updates of the other ranks."""
         optimizer: Any = self
-        optimizer._opt_called = True
+        private.mark_step_called(optimizer)
         overwritten.clear()
         tensors = [
             p for group in optimizer.param_groups for p in group["params"] if p.requires_grad
@@ -152,8 +153,7 @@ class _Adasum(_Local):
 
 _KINDS: tuple[Any, ...] = _Distributed, _Adasum
 for _kind in _KINDS:
-    _kind.step._wrapped_by_lr_sched = True  # else schedulers warn that `step` was overridden
-    _kind.step.hooked = True  # the base class's step runs the step hooks already
+    private.mark_step_wrapped(_kind.step)
 
 
 @with_horovod_errors

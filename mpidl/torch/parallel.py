@@ -14,6 +14,7 @@ from mpidl import distributed as dist
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.fleet import DistributedStrategy
+from mpidl.patches import private
 from mpidl.torch.batches.loader import share_batches
 from mpidl.torch.batches.noise import separate_generators
 from mpidl.torch.compression import settings_of
@@ -122,7 +123,7 @@ class _ModuleExchange(BackwardExchange):
         super().finish(everything=everything)
         if self.broadcasts_buffers and self.context.size > 1:
             for layer in self.tracked.layers.values():
-                for buffer in layer._buffers.values():
+                for buffer in private.buffer_table(layer).values():
                     if buffer is not None and not is_lazy(buffer) and not buffer.is_sparse:
                         dist.broadcast(buffer.detach(), 0, group=group_of(self.process_set))
 

@@ -251,8 +251,10 @@ class Trainer:
         self._lock.release()
 
     def close(self) -> None:
-        """Release the lock and close the datasets. Collective, because of parallel HDF5."""
+        """Release the lock, remove hooks and patches, and close the datasets. Collective."""
         self._lock.release()
+        for binding in self.parts.strategy.parameters.bindings.values():
+            binding.release()
         self.parts.data.close()
 
     # --- the loop ---

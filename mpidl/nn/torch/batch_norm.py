@@ -1,7 +1,9 @@
 """Synchronized batch norm for PyTorch modules, implemented by wrapping `torch.batch_norm`.
 
-`F.batch_norm` and all batch norm layers call `torch.batch_norm`. The wrapper synchronizes a call if
-a method of a registered module is on the call stack, and otherwise calls PyTorch's function.
+`F.batch_norm` and all batch norm layers call `torch.batch_norm`. The wrapper synchronizes a call
+inside `synchronized_pass`, which the trainer puts around each pass. A user's own loop calls its
+module directly, so the wrapper also synchronizes a call if a method of a registered module is on
+the call stack. Any other call goes to PyTorch's function.
 
 A `TorchFunctionMode` is not used because it would slow down every other operation, and is not
 active during activation recomputation. Hooks are not used because they would be copied with the
@@ -10,20 +12,28 @@ module and would prevent scripting it.
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache
-from types import FrameType
+from types import NoneType
 from typing import Any, NamedTuple
 
 import torch
-import torch.utils.checkpoint
 from torch.overrides import TorchFunctionMode
 
 from mpidl.log import logger
+from mpidl.patches import private
+from mpidl.patches.batch_norm import (
+    callers,
+    is_exporting,
+    torch_batch_norm,
+    torch_verify_batch_size,
+    traced_modules,
+    wrapped_batch_norm,
+)
+from mpidl.patches.replace import BATCH_NORM
 
 Reduce = Callable[[Any], Any]
 
@@ -166,7 +176,7 @@ def _differentiable_sum(gradient: Any, call: _Call) -> Any:
     Under `autograd.grad`, a plain sum over samples is being differentiated (as for forces or
     gradient penalties), so the weights are not applied.
     """
-    if call.weight in (0, 1) or not torch.autograd._is_checkpoint_valid():
+    if call.weight in (0, 1) or not private.is_plain_backward():
         return _AllReduce.apply(gradient, call)
     return _AllReduce.apply(gradient * call.weight, call) / call.weight
 
@@ -259,7 +269,8 @@ def _per_channel(vector: Any, x: Any) -> Any:
     return vector.reshape(1, -1, *(1,) * (x.dim() - 2))
 
 
-COPY_MARK = "_has_synchronized_original"  # a plain attribute, which copies of a layer inherit
+# A plain attribute of registered modules. Copies inherit it, and `torch.compile` can guard on it.
+COPY_MARK = "_has_synchronized_original"
 ARGUMENTS = (
     *("input", "weight", "bias", "running_mean", "running_var"),
     *("training", "momentum", "eps", "cudnn_enabled"),
@@ -267,19 +278,19 @@ ARGUMENTS = (
 Operands = tuple[Any, Any, Any, Any, Any]  # the first five of these
 
 functional: Any = torch.nn.functional
-torch_batch_norm = torch.batch_norm
-_torch_verify_batch_size = functional._verify_batch_size
 
 # By the id of a module or activation checkpoint. An entry ends with it or with the reduction.
 _registered: weakref.WeakValueDictionary[int, NormReduction] = weakref.WeakValueDictionary()
 _reductions: weakref.WeakSet[NormReduction] = weakref.WeakSet()
+_wrappers = ExitStack()  # installed while there is any reduction
 _is_local: ContextVar[bool] = ContextVar("is_local", default=False)
+_current: ContextVar[NormReduction | None] = ContextVar("reduction", default=None)
+_passes: list[NormReduction] = []  # for autograd's GPU threads, which have no context variables
 
 
 def batch_norms(module: Any) -> Iterator[Any]:
     """Yield the batch norm layers of a module."""
-    base = torch.nn.modules.batchnorm._BatchNorm
-    return (layer for layer in module.modules() if isinstance(layer, base))
+    return (layer for layer in module.modules() if isinstance(layer, private.BatchNormBase))
 
 
 def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
@@ -293,17 +304,47 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
         module: A `torch.nn.Module`. A later call for the same module replaces its reduction.
         reduction: Held by weak reference; the caller must keep it alive.
     """
-    _install()
-    _reductions.add(reduction)
+    if reduction not in _reductions:
+        _reductions.add(reduction)
+        weakref.finalize(reduction, _remove_unused_wrappers).atexit = False
+    if not BATCH_NORM.is_applied:
+        _prepare_for_compiler()
+        _wrappers.enter_context(wrapped_batch_norm(batch_norm, _check_batch_size, _stays_in_graph))
     for part in module.modules():
         _register(part, reduction)
+        vars(part)[COPY_MARK] = True
         if part.training and "aten::batch_norm" in _script_of(part):
             warn_once(
                 f"the batch norm in the TorchScript module {part.original_name} cannot be "
                 "synchronized and uses the statistics of each rank; train the unscripted module"
             )
-    for layer in batch_norms(module):
-        setattr(layer, COPY_MARK, True)
+
+
+def release_batch_norm(module: Any, reduction: NormReduction) -> None:
+    """Undo `synchronize_batch_norm`, and restore PyTorch's functions after the last reduction."""
+    for part in module.modules():
+        if _registered.get(id(part)) is reduction:
+            del _registered[id(part)]
+            vars(part).pop(COPY_MARK, None)
+    _reductions.discard(reduction)
+    _remove_unused_wrappers()
+
+
+def _remove_unused_wrappers() -> None:
+    if not list(_reductions):  # `len` would count a reduction that is being collected
+        _wrappers.close()
+
+
+@contextmanager
+def synchronized_pass(reduction: NormReduction) -> Iterator[None]:
+    """Use a registered reduction for all batch norm calls in a `with` block. Collective."""
+    token = _current.set(reduction)
+    _passes.append(reduction)
+    try:
+        yield
+    finally:
+        _passes.remove(reduction)
+        _current.reset(token)
 
 
 @contextmanager
@@ -355,69 +396,76 @@ def _script_of(module: Any) -> str:
 
 
 @cache
-def _install() -> None:
-    """Patch PyTorch's batch norm functions, keeping TorchScript and torch.compile working."""
-    from torch._dynamo import eval_frame, trace_rules
-
+def _prepare_for_compiler() -> None:
+    """Tell `torch.compile` how to treat the helpers below. This imports it, which takes seconds."""
     global _train, _is_synchronized
     # Collectives and the search of the stack must run eagerly.
     _train = torch.compiler.disable(_train)
     _is_synchronized = torch.compiler.disable(_is_synchronized)
-    # Dynamo puts the functions of these names into its graph without tracing their code.
-    for rules in trace_rules.torch_name_rule_map:
-        rules.pop("torch.nn.functional.batch_norm", None)
-        if "torch.batch_norm" in rules:
-            rules[f"{__name__}.torch_batch_norm"] = rules.pop("torch.batch_norm")
-    trace_rules.get_torch_obj_rule_map.cache_clear()
-    torch.compiler.reset()  # graphs compiled so far contain the local operation
-    for function in (batch_norm, _verify_batch_size):
-        eval_frame.skip_code(function.__code__)  # inlined, but not compiled once per shape
-    torch.jit._builtins._register_builtin(batch_norm, "aten::batch_norm")
-    vars(_verify_batch_size)["__prepare_scriptable__"] = lambda: _torch_verify_batch_size
-    torch.batch_norm, functional._verify_batch_size = batch_norm, _verify_batch_size
+    torch.compiler.assume_constant_result(_traces_other_module)
 
 
 def batch_norm(*args: Any, **kwargs: Any) -> Any:
     """Replace `torch.batch_norm`; use all ranks' statistics if a registered module calls it."""
     values = args + tuple(kwargs[name] for name in ARGUMENTS[len(args) :] if name in kwargs)
-    if len(values) == len(ARGUMENTS) and values[5]:
+    if len(values) == len(ARGUMENTS) and values[5] and not _stays_in_graph():
         output = _train(values[:5], values[6], values[7])
         if output is not None:
             return output
     return torch_batch_norm(*args, **kwargs)
 
 
+def _stays_in_graph() -> bool:
+    """Return whether `torch.compile` is tracing a call that needs no graph break."""
+    return torch.compiler.is_dynamo_compiling() and not _passes and _traces_other_module()
+
+
+def _traces_other_module() -> bool:
+    """Return whether only modules that are neither registered nor copies lead to a traced call."""
+    traced = traced_modules(COPY_MARK)
+    if not traced or any(is_marked for _, is_marked in traced):
+        return False
+    if any(id(caller) in _registered for caller in callers()):
+        return False
+    _reduction_of_copy(traced[0][0], is_marked=False)  # for its warning
+    return True
+
+
 def _train(tensors: Operands, momentum: float, eps: float) -> Any:
     """Run a synchronized batch norm; return None if this call should not be synchronized."""
     x = tensors[0]
-    if not isinstance(x, torch.Tensor) or x.is_meta or _is_tracing():
+    if not isinstance(x, torch.Tensor) or x.is_meta or is_exporting():  # one rank may export
         return None
     reduction = _find_reduction()
     return None if reduction is None else global_batch_norm(reduction, *tensors, momentum, eps)
 
 
-def _verify_batch_size(size: Any) -> None:
+def _check_batch_size(size: Any) -> None:
     """Run PyTorch's batch size check, but allow one local sample if batch norm is synchronized."""
-    if size[0] != 1 or not _is_synchronized():
-        _torch_verify_batch_size(size)
+    if size[0] != 1 or _stays_in_graph() or not _is_synchronized():
+        torch_verify_batch_size(size)
 
 
 def _is_synchronized() -> bool:
     return _find_reduction() is not None
 
 
-def _is_tracing() -> bool:
-    """Return whether the module is being traced for export, which a single rank may do."""
-    fake_mode = torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE)
-    return torch.jit.is_tracing() or fake_mode is not None
-
-
 def _find_reduction() -> NormReduction | None:
     """Return the `NormReduction` for the current batch norm call, or None to not synchronize."""
     if _is_local.get():
         return None
+    reduction = _current.get()
+    if reduction is None and _passes and private.graph_task_id() != -1:
+        reduction = _passes[-1]  # a recomputation in a thread of autograd
+    if reduction is None:
+        return _reduction_of_callers()
+    return None if reduction.reduce is None else reduction
+
+
+def _reduction_of_callers() -> NormReduction | None:
+    """Return the `NormReduction` of the innermost registered module on the call stack, or None."""
     reduction, layer, checkpoints = None, None, []
-    for caller in _callers():
+    for caller in callers():
         reduction = _registered.get(id(caller))
         if not isinstance(caller, torch.nn.Module):
             checkpoints.append(caller)
@@ -428,7 +476,7 @@ def _find_reduction() -> NormReduction | None:
         if reduction is not None:
             break
     else:
-        reduction = _reduction_of_copy(layer)
+        reduction = _reduction_of_copy(type(layer), is_marked=hasattr(layer, COPY_MARK))
     if reduction is None or reduction.reduce is None:
         return None
     for checkpoint in checkpoints:  # its recomputation may have no module on the stack
@@ -436,28 +484,7 @@ def _find_reduction() -> NormReduction | None:
     return reduction
 
 
-def _callers() -> Iterator[Any]:
-    """Yield the modules and activation checkpoints on the call stack, innermost first."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        code = frame.f_code
-        if "self" in code.co_varnames or "self" in code.co_freevars:
-            if isinstance(caller := frame.f_locals.get("self"), torch.nn.Module):
-                yield caller
-        elif code.co_varnames[:1] == ("ctx",):
-            # A reentrant checkpoint is a Function, with one context for forward and backward.
-            if isinstance(caller := frame.f_locals.get("ctx"), torch.autograd.function.FunctionCtx):
-                yield caller
-        elif frame.f_globals is vars(torch.utils.checkpoint):
-            # A non-reentrant one has its state in a generator, and later in the unpack hook.
-            suspended = getattr(frame.f_locals.get("gen"), "gi_frame", None)
-            caller = suspended.f_locals.get("new_frame") if suspended else None
-            if caller := caller or frame.f_locals.get("frame"):
-                yield caller
-        frame = frame.f_back
-
-
-def _reduction_of_copy(layer: Any) -> NormReduction | None:
+def _reduction_of_copy(kind: type, *, is_marked: bool) -> NormReduction | None:
     """Return the `NormReduction` for a batch norm layer outside all registered modules, or None.
 
     Such a layer is synchronized only if it is a copy of a registered layer and all ranks run the
@@ -466,9 +493,9 @@ def _reduction_of_copy(layer: Any) -> NormReduction | None:
     """
     for reduction in _reductions:
         if reduction.lockstep and reduction.reduce is not None:
-            if hasattr(layer, COPY_MARK):
+            if is_marked and issubclass(kind, private.BatchNormBase):
                 return reduction
-            name = "F.batch_norm" if layer is None else type(layer).__name__
+            name = "F.batch_norm" if kind is NoneType else kind.__name__
             warn_once(
                 f"a batch norm ({name}) outside the synchronized module uses the statistics of "
                 "each rank; make it a submodule of the module that use_all_ranks gets"

@@ -28,6 +28,7 @@ from mpidl.nn.verify.attributes import (
     sandbox,
     user_attributes,
 )
+from mpidl.patches import private
 from mpidl.usercode.signature import parameters_of
 from mpidl.usercode.source import Definitions, Unwritable, is_plain
 
@@ -62,23 +63,23 @@ def _assign(name: str, value: str) -> str:
 
 def reparametrizations(layer: Any) -> Iterator[tuple[str, str]]:
     """Yield (function, arguments) for each reparametrization of a layer, such as weight norm."""
-    for hook in layer._forward_pre_hooks.values():
+    for hook in private.forward_pre_hooks(layer).values():
         kind = type(hook).__name__
-        if hasattr(hook, "_tensor_name"):
-            yield "prune.identity", repr(hook._tensor_name)  # the mask is a buffer
+        if (pruned := private.pruned_name(hook)) is not None:
+            yield "prune.identity", repr(pruned)  # the mask is a buffer
         elif kind == "WeightNorm":
             yield "weight_norm", f"{hook.name!r}, {hook.dim}"
         elif kind == "SpectralNorm":
             yield "spectral_norm", f"{hook.name!r}, {_spectral_options(hook)}"
     for name, chain in layer.parametrizations.items() if parametrize.is_parametrized(layer) else ():
         for step in chain:
-            kind = type(step).__name__
-            if kind == "_WeightNorm":
+            kind = private.parametrization_name(step)
+            if kind == "weight_norm":
                 yield "parametrizations.weight_norm", f"{name!r}, {step.dim}"
-            elif kind == "_SpectralNorm":
+            elif kind == "spectral_norm":
                 options = _spectral_options(step) if hasattr(step, "n_power_iterations") else ""
                 yield "parametrizations.spectral_norm", f"{name!r}, {options}"
-            elif kind == "_Orthogonal":
+            elif kind == "orthogonal":
                 options = (
                     f"{step.orthogonal_map.name!r}, use_trivialization={hasattr(step, 'base')}"
                 )
@@ -241,7 +242,8 @@ class _SourceWriter:
     def _expression(self, module: Any) -> str:
         kind = _class_of(module)
         self._definitions.add(kind.__name__, kind)
-        parts = {name: part for name, part in module._modules.items() if part is not None}
+        children = private.submodule_table(module).items()
+        parts = {name: part for name, part in children if part is not None}
         if parametrize.is_parametrized(module):
             del parts["parametrizations"]
         if kind is torch.nn.Sequential:
@@ -277,15 +279,16 @@ class _SourceWriter:
 
     def _parts(self, module: Any, parts: dict[str, Any]) -> str:
         """Return the argument list of a `restore` call for the module."""
-        tensors = (*module._parameters.values(), *module._buffers.values())
+        parameters, stored = private.parameter_table(module), private.buffer_table(module)
+        tensors = (*parameters.values(), *stored.values())
         if parametrize.is_parametrized(module) or any(map(is_lazy, tensors)):
             raise Unwritable(f"{type(module).__name__} has parametrized or lazy tensors")
         attributes = user_attributes(module).items()
         values = [f"{name!r}: {self._value(name, value)}" for name, value in attributes]
-        sizes = {name: _size(tensor) for name, tensor in module._parameters.items()}
+        sizes = {name: _size(tensor) for name, tensor in parameters.items()}
         buffers = {
-            name: (_size(tensor), name not in module._non_persistent_buffers_set)
-            for name, tensor in module._buffers.items()
+            name: (_size(tensor), name not in private.non_persistent_names(module))
+            for name, tensor in stored.items()
         }
         inner = [f"{name!r}: {self._expression(part)}" for name, part in parts.items()]
         arguments = f"{{{', '.join(values)}}}, {sizes}, {buffers}, {{{', '.join(inner)}}}"
@@ -345,6 +348,6 @@ def _structure(module: Any, lazy: set[str]) -> dict[str, Any]:
         shape = None if name in lazy or is_lazy(parameter) else parameter.shape
         structure[f"the parameter {name!r}"] = shape, first_names.setdefault(id(parameter), name)
     for path, layer in named_layers(module).items():
-        for key in layer._buffers:  # its shape may have changed since the construction
+        for key in private.buffer_table(layer):  # its shape may have changed
             structure[f"the buffer {f'{path}.{key}'.lstrip('.')!r}"] = True
     return structure

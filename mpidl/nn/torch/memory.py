@@ -7,6 +7,7 @@ of page faults per step, even for a small GPT.
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 
 KEPT = 256 << 20  # bytes: larger blocks are given back
@@ -30,3 +31,10 @@ def keep_memory(limit: int = KEPT) -> bool:
     if mallopt is None:  # no glibc
         return False
     return bool(mallopt(_TRIM_THRESHOLD, limit) and mallopt(_MMAP_THRESHOLD, limit))
+
+
+def release_memory() -> None:
+    """Collect garbage, and return the memory that malloc has kept to the operating system."""
+    gc.collect()  # the collector counts objects, so large arrays in cycles could stay for long
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)

@@ -26,7 +26,13 @@ from mpidl.nn.layer import Backward, Layer, Runtime, Shape
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec
-from mpidl.nn.torch.batch_norm import NormReduction, batch_norms, synchronize_batch_norm
+from mpidl.nn.torch.batch_norm import (
+    NormReduction,
+    batch_norms,
+    release_batch_norm,
+    synchronize_batch_norm,
+    synchronized_pass,
+)
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.device import Seeding, device_of
@@ -45,6 +51,8 @@ from mpidl.usercode.python_state import Export, PythonState, list_names
 
 PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
 COMPANY = 2  # dummy samples for a rank without data; batch norm needs more than one
+
+_NOTHING = nullcontext()
 
 
 @dataclass(eq=False)
@@ -460,15 +468,20 @@ class TorchModule(Layer, PythonState):
         is_shared = train and self.needs_collective and self.runtime.reduce is not None
         if is_shared and not self._is_registered:  # not earlier: it splits compiled graphs
             synchronize_batch_norm(self.module, self._reduction)
+            self._binding.cleanup.callback(self._release_batch_norm, self.module)
             self._is_registered = True
         self._reduction.reduce = self._sum if is_shared else None
+
+    def _release_batch_norm(self, module: Any) -> None:
+        release_batch_norm(module, self._reduction)
+        self._is_registered = False
 
     @contextmanager
     def _user_code(self, this: ModulePass, seeding: Seeding, part: str) -> Iterator[None]:
         """Run user code with seeded generators, and add the failing submodule to its errors."""
         self._reduction.absent, self._reduction.lockstep = this.absent, True
         try:
-            with seeding:
+            with seeding, synchronized_pass(self._reduction) if self._is_registered else _NOTHING:
                 yield
         except (Exception, SystemExit) as error:
             # Steps may read files, so an OSError is theirs too.

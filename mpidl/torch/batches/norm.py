@@ -6,10 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import torch
-
 from mpidl import distributed as dist
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
+from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.ranks import ProcessSet, group_of
 
@@ -49,7 +48,7 @@ class _LoopReduction(NormReduction):
 _world_reduction = _LoopReduction(None)
 
 
-class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):  # type: ignore[misc]
+class SyncBatchNorm(private.BatchNormBase):  # type: ignore[misc]
     """A replacement for `torch.nn.BatchNorm1d`, `2d` and `3d` with statistics over all ranks.
 
     Args:

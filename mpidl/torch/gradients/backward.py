@@ -14,6 +14,7 @@ from torch.nn.modules import module as module_hooks
 from torch.nn.modules.lazy import LazyModuleMixin
 
 from mpidl.config import SyncConfig
+from mpidl.patches import private
 from mpidl.torch.gradients.exchange import GradientExchange
 from mpidl.torch.ranks import ProcessSet
 
@@ -27,7 +28,7 @@ def watch_layers(exchange: GradientExchange) -> None:
     for key, layer in exchange.tracked.layers.items():
         _exchanges[key] = exchange
         is_lazy = isinstance(layer, LazyModuleMixin) and layer.has_uninitialized_params()
-        if is_lazy and _after_materializing not in layer._forward_pre_hooks.values():
+        if is_lazy and _after_materializing not in private.forward_pre_hooks(layer).values():
             layer.register_forward_pre_hook(_after_materializing)
 
 
@@ -50,7 +51,7 @@ def _on_registration(parent: Any, name: str, value: Any) -> None:
 
     def before_forward(layer: Any, inputs: Any) -> None:
         # One rank may evaluate alone, and a recomputation must see unchanged parameters.
-        if not torch.is_grad_enabled() or torch._C._current_graph_task_id() != -1:
+        if not torch.is_grad_enabled() or private.graph_task_id() != -1:
             return
         exchange.tracked.scan()
         if id(layer) in exchange.tracked.layers:
@@ -63,7 +64,7 @@ def _on_registration(parent: Any, name: str, value: Any) -> None:
 
 def _after_materializing(layer: Any, inputs: Any) -> None:
     """Broadcast the parameters of a lazy layer right after they have been created."""
-    hooks = layer._forward_pre_hooks
+    hooks = private.forward_pre_hooks(layer)
     for key in [key for key, hook in hooks.items() if hook is _after_materializing]:
         del hooks[key]
     if (exchange := _exchange_of(layer)) is not None:
@@ -134,14 +135,14 @@ class _BackwardPasses:
 
     def call_at_end(self, *_: Any) -> None:
         """Schedule `_on_end` for the end of the current backward pass, at most once per pass."""
-        task = torch._C._current_graph_task_id()
+        task = private.graph_task_id()
         if task not in self._tasks:
             self._tasks.add(task)
-            torch.autograd.Variable._execution_engine.queue_callback(self._on_end)
+            private.queue_callback(self._on_end)
 
     def _on_end(self) -> None:
         # A nested pass ends inside a node of the enclosing pass, whose successors run later.
-        node = torch._C._current_autograd_node()
+        node = private.running_node()
         edges = () if node is None else node.next_functions
         if successors := [successor for successor, _ in edges if successor is not None]:
             self._hooks += [later.register_prehook(self.call_at_end) for later in successors]

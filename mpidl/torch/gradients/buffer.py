@@ -17,12 +17,11 @@ from mpidl.distributed.devices import is_read_by_cupy
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import build_strategy
 from mpidl.nn import FlatParameters, ParameterSpec
+from mpidl.patches import private
 from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
 
 # Without these private functions of PyTorch, gradients are copied out of the buffer.
-_CAN_LEND = hasattr(torch.UntypedStorage, "_swap_data_ptr_") and hasattr(
-    torch._C, "_storage_Use_Count"
-)
+_CAN_LEND = bool(private.swap_storage and private.storage_use_count)
 
 
 def parameter_spec(name: str, tensor: Any) -> ParameterSpec:
@@ -68,14 +67,14 @@ class GradientSlot:
         if _CAN_LEND and self._is_native:
             self._loan = view_like(memory, tensor)  # has its own storage object
             self._storage = self._loan.untyped_storage()
-            self._idle_count = torch._C._storage_Use_Count(self._storage._cdata)
+            self._idle_count = private.storage_use_count(private.storage_handle(self._storage))
 
     def reclaim(self) -> None:
         """If the program still holds a view of this slot, move that tensor to separate memory."""
         if self._loan is None:
             return
-        if torch._C._storage_Use_Count(self._storage._cdata) > self._idle_count:
-            self._storage._swap_data_ptr_(self._storage.clone())
+        if private.storage_use_count(private.storage_handle(self._storage)) > self._idle_count:
+            private.swap_storage(self._storage, self._storage.clone())
             self._loan = self._storage = None
 
     def store(self, factor: float) -> None:
@@ -231,7 +230,7 @@ class GradientBuffer:
             return
         with torch.no_grad():
             self.slots[index].store(factor)
-        self._early[index] = tensor.grad, tensor.grad._version
+        self._early[index] = tensor.grad, private.tensor_version(tensor.grad)
         stop = self._unsent
         while self._unsent - 1 in self._early and not self._is_first_exchange:
             self._unsent -= 1
@@ -252,7 +251,7 @@ class GradientBuffer:
             gradient = slot.tensor.grad
             if index >= self._unsent:
                 sent, version = self._early[index]
-                if gradient is not sent or gradient._version != version:
+                if gradient is not sent or private.tensor_version(gradient) != version:
                     flags.modified = 1.0
             elif self._is_first_exchange and index in self._early:
                 rehearsed = slot.view.clone()

@@ -17,6 +17,7 @@ from torch.optim.optimizer import (
 from mpidl import distributed as dist
 from mpidl.config import SyncConfig
 from mpidl.log import logger
+from mpidl.patches.private import tensor_hooks, tensor_version
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
@@ -104,7 +105,7 @@ class ReplicaExchange(BackwardExchange):
         self.attach(optimizer)
         self.tracked.scan()
         gradients = {name: tensor.grad for name, tensor in self.tracked.new.items()}
-        edited = [name for name, grad in gradients.items() if grad is not None and grad._version]
+        edited = [name for name, g in gradients.items() if g is not None and tensor_version(g)]
         if edited:
             self.warn(
                 f"the loop has clipped or accumulated the gradient of {edited[0]} before it was "
@@ -125,7 +126,7 @@ class ReplicaExchange(BackwardExchange):
             "such a buffer is updated from local samples only, and a saved model has rank 0's; "
             "average the update with hvd.allreduce",
         )
-        hooked = [name for name, tensor in self.tracked.named.items() if tensor._backward_hooks]
+        hooked = [name for name, tensor in self.tracked.named.items() if tensor_hooks(tensor)]
         if hooked:
             self.warn(
                 f"the gradient hook of {hooked[0]} sees this rank's gradient only, which is exact "

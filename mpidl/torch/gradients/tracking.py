@@ -10,6 +10,9 @@ from typing import Any, Protocol
 
 import torch
 
+from mpidl.nn.torch.binding.gradients import add_gradient_hook
+from mpidl.patches import private
+
 _LAZY = (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)
 
 
@@ -168,10 +171,7 @@ class TrackedParameters:
         hook = None
         is_differentiable = tensor.is_floating_point() or tensor.is_complex()
         if is_differentiable and tensor.is_leaf and not tensor.is_inference():
-            requires_grad = tensor.requires_grad
-            tensor.requires_grad_(True)  # PyTorch rejects hooks on frozen tensors, but keeps them
-            hook = tensor.register_post_accumulate_grad_hook(self._listener.on_gradient)
-            tensor.requires_grad_(requires_grad)
+            hook = add_gradient_hook(tensor, self._listener.on_gradient)
         _owners[id(tensor)] = _Ownership(tensor, self._listener, hook)
 
 
@@ -187,7 +187,7 @@ def _collect_identities(module: torch.nn.Module, identities: list[int]) -> None:
     This runs in every step, so it avoids the slower `Module.parameters`.
     """
     identities.append(id(module))
-    identities += map(id, module._parameters.values())
-    for child in module._modules.values():
+    identities += map(id, private.parameter_table(module).values())
+    for child in private.submodule_table(module).values():
         if child is not None:
             _collect_identities(child, identities)

@@ -20,6 +20,7 @@ from mpidl.nn.torch.batch_norm import (  # noqa: E402
     BatchNormCalls,
     NormReduction,
     synchronize_batch_norm,
+    synchronized_pass,
 )
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
@@ -179,6 +180,19 @@ def test_recomputation_in_another_thread_is_synchronized(reduction):
     assert len(calls) == 3
 
 
+@pytest.mark.parametrize("reentrant", [True, False])
+def test_a_pass_covers_its_recomputation_in_another_thread_but_no_other_work(reentrant, reduction):
+    calls = []
+    reduction.reduce = calls.append
+    module, x = Net(reentrant=reentrant), torch.randn(4, 3)
+    synchronize_batch_norm(module, reduction)
+    with synchronized_pass(reduction), ThreadPoolExecutor(1) as pool:
+        pool.submit(standardize, x).result()
+        assert not calls
+        pool.submit(module(x).sum().backward).result()
+    assert len(calls) == 3
+
+
 def test_one_value_in_the_global_batch_is_an_error_on_all_ranks(reduction):
     module = nn.BatchNorm1d(3)
     synchronize_batch_norm(module, reduction)
@@ -253,3 +267,44 @@ def test_evaluation_compiles_to_one_graph(reduction):
     synchronize_batch_norm(module, reduction)
     torch.compiler.reset()
     torch.testing.assert_close(torch.compile(module, backend="eager", fullgraph=True)(x), module(x))
+
+
+class Closure(Net):
+    def forward(self, x):
+        return (lambda: self.norm(self.first(x)))()
+
+
+class Caller(nn.Module):
+    """Calls a module that is not its submodule."""
+
+    def __init__(self, called):
+        super().__init__()
+        self.called = [called]
+
+    def forward(self, x):
+        return self.called[0](x.cos())
+
+
+COMPILED = {
+    "layer": lambda: nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)),
+    "subclass": MODULES["subclass"],
+    "functional": Net,
+    "closure": Closure,
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", COMPILED)
+def test_other_modules_compile_to_one_graph_that_registered_modules_do_not_reuse(name, reduction):
+    if name == "closure" and torch.__version__ < "2.6":
+        pytest.skip("mpidl cannot find the module in the closures of this version's compiler")
+    module, other = COMPILED[name]().double(), COMPILED[name]().double()
+    reference, rows = copy.deepcopy(module), local_rows(4)
+    synchronize_batch_norm(module, reduction)
+    torch.compiler.reset()
+    x = torch.randn(9, 3, dtype=torch.float64)
+    for wrap in (lambda inner: inner, Caller):
+        whole = torch.compile(wrap(other), backend="aot_eager", fullgraph=True)
+        torch.testing.assert_close(whole(x[rows]), wrap(other)(x[rows]))
+        actual = torch.compile(wrap(module), backend="aot_eager")(x[rows])
+        torch.testing.assert_close(actual, wrap(reference)(x)[rows])

@@ -1,15 +1,15 @@
 """Detects which parameters a module's own code modifies, without copying them in each step.
 
 An in-place operation increments a parameter's version counter, and an assignment changes its
-address. Operations on `.data` do neither, so accesses to `Parameter.data` are intercepted. Other
-changes, such as through `.data` of a view, are found by comparing all values in the first pass, and
-checksums in some later passes.
+address. Operations on `.data` do neither, so accesses to `Parameter.data` are intercepted during a
+run. Other changes, such as through `.data` of a view, are found by comparing all values in the
+first pass, and checksums in some later passes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache
+from contextlib import AbstractContextManager
 from itertools import chain
 from operator import is_
 from typing import Any
@@ -20,6 +20,8 @@ from torch.nn import Parameter
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.binding.gradients import as_real
 from mpidl.nn.usage import ATOL, RTOL
+from mpidl.patches.private import parameter_table, submodule_table, tensor_version
+from mpidl.patches.replace import PARAMETER_DATA
 
 
 class Structure:
@@ -40,7 +42,9 @@ class Structure:
     def _record(self) -> None:
         layers = list(self._module.modules())
         # Views of the dictionaries follow later changes, and are much faster than `parameters()`.
-        self._tables = [t.values() for m in layers for t in (m._parameters, m._modules)]
+        self._tables = [
+            t.values() for m in layers for t in (parameter_table(m), submodule_table(m))
+        ]
         self._entries = list(chain.from_iterable(self._tables))
 
     def check(self) -> None:
@@ -70,9 +74,8 @@ _active: ChangeTracker | None = None
 _unaccessed: set[int] = set()  # ids of the frozen parameters whose `.data` has not been used
 
 
-@cache
-def _intercept_data() -> None:
-    """Wrap `Parameter.data` in a property that behaves the same and notifies the tracker."""
+def intercepting_data() -> AbstractContextManager[None]:
+    """Return a context in which `Parameter.data` behaves the same, but notifies the tracker."""
 
     def get(parameter: Any) -> Any:
         _unaccessed.discard(id(parameter))
@@ -87,8 +90,7 @@ def _intercept_data() -> None:
         inherited: Any = super(Parameter, type(parameter))
         inherited.data.__set__(parameter, value)
 
-    patched: Any = Parameter
-    patched.data = property(get, assign, doc=torch.Tensor.data.__doc__)
+    return PARAMETER_DATA.replaced(property(get, assign, doc=torch.Tensor.data.__doc__))
 
 
 def _is_audited(step: int) -> bool:
@@ -99,8 +101,7 @@ class FrozenWatch:
     """Detects the frozen parameters that may have been written to since this object was created."""
 
     def __init__(self, tensors: Mapping[str, Any]) -> None:
-        _intercept_data()
-        self._versions = [(name, tensor, tensor._version) for name, tensor in tensors.items()]
+        self._versions = [(name, t, tensor_version(t)) for name, t in tensors.items()]
         _unaccessed.update(map(id, tensors.values()))
 
     def touched(self) -> list[str]:
@@ -108,7 +109,7 @@ class FrozenWatch:
         return [
             name
             for name, tensor, version in self._versions
-            if tensor._version != version or id(tensor) not in _unaccessed
+            if tensor_version(tensor) != version or id(tensor) not in _unaccessed
         ]
 
 
@@ -129,11 +130,10 @@ class ChangeTracker:
     """
 
     def __init__(self, tensors: Sequence[Any], watched: Iterable[int]) -> None:
-        _intercept_data()
         self._tensors = tensors
         self._indices = {id(tensor): index for index, tensor in enumerate(tensors)}
         self._watched = set(watched)
-        self._versions = [tensor._version for tensor in tensors]
+        self._versions = list(map(tensor_version, tensors))
         self._has_trained = self._has_run = False
         self._audit: list[Any] = []  # during the first forward pass, host copies of all parameters
         self.originals: dict[int, Any] = {}
@@ -196,7 +196,7 @@ class ChangeTracker:
         Args:
             moved: Indices of the parameters that were assigned other memory.
         """
-        versions = [tensor._version for tensor in self._tensors]
+        versions = list(map(tensor_version, self._tensors))
         if versions == self._versions and not moved and not self.is_auditing:
             return
         changed = set(moved)
@@ -225,7 +225,7 @@ class ChangeTracker:
 
     def accept_versions(self) -> None:
         """Record the current version counters, so that earlier in-place changes are ignored."""
-        self._versions = [tensor._version for tensor in self._tensors]
+        self._versions = list(map(tensor_version, self._tensors))
 
     def observe(self, index: int, gradient: Any) -> None:
         """Record which elements of a possibly modified parameter have a nonzero gradient."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -29,6 +30,20 @@ def shape_error(name: str, before: Any, now: Any) -> ConfigError:
         where=name,
         remedy="keep its shape; to continue with a larger model, start a run with model.weights",
     )
+
+
+def add_gradient_hook(tensor: Any, hook: Callable[[Any], None]) -> Any:
+    """Call `hook(tensor)` whenever autograd has accumulated a gradient; return a handle."""
+    requires_grad = tensor.requires_grad
+    tensor.requires_grad_(True)  # PyTorch rejects hooks on frozen tensors, but keeps them
+    handle = tensor.register_post_accumulate_grad_hook(hook)
+    tensor.requires_grad_(requires_grad)
+    return handle
+
+
+def _on_gradient(owner: weakref.ref[Gradients], index: int, tensor: Any) -> None:
+    if (gradients := owner()) is not None:
+        gradients._take(index, tensor)
 
 
 class Gradients:
@@ -75,8 +90,19 @@ class Gradients:
         self.unused: frozenset[int] = self._all
         self.extra: dict[str, Any] = {}
         self.discarded: set[str] = set()
+        self._hooks: list[Any] = []
+        self._add_hooks()
+
+    def _add_hooks(self) -> None:
+        # The garbage collector cannot follow a hook, so a strong reference would never be freed.
+        owner = weakref.ref(self)
         for index, tensor in enumerate(self._tensors):
-            tensor.register_post_accumulate_grad_hook(partial(self._take, index))
+            self._hooks.append(add_gradient_hook(tensor, partial(_on_gradient, owner, index)))
+
+    def remove_hooks(self) -> None:
+        """Remove the gradient hooks until the next forward pass."""
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def reset(self) -> None:
         """Clear the records of unused, extra and discarded gradients at the end of a step."""
@@ -84,6 +110,8 @@ class Gradients:
 
     def before_forward(self) -> None:
         """Drop gradients that an evaluation or an interrupted backward pass has left."""
+        if not self._hooks:
+            self._add_hooks()
         if self._in_backward or self._stray:
             self._clear()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import numpy as np
@@ -11,10 +11,11 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters, Storage
-from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch, Structure
+from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch, Structure, intercepting_data
 from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.usage import ParameterChange, ParameterUsage, Tracking
+from mpidl.patches.private import parameter_table
 
 _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 
@@ -40,6 +41,7 @@ class ParameterBinding:
         trained: The bound parameters, by their names in the module. All other tensors of the
             module are state of the model.
         names: See `Binding`.
+        cleanup: What `release` undoes. Its patches also end if this object is collected.
     """
 
     _gradient_class: type[Gradients] = Gradients
@@ -51,6 +53,8 @@ class ParameterBinding:
         self._parameters = parameters
         self._device = device
         self._tracking = Tracking()
+        self._is_tracked = False
+        self.cleanup = ExitStack()
         self._changes: ChangeTracker | None = None
         self._restored: Sequence[bool] | None = None  # flags from a checkpoint, until a pass
         self._adopt(module)
@@ -59,8 +63,10 @@ class ParameterBinding:
 
     def rebind(self, module: Any) -> None:
         """Switch to another instance of the module, starting with the next `before_forward`."""
+        self.release()
         self._adopt(module)
-        self.track(self._tracking)
+        if self._is_tracked:
+            self.track(self._tracking)
         if self._restored is not None:
             self.set_requires_grad(self._restored)
 
@@ -128,7 +134,8 @@ class ParameterBinding:
             absent: The samples are placeholders, because this rank has none.
         """
         self._absent = absent
-        if self._watch is None:
+        if self._watch is None and self._is_tracked:
+            self.cleanup.enter_context(intercepting_data())
             self._watch = FrozenWatch(self._frozen)
         self._gradients.before_forward()
         if self._changes is not None:
@@ -252,11 +259,11 @@ class ParameterBinding:
 
     # --- steps: see `Binding` ---
     def track(self, tracking: Tracking) -> None:
-        self._tracking = tracking
+        self._tracking, self._is_tracked = tracking, True
         self._gradients.early = tracking.early
         self._gradients.reset()
         layers = [layer for layer in self._module.modules() if isinstance(layer, _EMBEDDINGS)]
-        tables = {id(layer._parameters.get("weight")) for layer in layers if layer.max_norm}
+        tables = {id(parameter_table(layer).get("weight")) for layer in layers if layer.max_norm}
         watched = [index for index, tensor in enumerate(self._tensors) if id(tensor) in tables]
         self._changes = ChangeTracker(self._tensors, watched) if tracking.changes else None
 
@@ -312,6 +319,13 @@ class ParameterBinding:
                 self._restore(changes.temporary)
                 self._restore(changes.originals)
         changes.reset()
+
+    def release(self) -> None:
+        self._gradients.remove_hooks()
+        if self._changes is not None:
+            self._changes.pause()
+        self._watch = None
+        self.cleanup.close()
 
     def accept_update(self) -> None:
         if self._changes is not None:

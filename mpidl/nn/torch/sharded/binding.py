@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_leaves, tree_map
 
 from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters
@@ -19,6 +18,7 @@ from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
 from mpidl.nn.usage import Tracking
+from mpidl.patches.private import tree_leaves, tree_map
 
 OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
 

@@ -19,17 +19,18 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch.nn import Parameter
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
+from mpidl.patches import private
 
 RESIDENT_BUCKETS = 2  # in memory besides what the current operation needs
 METADATA = frozenset(
     {
         *("shape", "size", "ndim", "dim", "numel", "nelement", "__len__", "stride", "dtype"),
-        *("storage_offset", "element_size", "itemsize", "nbytes", "device", "layout", "_version"),
+        *("storage_offset", "element_size", "itemsize", "nbytes", "device", "layout"),
         *("requires_grad", "requires_grad_", "grad", "grad_fn", "register_hook"),
+        private.VERSION_ATTRIBUTE,
     }
 )
 
@@ -51,7 +52,7 @@ class _ShardedView(torch.Tensor):  # type: ignore[misc]
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = function_name(func)
-        with torch._C.DisableTorchFunctionSubclass():
+        with private.no_subclass_function():
             if not reads_values(name):
                 return func(*args, **(kwargs or {}))
             if name == "detach":  # for the names and shapes of `state_dict`
@@ -72,10 +73,10 @@ class _ShardedParameter(_ShardedView, Parameter):  # type: ignore[misc]
 def storages_in(values: Iterable[Any]) -> list[Any]:
     """Return the storages among the arguments or results of an operation."""
     storages = []
-    with torch._C.DisableTorchFunction():
+    with private.no_torch_function():
         for value in values:
             if isinstance(value, torch.Tensor):
-                if value.layout == torch.strided and torch._C._has_storage(value):
+                if value.layout == torch.strided and private.has_storage(value):
                     storages.append(value.untyped_storage())
             elif isinstance(value, list | tuple):
                 storages += storages_in(value)
@@ -86,7 +87,7 @@ def storages_in(values: Iterable[Any]) -> list[Any]:
 
 def written_storages(operation: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
     """Return the storages that an operation changes in place."""
-    schema = operation._schema
+    schema = private.operator_schema(operation)
     if not schema.is_mutable:
         return []
     given = dict(zip((argument.name for argument in schema.arguments), args, strict=False)) | kwargs
@@ -100,7 +101,7 @@ def host_bytes(storage: Any) -> NDArray[np.uint8]:
     return np.frombuffer(memory, np.uint8)
 
 
-class _Interception(TorchDispatchMode):  # type: ignore[misc]
+class _Interception(private.TorchDispatchMode):  # type: ignore[misc]
     def __init__(self, pager: Pager) -> None:
         super().__init__()
         self._pager = pager
