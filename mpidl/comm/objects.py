@@ -7,11 +7,6 @@ with encrypted communicators.
 
 from __future__ import annotations
 
-import math
-import os
-import re
-from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -20,6 +15,8 @@ from numpy.typing import NDArray
 
 from mpidl.comm import mpi
 from mpidl.comm.activity import recorded
+from mpidl.comm.codec import pack as pack
+from mpidl.comm.codec import unpack as unpack
 from mpidl.errors import CollectiveError, MpidlError, as_unicode
 from mpidl.messages import MessageText, Parts, text_from_parts
 
@@ -29,86 +26,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LARGEST = 1 << 32  # bytes of a value of one rank
 STEP = 1 << 30  # bytes of one message: MPI libraries count in 32 bits
-_ARRAY = 1  # the MessagePack extension that is an array
-_DTYPE = re.compile(r"[<>|][biufcV]\d{1,2}|bfloat16")
 
 
-class _Array(msgspec.Struct, frozen=True, array_like=True):
-    """Serialized form of a NumPy array."""
-
-    dtype: str
-    shape: tuple[int, ...]
-    data: memoryview
-
-
-def pack(value: Any) -> bytes:
-    """Serialize a value: primitives, containers, structs, dataclasses, paths or NumPy arrays."""
-    return _encoder().encode(value)
-
-
-def unpack(raw: Any, kind: Any) -> Any:
-    """Deserialize the output of `pack` as type `kind`.
-
-    Raises:
-        CollectiveError: The bytes do not encode a value of type `kind`.
-    """
-    try:
-        return _decoder(kind).decode(raw)
-    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-        raise CollectiveError(
-            "a value received from another rank does not have the expected type "
-            f"({type(error).__name__})",
-            remedy="run the same version of mpidl on all ranks",
-        ) from error
-
-
-@cache
-def _encoder() -> msgspec.msgpack.Encoder:
-    return msgspec.msgpack.Encoder(enc_hook=_encode)
-
-
-@cache
-def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind, dec_hook=_convert, ext_hook=_extension)
-
-
-def _encode(value: Any) -> Any:
-    if isinstance(value, np.ndarray):
-        name = value.dtype.name if value.dtype.kind == "V" else value.dtype.str
-        if not _DTYPE.fullmatch(name):  # the receiver would reject it
-            raise TypeError(f"arrays of {value.dtype} cannot be sent between ranks")
-        raw = np.ascontiguousarray(value).reshape(-1).view(np.uint8).data
-        return msgspec.msgpack.Ext(_ARRAY, pack(_Array(name, value.shape, raw)))
-    if isinstance(value, np.generic):
-        return value.item()
-    if isinstance(value, Path):
-        return os.fsencode(value)  # file names need not be valid Unicode
-    if isinstance(value, MessageText):
-        return str(value)
-    raise TypeError(f"a {type(value).__name__} cannot be sent between ranks")
-
-
-def _extension(code: int, data: memoryview) -> NDArray[Any]:
-    if code != _ARRAY:
-        raise ValueError("unknown MessagePack extension type")
-    array = msgspec.msgpack.decode(data, type=_Array)
-    if not _DTYPE.fullmatch(array.dtype) or any(length < 0 for length in array.shape):
-        raise ValueError("invalid array dtype or shape")
-    dtype = np.dtype(array.dtype)
-    if math.prod(array.shape) * dtype.itemsize != len(array.data):
-        raise ValueError("array data does not match its shape")
-    return np.frombuffer(bytearray(array.data), dtype).reshape(array.shape)
-
-
-def _convert(kind: Any, value: Any) -> Any:
-    if kind is Path and isinstance(value, bytes):
-        return Path(os.fsdecode(value))
-    if isinstance(value, np.ndarray):
-        return value
-    raise ValueError("unexpected value type")
-
-
-# --- between ranks ---
 def bcast(comm: MPITypes.Intracomm, value: Any, kind: type[T], root: int = 0) -> T:
     """Broadcast `value` from rank `root` and return it on every rank. Collective.
 

@@ -11,9 +11,8 @@ import numpy as np
 from mpidl import collectives
 from mpidl.collectives import Group, checks
 from mpidl.collectives.schedule import segments
-from mpidl.comm import objects, transport
+from mpidl.comm import codec, objects, transport
 from mpidl.comm.objects import ErrorRecord
-from mpidl.distributed import values
 from mpidl.distributed.arrays import FlatBuffer, checked_buffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.errors import CollectiveError
@@ -72,7 +71,7 @@ def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[
 def _packed(value: Any, members: Group) -> tuple[bytes, str]:
     """Serialize a value. Return (bytes, ""), or (b"", reason) if it cannot be sent."""
     try:
-        return PLAIN + values.encode(value), ""
+        return PLAIN + codec.encode(value), ""
     except (TypeError, ValueError, RecursionError) as error:
         if members.protected:
             return b"", f"{error}, and pickles are not allowed if messages are encrypted"
@@ -86,7 +85,7 @@ def _unpacked(raw: Any, members: Group) -> Any:
     """Deserialize the result of `_packed`. Encrypted groups reject pickles, which can run code."""
     form, content = raw[:1].tobytes(), raw[1:].data
     if form == PLAIN:
-        return values.decode(content)
+        return codec.decode(content)
     if form != PICKLED or members.protected:
         raise CollectiveError(
             "another rank has sent an object in a serialization format that is not accepted",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -14,17 +13,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint import loops
 from mpidl.checkpoint.file.format import version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, log_dropped
+from mpidl.comm import codec
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig, SyncConfig
 from mpidl.config.sections import DataConfig, LossConfig, OptimConfig
-from mpidl.data.admission import Admission
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.distributed import values as plain
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.inputs import choose_task
@@ -33,7 +32,6 @@ from mpidl.models.defaults import shorten
 from mpidl.nn import LOSSES, Loss, Model
 from mpidl.optim import OPTIMIZERS, Optimizer, RunState, Stateful
 from mpidl.options import Place
-from mpidl.storage import current_operation
 from mpidl.sync import AnyStrategy
 from mpidl.task import InputSpec
 from mpidl.train.step.shared_state import SharedState
@@ -151,7 +149,7 @@ class LoopCheckpoints:
         target: Path,
         step: int,
         state: RunState,
-        taken: int,
+        optimizer_steps: int,
         values: dict[str, Any],
         keep: int,
     ) -> Path:
@@ -161,11 +159,11 @@ class LoopCheckpoints:
             target: A directory, or a file whose name ends in ".h5".
             step: The step to store, which also names the file in a directory.
             state: The result of `state`, including per-rank entries.
-            taken: The optimizer's step count.
+            optimizer_steps: The optimizer's step count.
             values: Additional values of this rank.
             keep: Number of newest files to keep in the directory; 0 keeps all.
         """
-        state.set_numbers(own=True, **{STEPS: taken})
+        state.set_numbers(own=True, **{STEPS: optimizer_steps})
         state.add(VALUES, self._pack(values))
         for part in self.stateful.values():
             if isinstance(part, SharedState):
@@ -177,7 +175,7 @@ class LoopCheckpoints:
         path = target if single else ckpt.checkpoint_path(_checkpoint_folder(target), step)
         if not single:
             self.lock.before_save(path.parent, self.context)
-        finish = (lambda: None) if single else partial(_prune, path, step, keep)
+        finish = (lambda: None) if single else partial(loops.prune_loop_folder, path, step, keep)
         ckpt.begin_writing(path, snapshot, self.context, finish).finish()
         return path
 
@@ -185,12 +183,10 @@ class LoopCheckpoints:
         """Encode values as byte arrays; values equal on all ranks are stored once."""
         with self.context.fail_together("saving the values of the loop"):
             packed = {name: _encode(name, value) for name, value in values.items()}
-        digests = {name: hashlib.sha256(raw).digest() for name, raw in packed.items()}
-        everywhere = self.context.allgather_object(digests, dict[str, bytes])
-        state = RunState()
+        parts = {name: [raw] for name, raw in packed.items()}
+        state, differing = RunState(), loops.compare_ranks(parts, self.context).differing
         for name, raw in packed.items():
-            same = all(other.get(name) == digests[name] for other in everywhere)
-            (state.shared if same else state.own)[name] = np.frombuffer(raw, np.uint8)
+            (state.own if name in differing else state.shared)[name] = np.frombuffer(raw, np.uint8)
         return state
 
     @cached_property
@@ -214,35 +210,30 @@ class LoopCheckpoints:
         Returns:
             The resume point and the optimizer's step count, or None if there is no checkpoint yet.
         """
-        self.context.on_root(lambda: current_operation().require("train"), "asking the policy")
+        loops.require_permission("train", self.context)
         place = self.context.on_root(lambda: _find(source), f"looking into {source}", str)
-        if Path(place or source).suffix != SUFFIX:
+        is_file = Path(place or source).suffix == SUFFIX
+        if not is_file:
             # A folder with checkpoints may be the common starting point of several jobs.
             self.lock.before_restore(Path(place or source), self.context, will_save=not place)
         if not place:
             return None
-        self.context.on_root(lambda: current_operation().require("resume"), "asking the policy")
-        admission = Admission.of_site()
+        path, snapshot = loops.load_for_loop(Path(place), self.context, is_file=is_file)
         with route_messages(logger.notice if self.context.is_root else None):
-            path = Path(place)
-            if path.suffix == SUFFIX:
-                snapshot = ckpt.load_snapshot(path, self.context, admission.file)
-            else:
-                path, snapshot = ckpt.load_newest(path, self.context, admission.file)
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
             for text in _normalization_notices(snapshot.meta, str(path)):
                 logger.status(text)
             state = self.arrays.fill([snapshot])
             state = keep_usable(state, snapshot.meta, self.sync, self.arrays)
-            taken = int(state.take_number(STEPS, snapshot.meta.step))
+            optimizer_steps = int(state.take_number(STEPS, snapshot.meta.step))
             values = state.take_section(VALUES)
-            self.arrays.optimizer.count = taken
+            self.arrays.optimizer.count = optimizer_steps
             self.strategy.start()
             self.load_state(state)
             unused = [name for name in state.names() if name.startswith("strategy.")]
             log_dropped(unused, "the loop has other settings now")
         decoded = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
-        return Resumed(snapshot.meta.step, decoded, path), taken
+        return Resumed(snapshot.meta.step, decoded, path), optimizer_steps
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
         """Reject a checkpoint of another model or optimizer, on all ranks."""
@@ -299,17 +290,9 @@ def _normalization_notices(meta: ckpt.Meta, file: str) -> Iterator[str]:
             )
 
 
-def _prune(path: Path, step: int, keep: int) -> None:
-    """Move aside checkpoints later than `step` (left by an abandoned run), and prune old ones."""
-    with route_messages(logger.notice):
-        ckpt.set_aside_later(path.parent, path, step)
-    if keep:
-        ckpt.retain(path, keep=keep)
-
-
 def _encode(name: str, value: Any) -> bytes:
     try:
-        return plain.encode(value)
+        return codec.encode(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise ConfigError(
             f"{name} cannot be saved: {error}",
@@ -321,7 +304,7 @@ def _encode(name: str, value: Any) -> bytes:
 
 def _decode(name: str, raw: NDArray[Any] | None, file: str) -> Any:
     try:
-        return plain.decode(b"" if raw is None else raw.tobytes())
+        return codec.decode(b"" if raw is None else raw.tobytes())
     except Exception as error:
         raise CheckpointError(
             f"{name} cannot be read: {error}", file=file, remedy="use an earlier checkpoint"

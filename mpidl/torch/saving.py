@@ -35,6 +35,7 @@ from mpidl.nn.torch.tensors import tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.attributes import sandbox
 from mpidl.nn.verify.compare import Batch, real_probes
 from mpidl.optim import RunState
+from mpidl.patches import private
 from mpidl.storage import current_operation
 from mpidl.task import Task
 from mpidl.usercode.allowed import agreed, find_code
@@ -146,7 +147,7 @@ class _Saved(NamedTuple):
 def _unwrap(module: Any) -> Any:
     """Remove the `DistributedDataParallel` and `torch.compile` wrappers from a module."""
     while True:
-        inner = getattr(module, "_orig_mod", module)
+        inner = private.uncompiled(module)
         if type(inner).__name__ == "DistributedDataParallel":
             inner = inner.module
         if inner is module:

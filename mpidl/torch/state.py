@@ -11,22 +11,22 @@ import torch
 
 from mpidl import checkpoint as ckpt
 from mpidl import distributed as dist
+from mpidl.checkpoint import loops
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
-from mpidl.data.admission import Admission
 from mpidl.errors import CheckpointError
 from mpidl.fleet.stopping import stops
-from mpidl.log import logger, route_messages
+from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
-from mpidl.storage import current_operation
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
-from mpidl.torch.resume.contents import LoopContents, listed
+from mpidl.torch.resume.contents import LoopContents
 from mpidl.torch.resume.position import EpochPosition, Epochs
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
+from mpidl.usercode.python_state import list_names
 
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
@@ -160,14 +160,14 @@ class State:
         contents = self._contents
         if names := self._unsaved.advanced(by_path):
             self._warn(
-                f"the loop draws random numbers from {listed(names)}, which State does not save. "
-                f"To resume exactly, pass it: State(..., {names[0]}={names[0]})"
+                f"the loop draws random numbers from {list_names(names)}, which State does not "
+                f"save. To resume exactly, pass it: State(..., {names[0]}={names[0]})"
             )
         loaders = contents.loaders | sources.registered_loaders()
         if names := [n for n, it in loaders.items() if getattr(it, "persistent_workers", False)]:
             self._warn(
-                f"State cannot save the random generators of the workers of {listed(names)}. To "
-                "resume exactly, set persistent_workers=False"
+                f"State cannot save the random generators of the workers of "
+                f"{list_names(names)}. To resume exactly, set persistent_workers=False"
             )
         in_epoch = any(getattr(loader, "in_epoch", False) for loader in loaders.values())
         if in_epoch and self._epochs.current is None:
@@ -178,8 +178,8 @@ class State:
         given = contents.parts | contents.loaders | contents.values
         if names := [name for name in vars(self) if name not in given and name[0] != "_"]:
             self._warn(
-                f"State does not save its attribute {listed(names)}. To save it, pass an initial "
-                f"value: State(..., {names[0]}=None)"
+                f"State does not save its attribute {list_names(names)}. To save it, pass an "
+                f"initial value: State(..., {names[0]}=None)"
             )
 
     def restore(self) -> bool:
@@ -189,7 +189,7 @@ class State:
             CheckpointError: On all ranks, if the file belongs to another program.
         """
         context, folder = self._context, self._folder
-        context.on_root(lambda: current_operation().require("train"), "asking the policy")
+        loops.require_permission("train", context)
         self._lock.before_restore(folder, context, will_save=True)
         exists = context.on_root(
             lambda: folder.is_dir() and bool(ckpt.list_checkpoints(folder)),
@@ -203,9 +203,7 @@ class State:
 
     def _load_newest(self) -> None:
         context = self._context
-        context.on_root(lambda: current_operation().require("resume"), "asking the policy")
-        with route_messages(logger.notice if context.is_root else None):
-            path, snapshot = ckpt.load_newest(self._folder, context, Admission.of_site().file)
+        path, snapshot = loops.load_for_loop(self._folder, context, is_file=False)
         if ckpt.TORCH not in snapshot.meta.own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",
@@ -246,14 +244,16 @@ class State:
             saved = codec.decode_parts(entries[EXCHANGES], EXCHANGES)
             if unused := exchanges.load(active, saved, same_ranks=same_ranks):
                 self._warn(
-                    f"did not restore {listed(unused)} of the gradient exchange. To resume "
+                    f"did not restore {list_names(unused)} of the gradient exchange. To resume "
                     "exactly, keep its settings and the number of ranks, and set it up before "
                     "restore()"
                 )
             self._load_randomness(stored, shared)
         differing = [n for n in stored.differing if n not in (GENERATORS, EXCHANGES, POSITION)]
         if not same_ranks:
-            lost = f"; all ranks continue with rank 0's {listed(differing)}" if differing else ""
+            lost = (
+                f"; all ranks continue with rank 0's {list_names(differing)}" if differing else ""
+            )
             self._warn(
                 f"{path} was written by {ranks} ranks and is restored on {context.size}, so the "
                 f"loop draws other random numbers than it would have{lost}"
@@ -278,8 +278,9 @@ class State:
         states = for_this_rank(codec.decode_parts(entries[GENERATORS], GENERATORS))
         if missing := sources.load(self._generators(), states):
             self._warn(
-                f"did not restore the random generators {listed(missing)}, which only the file or "
-                "only this program has. To resume exactly, create them before restore()"
+                f"did not restore the random generators {list_names(missing)}, which only the "
+                "file or only this program has. To resume exactly, create them before "
+                "restore()"
             )
         position = codec.decode_parts(entries[POSITION], POSITION)
         self._epochs.restored = position and EpochPosition(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from mpidl.errors import ConfigError
@@ -75,7 +75,8 @@ class PythonState(ABC):
         yield from ()
 
 
-def list_names(names: Sequence[str]) -> str:
-    """Join the first few names for a message, such as "a, b, c, d, e and 2 more"."""
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return ", ".join(names[:MAX_NAMES]) + more
+def list_names(names: Iterable[str], limit: int = MAX_NAMES) -> str:
+    """Join the first few distinct names for a message, such as "a, b, c, d, e and 2 more"."""
+    unique = list(dict.fromkeys(names))
+    more = f" and {len(unique) - limit} more" if len(unique) > limit else ""
+    return ", ".join(unique[:limit]) + more

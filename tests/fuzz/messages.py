@@ -30,10 +30,10 @@ class Everything(msgspec.Struct):
     folder: Path
 
 
-@target("value of another rank", "mpidl.comm.objects", "mpidl.distributed.values")
+@target("value of another rank", "mpidl.comm.objects", "mpidl.comm.codec")
 def _value(folder: Path) -> Target:
     from mpidl.comm import objects
-    from mpidl.distributed.values import decode, encode
+    from mpidl.comm.codec import decode, encode
 
     held = Everything(1, "a", 0.5, {"a": (1, 2)}, np.arange(6.0).reshape(2, 3), Path("/a"))
     free = encode({"a": [1, (2.5, None)], "b": np.arange(3), 3: {b"c", True}})

@@ -328,12 +328,12 @@ class TorchModule(Layer, PythonState):
         if self._is_dirty:
             self._commit()
         else:
-            self._state.take()
+            self._state.load()
 
     def _commit(self) -> None:
         """Write the module's buffers to the flat state, unless a backward pass is pending."""
         if not self._pending:
-            self._state.give()
+            self._state.store()
             self._is_dirty = False
 
     # --- state outside the flat buffers ---

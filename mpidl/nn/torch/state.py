@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.torch.device import TorchDevice
+from mpidl.patches import private
 
 BITS = 22  # per part: float32 is exact up to 2^24, which leaves room for sums over a few ranks
 
@@ -75,7 +76,8 @@ class Buffer:
     def __init__(self, module: Any, path: str, flat: Any) -> None:
         inner, _, self.key = path.rpartition(".")
         holder = module.get_submodule(inner)
-        self.owner = holder._buffers if self.key in holder._buffers else holder._parameters
+        buffers = private.buffer_table(holder)
+        self.owner = buffers if self.key in buffers else private.parameter_table(holder)
         self.flat = flat
         self.bound = tensor = self.tensor
         self.form = tensor.shape, tensor.dtype
@@ -137,11 +139,11 @@ class _Integers:
         for buffer, part in zip(buffers, parts, strict=True):
             buffer.view = part.view(buffer.form[0])
 
-    def take(self) -> None:
+    def load(self) -> None:
         """Read the integers from the flat state."""
         self._numbers.copy_(joined(self._state[self._places]))
 
-    def give(self) -> None:
+    def store(self) -> None:
         """Write the integers to the flat state."""
         self._state[self._places] = parts_of(self._numbers).to(self._state.dtype)
 
@@ -211,17 +213,17 @@ class BufferState:
                 buffer.owner[buffer.key] = tensor = buffer.renew()
                 tensor.data = buffer.read()
 
-    def take(self) -> None:
+    def load(self) -> None:
         """Copy the values in the flat state buffer to the module's buffers."""
         for group in self._integers:
-            group.take()
+            group.load()
         for buffer in self._copies:
             if buffer.fits:
                 real = as_real(buffer.tensor).to(buffer.flat.dtype)
                 if not torch.allclose(real, buffer.flat, 0, 0, equal_nan=True):
                     buffer.tensor.data = buffer.read()
 
-    def give(self) -> None:
+    def store(self) -> None:
         """Copy the module's buffers to the flat state buffer.
 
         Do not call this while a backward pass is pending: it may need a replaced buffer's old
@@ -231,7 +233,7 @@ class BufferState:
         if replaced:
             self._rebind(replaced)
         for group in self._integers:
-            group.give()
+            group.store()
         for buffer in self._copies:
             if buffer.fits:
                 buffer.flat.copy_(as_real(buffer.tensor))
@@ -242,11 +244,12 @@ class BufferState:
         for buffer in replaced:
             if buffer.bound.data_ptr() == buffer.address:  # an attribute may keep the old tensor
                 buffer.bound.data = buffer.bound.detach().clone()
-        taken = {id(buffer.bound) for buffer in self._views if not buffer.is_replaced}
+        in_use = {id(buffer.bound) for buffer in self._views if not buffer.is_replaced}
         for buffer, value in values:
             tensor = buffer.tensor
             buffer.view.copy_(value)
-            is_free = id(tensor) not in taken and not tensor.requires_grad and not tensor._is_view()
+            is_plain = not tensor.requires_grad and not private.is_view(tensor)
+            is_free = is_plain and id(tensor) not in in_use
             is_free |= tensor is buffer.bound  # even if it has been unfrozen
             buffer.bind(tensor if is_free else buffer.renew())
-            taken.add(id(tensor))
+            in_use.add(id(tensor))

@@ -33,6 +33,7 @@ from mpidl.usercode.inspection import (
     uses_itself_as_dict,
 )
 from mpidl.usercode.local import is_installed
+from mpidl.usercode.python_state import list_names
 
 HOOKS = private.HOOK_KEYS
 BOOKKEEPING = walk.BOOKKEEPING | {*private.LAZY_AND_RNN_KEYS, "_is_hf_initialized"}
@@ -101,10 +102,9 @@ def find_differences(first: Snapshot, second: Snapshot) -> list[str]:
     return [key for key in first | second if first.get(key, missing) != second.get(key, missing)]
 
 
-def list_causes(causes: list[str], limit: int = 3) -> str:
-    """Join the first `limit` strings with commas, adding "and N more" if there are others."""
-    rest = len(causes) - limit
-    return ", ".join(causes[:limit]) + (f" and {rest} more" if rest > 0 else "")
+def list_causes(causes: list[str]) -> str:
+    """Join the first three descriptions from `find_differences` for a message."""
+    return list_names(causes, 3)
 
 
 def freeze_value(value: Any, depth: int = 0) -> Any:

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from mpidl import distributed as dist
+from mpidl.usercode import generators
 
 
 def separate_generators() -> None:
@@ -47,7 +48,7 @@ def _digests() -> dict[str, str]:
         numpy_state = repr(np.random.get_state(legacy=False))  # noqa: NPY002
     states = {
         "torch": torch.get_rng_state().numpy().tobytes(),
-        "numpy": numpy_state.encode(),
+        "numpy.random": numpy_state.encode(),
         "random": repr(random.getstate()).encode(),
     }
     return {name: hashlib.sha256(state).hexdigest() for name, state in states.items()}
@@ -57,7 +58,5 @@ def _reseed(name: str, digest: str, rank: int) -> None:
     seed = int.from_bytes(hashlib.sha256(f"{digest} {rank}".encode()).digest()[:8], "little")
     if name == "torch":
         torch.manual_seed(seed)  # also seeds the GPUs
-    elif name == "numpy":
-        np.random.seed(divmod(seed, 1 << 32))  # noqa: NPY002
     else:
-        random.seed(seed)
+        generators.set_seed(generators.global_generators()[name], seed)

@@ -23,6 +23,7 @@ from mpidl.patches import private
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.resume.files import Entries
 from mpidl.usercode import generators
+from mpidl.usercode.python_state import list_names
 
 
 def _note_used_gradients(used: list[tuple[weakref.ref[Any], int]], optimizer: Any, *_: Any) -> None:
@@ -93,12 +94,6 @@ Warn = Callable[[str], None]
 
 class OtherNamesError(CheckpointError):
     """The names in a checkpoint differ from the keyword arguments given to `State`."""
-
-
-def listed(names: Iterable[str]) -> str:
-    """Join up to six distinct names with commas, adding "and N more" if there are others."""
-    unique = list(dict.fromkeys(names))
-    return ", ".join(unique[:6]) + (f" and {len(unique) - 6} more" if len(unique) > 6 else "")
 
 
 class LoopContents:
@@ -177,9 +172,9 @@ class LoopContents:
             trees[name + HIDDEN], omitted = hidden.capture()
             if omitted:
                 self._warn(
-                    f"State cannot save {listed(omitted)}: an iterator, or an object that was set "
-                    "after the State was created. If later steps depend on it, return its content "
-                    "from get_extra_state()"
+                    f"State cannot save {list_names(omitted)}: an iterator, or an object that was "
+                    "set after the State was created. If later steps depend on it, return its "
+                    "content from get_extra_state()"
                 )
         names = {id(tensor): name for name, tensor in self._named_parameters().items()}
         trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}
@@ -244,13 +239,14 @@ class LoopContents:
         differences = self._hidden[name].restore(saved, same_ranks=same_ranks)
         if differences.restored:
             self._warn(
-                f"restored {listed(differences.restored)}, which this program had set to other "
+                f"restored {list_names(differences.restored)}, which this program had set to other "
                 "values. To change them, assign them after restore()"
             )
         if differences.kept:
             self._warn(
-                f"did not restore {listed(differences.kept)}: this program builds them differently "
-                "than the saved one. To resume exactly, build the module in the same way"
+                f"did not restore {list_names(differences.kept)}: this program builds them "
+                "differently than the saved one. To resume exactly, build the module in the same "
+                "way"
             )
 
 

@@ -8,7 +8,6 @@ that rank are named "torch.0", "torch.1" and so on.
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
@@ -20,9 +19,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint import loops
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot, distribute_pieces
+from mpidl.comm import codec
 from mpidl.comm.context import Context
-from mpidl.distributed import values as plain
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot.codec import Bytes
 from mpidl.optim import RunState
@@ -66,20 +66,14 @@ def write(path: Path, step: int, entries: Entries, keep: int, context: Context) 
     """Write a checkpoint with the entries of all ranks, and delete old checkpoints. Collective."""
     meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
     state = _deduplicate(entries, context)
-    finish = partial(ckpt.retain, path, keep=keep) if keep else lambda: None
+    finish = partial(loops.prune_loop_folder, path, step, keep)
     ckpt.save_file(path, meta, {}, context, state=state, finish=finish)
 
 
 def _deduplicate(entries: Entries, context: Context) -> RunState:
-    digests = {
-        name: [hashlib.sha256(array.data).digest() for array in arrays]
-        for name, arrays in entries.items()
-    }
-    first = context.bcast_object(digests, dict[str, list[bytes]])
+    digests, first, differing = loops.compare_ranks(entries, context)
     unique = dict.fromkeys(digest for entry in first.values() for digest in entry)
     on_first = {digest: number for number, digest in enumerate(unique)}
-    differ = [name for name in {**first, **digests} if first.get(name) != digests.get(name)]
-    differing = sorted(set().union(*context.allgather_object(differ, list[str])))
     state = RunState()
     local: dict[bytes, int] = {}
     places: dict[str, list[tuple[bool, int]]] = {name: [] for name in entries}
@@ -120,7 +114,7 @@ def read_version_1(first: Arrays) -> Any:
     The array `first["random"]` holds the state of PyTorch's CPU generator and is not decoded here.
     """
     tensors = [first[f"{ckpt.TORCH}.{index}"] for index in range(len(first) - 2)]
-    return join_tensors(plain.decode(first[ckpt.TORCH].tobytes()), tensors)
+    return join_tensors(codec.decode(first[ckpt.TORCH].tobytes()), tensors)
 
 
 def with_counters(stored: Any, current: Any) -> Any:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from mpidl.distributed import values
+from mpidl.comm import codec
 from mpidl.errors import CheckpointError, NumericsError
 from mpidl.fleet.stopping import Stops, stops
 from mpidl.optim import RunState
@@ -165,6 +165,14 @@ def test_a_value_of_one_rank_that_cannot_be_restored_is_rejected_on_all(shared_f
     assert not list(shared_folder.glob("step-*"))
 
 
+def test_a_commit_is_not_displaced_by_the_files_of_an_abandoned_run(shared_folder):
+    state = hvd.State(shared_folder, keep=1, epoch=9)
+    state.commit(step=9)
+    state.epoch = 2
+    assert state.commit(step=2).exists()
+    assert state.restore() and state.epoch == 2
+
+
 def test_replicas_that_differ_are_not_committed(shared_folder):
     model = nn.Linear(2, 2)
     hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()), model.named_parameters())
@@ -226,7 +234,7 @@ def test_new_ranks_get_the_values_of_rank_0_and_their_own_random_numbers(
 def test_a_file_of_version_1_is_restored(shared_folder, context, monkeypatch):
     model, arrays, phase = nn.Linear(2, 1), [], torch.tensor([1 + 2j])
     saved = {"model": model.state_dict(), "epoch": 3, "more": [phase, {4: 2}]}
-    tree = values.encode(split_tensors(saved, arrays))
+    tree = codec.encode(split_tensors(saved, arrays))
     stored = {f"torch.{index}": array for index, array in enumerate(arrays)}
     stored = stored | {"torch": np.frombuffer(tree, np.uint8)} if context.is_root else {}
     stored["random"] = torch.Generator().manual_seed(hvd.rank()).get_state().numpy()

@@ -96,7 +96,8 @@ def test_what_is_no_plain_value_does_not_travel(value: Any) -> None:
 def test_arrays_that_lie_about_themselves_are_refused() -> None:
     def forge(dtype: str, shape: list[int], data: bytes) -> bytes:
         inner = msgspec.msgpack.encode([dtype, shape, data])
-        return msgspec.msgpack.encode(msgspec.msgpack.Ext(1, inner))
+        content = msgspec.msgpack.encode(msgspec.msgpack.Ext(1, inner))
+        return msgspec.msgpack.encode(msgspec.msgpack.Ext(7, content))
 
     assert unpack(forge("<f4", [2], bytes(8)), np.ndarray).shape == (2,)
     for lie in (
@@ -106,7 +107,7 @@ def test_arrays_that_lie_about_themselves_are_refused() -> None:
         forge("|O8", [1], bytes(8)),
         forge("|V8", [1], b""),
         forge("f4,f4", [1], bytes(8)),
-        msgspec.msgpack.encode(msgspec.msgpack.Ext(2, b"")),
+        msgspec.msgpack.encode(msgspec.msgpack.Ext(9, b"")),
     ):
         with pytest.raises(CollectiveError):
             unpack(lie, np.ndarray)

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mpidl.comm.codec import decode, encode
 from mpidl.distributed import objects
-from mpidl.distributed.values import decode, encode
 from mpidl.errors import CollectiveError
 
 KEYS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()

@@ -1,0 +1,71 @@
+"""The steps of saving and resuming that fleet loops and PyTorch loops have in common."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from mpidl.checkpoint.file.loader import load_newest, load_snapshot
+from mpidl.checkpoint.retention import retain, set_aside_later
+from mpidl.checkpoint.snapshot.pieces import Snapshot
+from mpidl.comm.context import Context
+from mpidl.data.admission import Admission
+from mpidl.log import logger, route_messages
+from mpidl.storage import current_operation
+
+Digests = dict[str, list[bytes]]  # of the byte arrays of each named value
+
+
+class RankDigests(NamedTuple):
+    """The checksums of the values of a loop.
+
+    Attributes:
+        local: The checksums on this rank.
+        first: The checksums on rank 0.
+        differing: The sorted names of the values that are not equal on all ranks.
+    """
+
+    local: Digests
+    first: Digests
+    differing: list[str]
+
+
+def compare_ranks(values: Mapping[str, Sequence[Any]], context: Context) -> RankDigests:
+    """Find the encoded values that all ranks share, which are stored only once. Collective."""
+    local = {
+        name: [hashlib.sha256(part).digest() for part in parts] for name, parts in values.items()
+    }
+    first = context.bcast_object(local, Digests)
+    differing = [name for name in first | local if first.get(name) != local.get(name)]
+    by_rank = context.allgather_object(differing, list[str])
+    return RankDigests(local, first, sorted(set().union(*by_rank)))
+
+
+def prune_loop_folder(path: Path, step: int, keep: int) -> None:
+    """Set aside the checkpoints of an abandoned run after `step`, then keep the newest ones.
+
+    Args:
+        path: The checkpoint that has just been written.
+        keep: Number of files to keep; 0 keeps all.
+    """
+    with route_messages(logger.notice):
+        set_aside_later(path.parent, path, step)
+    if keep:
+        retain(path, keep=keep)
+
+
+def require_permission(action: str, context: Context) -> None:
+    """Raise on all ranks unless the access policy allows "train" or "resume". Collective."""
+    context.on_root(lambda: current_operation().require(action), "asking the policy")
+
+
+def load_for_loop(source: Path, context: Context, *, is_file: bool) -> tuple[Path, Snapshot]:
+    """Load a checkpoint file, or the newest intact one of a directory. Collective."""
+    require_permission("resume", context)
+    verify = Admission.of_site().file
+    with route_messages(logger.notice if context.is_root else None):
+        if is_file:
+            return source, load_snapshot(source, context, verify)
+        return load_newest(source, context, verify)
