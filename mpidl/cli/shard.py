@@ -55,7 +55,9 @@ class ShardCommand(Command, frozen=True):
         stratify: With --split: preserve the class proportions in each split.
         group: With --split: keep samples with the same value in this column (patient, site) in one
             split.
-        seed: Seed of --split.
+        shuffle: Store the samples in a random order; with --split, only the training samples.
+            Use it for a large dataset that is sorted by its label.
+        seed: Seed of --split and --shuffle.
         frames: Treat the data as a time series, and make each sample a window of N steps.
         ahead: With --frames: forecast horizon; the label is taken N steps after the end of the
             window.
@@ -93,9 +95,11 @@ class ShardCommand(Command, frozen=True):
     pad: Annotated[float | None, Flag(metavar="VALUE")] = None
     plaintext: Plaintext = False
     skip_unlabeled: bool = False
+    shuffle: bool = False
 
     def run(self) -> JsonObject:
         """Write the shards. Collective."""
+        from mpidl.data.prepare.split import shuffle_source
         from mpidl.data.prepare.writer import WriteOptions, write_parts
         from mpidl.observe.progress import Progress
 
@@ -106,6 +110,10 @@ class ShardCommand(Command, frozen=True):
             if context.size > 1 and not error.agreed:
                 raise
             raise _all_questions(self, error, context) from None
+        if self.shuffle:
+            with context.fail_together("shuffling the samples"):
+                name = "train" if "train" in parts else next(iter(parts))
+                parts[name] = shuffle_source(parts[name], self.seed)
         shards = self.shards or _default_shards(parts, context.size)
         replaced = self.overwrite, tuple(self.seal_for), tuple(self.source)
         options = WriteOptions(shards, self.shared, self.compress, *replaced)

@@ -8,8 +8,6 @@ from functools import partial
 from itertools import count, pairwise, tee
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from mpidl.comm.journal import Span
 from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.loading.loader import Batch, Loader
@@ -86,8 +84,7 @@ class CustomLoader(Loader):
     def _plan(self, sampler: LaneSampler, first_epoch: int, first_step: int) -> Iterator[_Planned]:
         for epoch in count(first_epoch):
             for window in sampler.windows(epoch, first_step if epoch == first_epoch else 0):
-                # One lookup for the window: it takes time in proportion to the number of pieces.
-                indices = _window_samples(window.pieces)
+                indices = partial(sample_numbers, window.pieces)
                 for index, rows in enumerate(window.rows):
                     samples = indices(rows)
                     groups = [samples, *map(indices, window.partners[index : index + 1])]
@@ -118,11 +115,3 @@ class CustomLoader(Loader):
         self._stream, self._position = iter(()), None
         self.reader.close()
         self._on_close()
-
-
-def _window_samples(pieces: tuple[tuple[int, int], ...]) -> Callable[[Indices], Indices]:
-    """Return a function that maps positions in the concatenated sample ranges to sample indices."""
-    if len(pieces) == 1:
-        return partial(sample_numbers, pieces)
-    rows = np.arange(sum(stop - start for start, stop in pieces))
-    return sample_numbers(pieces, rows).__getitem__

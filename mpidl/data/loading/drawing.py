@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.loading.permutations import permute
-from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.ranges import Indices, expand_ranges
 from mpidl.data.storage import native
 
 if TYPE_CHECKING:
@@ -276,23 +276,29 @@ class Drawing:
             `samples` is mostly ascending.
         """
         if self.is_whole:
-            return self._whole(), *self._shuffled(self._stops - self._slots, low)
+            samples, rows = self._whole()
+            return samples, *self._shuffled(rows, self._stops - self._slots, low)
         slots = self._slots + self._rotation(low, high)
         starts, stops = (np.minimum(slots + step, self._stops) for step in (low, high))
         now, width = self._dealing.between(starts, stops), len(self.strata.draws)
         places = np.searchsorted(
             self._draws.lane * width + self._draws.stratum, now.lane * width + now.stratum
         )
-        owner = np.repeat(places, now.count)
         first = self._from[places] + now.first - self._draws.first[places]
-        position = np.repeat(first - (np.cumsum(now.count) - now.count), now.count)
-        position += np.arange(len(owner))
-        return self._samples(owner, position), *self._shuffled(stops - starts, low)
+        if self.strata.is_plain and high - low <= self.order.depth:  # one range for each lane
+            samples = expand_ranges(self._samples(places, first), now.count)
+        else:
+            samples = self._samples(places.repeat(now.count), expand_ranges(first, now.count))
+        return samples, *self._shuffled(np.arange(len(samples)), stops - starts, low)
 
-    def _whole(self) -> Indices:
-        """Return all samples of the lanes, if sampling is unweighted."""
+    def _whole(self) -> tuple[Indices, Indices]:
+        """Return the ascending samples of unweighted lanes, and their rows listed by lane."""
         span, layouts = (int(self._slots[0]), int(self._stops[-1])), self.order.layouts
-        return layouts[0].samples_between(*span) if layouts else np.arange(*span)
+        return (
+            layouts[0].gather(*span)
+            if layouts
+            else (np.arange(*span), np.arange(span[1] - span[0]))
+        )
 
     def _rotation(self, low: int, high: int) -> Indices | int:
         """Return the number of steps by which each lane shifts the full window [low, high).
@@ -309,15 +315,14 @@ class Drawing:
         turns = native.keys(order.seed, _ROTATIONS, self.epoch, self.lanes) % np.uint64(full)
         return (low // window + turns.astype(np.int64)) % full * window - low
 
-    def _shuffled(self, lengths: Indices, low: int) -> tuple[Indices, Indices]:
-        """Return the offsets of segments with these lengths, and a permutation within each segment.
+    def _shuffled(self, order: Indices, lengths: Indices, low: int) -> tuple[Indices, Indices]:
+        """Shuffle each segment of `order` in place; return the segments' offsets and `order`.
 
         Args:
             lengths: Number of samples that each position in the global batch draws.
             low: The first step that draws them; part of the shuffle key.
         """
-        starts = np.r_[0, np.cumsum(lengths)]
-        order = np.arange(starts[-1])
+        starts = np.concatenate(([0], lengths.cumsum()))
         if self.order.shuffle:
             keys = native.keys(self.order.seed, _WINDOWS, self.epoch, self.lanes, low)
             native.shuffle_rows(order, starts, keys)
@@ -356,9 +361,8 @@ class Drawing:
 
     def owned(self) -> Indices:
         if self.is_whole:
-            return np.sort(self._whole())
-        shift = self._low - (np.cumsum(self._size) - self._size)
-        indices = np.arange(self._size.sum()) + np.repeat(shift, self._size)
+            return self._whole()[0]
+        indices = expand_ranges(self._low, self._size)
         return ascending(self._resolve(np.repeat(self._draws.stratum, self._size), indices))
 
 
@@ -383,7 +387,7 @@ class UniformDrawing:
         first, last = (np.minimum(borders[:-1] + step, borders[1:]) for step in (low, high))
         starts = np.r_[0, np.cumsum(last - first)]
         rows = np.arange(starts[-1])
-        positions = rows + np.repeat(first - starts[:-1], last - first)
+        positions = expand_ranges(first, last - first)
         draws = permute(positions, self.order.samples, native.keys(seed, _DRAWS, self.epoch))
         if strata.is_plain:
             return draws, starts, rows
@@ -400,14 +404,6 @@ class UniformDrawing:
 
     def owned(self) -> Indices:
         return np.arange(self.strata.sizes.sum())
-
-
-def merge_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
-    """Return the ascending starts and stops of the union of the given ranges."""
-    order = np.argsort(starts)
-    starts, stops = starts[order], np.maximum.accumulate((starts + lengths)[order])
-    gaps, has_any = starts[1:] > stops[:-1], np.ones(min(len(starts), 1), bool)
-    return starts[np.r_[has_any, gaps]], stops[np.r_[gaps, has_any]]
 
 
 def ascending(numbers: Indices) -> Indices:

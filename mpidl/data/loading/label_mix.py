@@ -40,8 +40,8 @@ def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Cont
     local = {}
     with context.fail_together("reading the labels"):
         if len(lanes):
-            samples, starts, _ = sampler.draw_lanes(0, lanes).window(0, sampler.depth)
-            for first in samples[starts[:-1]].tolist():
+            samples, starts, order = sampler.draw_lanes(0, lanes).window(0, sampler.depth)
+            for first in np.minimum.reduceat(samples[order], starts[:-1]).tolist():
                 span = first, min(first + block, len(reader))
                 labels = np.concatenate([b for _, b in read_label_range(readers, label, span)])
                 local[first] = labels[:: -(-len(labels) // PROBED_SAMPLES)].astype(np.float64)

@@ -16,8 +16,7 @@ from numpy.typing import NDArray
 from mpidl.comm import objects
 from mpidl.comm.activity import recorded
 from mpidl.comm.context import Context
-from mpidl.data.loading.drawing import merge_ranges
-from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.ranges import Indices, merge_ranges
 
 TAG = 78
 

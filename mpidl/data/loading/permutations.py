@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.ranges import Indices, expand_ranges
 from mpidl.data.storage import native
 
 ROUNDS = 8  # of the Feistel network
@@ -57,18 +57,25 @@ class BlockLayout:
         offsets = np.arange(bands) * units // bands * unit
         self._positions = np.append(lane_starts[:-1, None] + offsets, lane_starts[-1])
         # Lanes start in different bands, because an epoch reads the end of every lane last.
-        first_band = np.argsort(native.keys(key, np.arange(lanes)), kind="stable")
-        band = ((first_band[:, None] + np.arange(bands)) % bands).reshape(-1)
-        order = np.lexsort((native.keys(key, band, np.arange(len(band))), band))
+        shuffled = np.tile(np.arange(lanes), (bands + 1, 1))
+        starts = np.arange(bands + 2) * lanes
+        native.shuffle_rows(shuffled.reshape(-1), starts, native.keys(key, starts[:-1]))
+        first_band, owners = shuffled[0], shuffled[1:]
+        order = (owners * bands + (np.arange(bands)[:, None] - first_band[owners]) % bands).ravel()
         lengths = np.diff(self._positions)[order]
         self._shifts = np.empty_like(order)
         self._shifts[order] = np.cumsum(lengths) - lengths - self._positions[order]
+        self._order = order  # of the blocks in the dataset
 
     def samples(self, positions: Indices) -> Indices:
         """Return the dataset index of the sample at each position of the lanes."""
         return positions + self._shifts[np.searchsorted(self._positions, positions, "right") - 1]
 
-    def samples_between(self, start: int, stop: int) -> Indices:
-        """Return `samples` of the positions [start, stop), but faster."""
-        lengths = np.diff(np.clip(self._positions, start, stop))
-        return np.arange(start, stop) + np.repeat(self._shifts, lengths)
+    def gather(self, start: int, stop: int) -> tuple[Indices, Indices]:
+        """Return the ascending samples of whole lanes, and the row of each position among them."""
+        low, high = np.searchsorted(self._positions, (start, stop))
+        order = self._order[(low <= self._order) & (self._order < high)]
+        lengths, rows = np.diff(self._positions), np.empty_like(self._order)
+        rows[order] = lengths[order].cumsum() - lengths[order]
+        samples = expand_ranges(self._positions[order] + self._shifts[order], lengths[order])
+        return samples, expand_ranges(rows[low:high], lengths[low:high])

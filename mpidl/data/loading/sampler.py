@@ -25,11 +25,10 @@ from mpidl.data.loading.drawing import (
     DrawnLanes,
     Strata,
     UniformDrawing,
-    merge_ranges,
     single_stratum,
 )
 from mpidl.data.loading.permutations import BlockLayout
-from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
 from mpidl.data.storage import native
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, SettingName
@@ -66,13 +65,23 @@ class EpochWindow:
     partners: tuple[Indices, ...] = ()
 
 
+class _Pieces(tuple[tuple[int, int], ...]):
+    """The sample ranges of a window, which every batch searches. There may be thousands."""
+
+    @cached_property
+    def table(self) -> tuple[Indices, Indices]:
+        """Return where each range ends in their concatenation, and the ranges' stops."""
+        starts, stops = np.array(self, np.int64).reshape(-1, 2).T
+        return (stops - starts).cumsum(), stops
+
+
 def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indices:
     """Convert positions in the concatenated sample ranges `pieces` to dataset indices."""
     if len(pieces) == 1:
         return rows + pieces[0][0]
-    ends = np.cumsum([stop - start for start, stop in pieces], dtype=np.int64)
+    ends, stops = (pieces if isinstance(pieces, _Pieces) else _Pieces(pieces)).table
     piece = np.searchsorted(ends, rows, side="right")
-    return np.asarray(rows - ends[piece] + np.array(pieces, np.int64).reshape(-1, 2)[piece, 1])
+    return np.asarray(rows - ends[piece] + stops[piece])
 
 
 @with_former_names
@@ -194,13 +203,12 @@ class LaneSampler:
         single sample, which batch norm rejects. The place must not depend on the actual split.
         """
         batch, rest = self.global_batch, self.samples % self.global_batch
-        splits = [np.arange(parts + 1) * batch // parts for parts in PART_COUNTS]
+        borders = [{k * batch // parts for k in range(parts + 1)} for parts in PART_COUNTS]
 
         def count_singles(first: int) -> list[int]:
-            sizes = (np.diff(np.clip(borders, first, first + rest)) for borders in splits)
-            return [int((size == 1).sum()) for size in sizes]
+            return [len(each & {first + 1, first + rest - 1}) for each in borders]
 
-        return min(range(min(batch - rest, MAX_SHIFT) + 1), key=count_singles) if rest else 0
+        return min(range(min(batch - rest, MAX_SHIFT) + 1), key=count_singles)
 
     @cached_property
     def layouts(self) -> list[BlockLayout]:
@@ -340,11 +348,11 @@ class LaneSampler:
         """
         first, lengths = _find_runs(samples)
         starts, stops = merge_ranges(*((first, lengths) if kept is None else _find_runs(kept)))
-        pieces = tuple(zip(starts.tolist(), stops.tolist(), strict=True))
+        pieces = _Pieces(zip(starts.tolist(), stops.tolist(), strict=True))
         if kept is None and (first[1:] > (first + lengths)[:-1]).all():
             return pieces, None
-        shifts = (np.cumsum(stops - starts) - stops)[np.searchsorted(starts, first, "right") - 1]
-        return pieces, samples + np.repeat(shifts, lengths)
+        shifts = ((stops - starts).cumsum() - stops)[starts.searchsorted(first, "right") - 1]
+        return pieces, expand_ranges(first + shifts, lengths)
 
     @staticmethod
     def _by_step(rows: Indices, starts: Indices, steps: range, ahead: int = 0) -> Iterator[Indices]:
@@ -365,8 +373,10 @@ class LaneSampler:
 
 def _find_runs(samples: Indices) -> tuple[Indices, Indices]:
     """Return the first sample and the length of each run of consecutive indices."""
-    begins = np.flatnonzero(np.r_[len(samples) > 0, samples[1:] - samples[:-1] != 1])
-    return samples[begins], np.diff(begins, append=len(samples))
+    is_border = np.ones(len(samples) + 1, bool)
+    is_border[1:-1] = samples[1:] - samples[:-1] != 1
+    (borders,) = is_border.nonzero()
+    return samples[borders[:-1]], borders[1:] - borders[:-1]
 
 
 def window_steps(

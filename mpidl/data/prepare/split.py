@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.selection import HELD_BYTES, reordered, subset
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
 READ_BYTES = 32 << 20  # bytes of samples per read of their labels
+RUN_BYTES, GROUP_RUNS = 64 << 10, 1024  # a large source is shuffled in runs, then within groups
 
 
 def parse_split(text: str, names: str) -> dict[str, float]:
@@ -97,6 +101,40 @@ def divide(groups: Sequence[Indices], fractions: dict[str, float], seed: int) ->
                 remedy="choose a larger fraction in --split, or give more samples",
             )
     return parts
+
+
+def shuffle_source(source: Source, seed: int) -> Source:
+    """Return the samples of a source in a random order.
+
+    A source that does not fit into memory is read in runs of consecutive samples. The runs are
+    shuffled, and then the samples of each group of runs.
+
+    Raises:
+        ConfigError: The samples are windows of a time series.
+    """
+    if source.cut is not None:
+        raise ConfigError(
+            "windows of a time series share their stored steps, so they cannot be shuffled",
+            option="--shuffle",
+            remedy="omit --shuffle, and train with --set data.order=uniform",
+        )
+    rng, count = np.random.default_rng(seed), source.samples
+    size = max(1, sum(array.nbytes for array in source.read(0, min(1, count)).values()))
+    is_small = size * count <= HELD_BYTES
+    run = 1 if is_small or source.separate else -(-RUN_BYTES // size)
+    rows = (rng.permutation(-(-count // run))[:, None] * run + np.arange(run)).reshape(-1)
+    rows = rows[rows < count]
+    for start in range(0, count, run * GROUP_RUNS):
+        rng.shuffle(rows[start : start + run * GROUP_RUNS])
+    if is_small and not (source.separate or source.sizes):
+        return replace(subset(source, rows), read=reordered(source, rows).read)
+
+    def read(start: int, stop: int) -> Arrays:
+        wanted, back = np.unique(rows[start:stop], return_inverse=True)
+        arrays = subset(replace(source, separate=True), wanted).read(0, len(wanted))
+        return {name: array[back] for name, array in arrays.items()}
+
+    return replace(subset(source, rows), read=read)
 
 
 def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) -> dict[str, Indices]:

@@ -27,3 +27,19 @@ def overlaps(starts: Sequence[int], low: int, high: int) -> Iterator[tuple[int, 
         start, stop = max(low, starts[part]), min(high, starts[part + 1])
         if start < stop:
             yield part, start - starts[part], stop - starts[part]
+
+
+def merge_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
+    """Return the ascending starts and stops of the union of the given ranges."""
+    order = starts.argsort()
+    starts, stops = starts[order], np.maximum.accumulate((starts + lengths)[order])
+    is_border = np.ones(len(starts) + 1, bool)
+    is_border[1:-1] = starts[1:] > stops[:-1]
+    return starts[is_border[:-1]], stops[is_border[1:]]
+
+
+def expand_ranges(starts: Indices, lengths: Indices) -> Indices:
+    """Return the concatenated indices of the given ranges."""
+    indices = (starts + lengths - lengths.cumsum()).repeat(lengths)
+    indices += np.arange(len(indices))
+    return indices

@@ -27,6 +27,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +40,8 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.observe.table import markdown_table
+
+shuffled = partial(LaneSampler, order="blocks")  # as training reads a stored dataset
 
 
 def make(folder: Path, samples: int, shape: tuple[int, ...]) -> Path:
@@ -61,7 +64,7 @@ def make(folder: Path, samples: int, shape: tuple[int, ...]) -> Path:
 
 def ours(folder: Path, batch: int, epoch: int) -> int:
     reader = Reader(folder / "set", verify=False)
-    loader = Loader(reader, LaneSampler(len(reader), batch), keep=False)
+    loader = Loader(reader, shuffled(len(reader), batch), keep=False)
     count = drain(loader, epoch)
     loader.close()
     reader.close()
@@ -101,7 +104,7 @@ def utilization(folder: Path, batch: int, step_ms: float, steps: int) -> dict[st
         batches, size = batch * context.size, reader.manifest.sample_bytes
         depth = window_steps(len(reader), batches, size, window_bytes * context.size)
         loader = Loader(
-            reader, LaneSampler(len(reader), batches, context.rank, context.size, window=depth)
+            reader, shuffled(len(reader), batches, context.rank, context.size, window=depth)
         )
         context.comm.Barrier()
         begin, done, working = time.perf_counter(), 0, 0.0
@@ -183,12 +186,12 @@ def summarize(label: str, ratios: dict[str, float]) -> dict[str, object]:
 def measure(folder: Path, batch: int, rounds: int) -> dict[str, dict[str, float]]:
     kept = Loader(
         Reader(folder / "set", verify=False),
-        LaneSampler(load_manifest(folder / "set").samples, batch),
+        shuffled(load_manifest(folder / "set").samples, batch),
     )
     manifest = load_manifest(folder / "set")
     depth = window_steps(manifest.samples, batch, manifest.sample_bytes, 8 << 20)
     windows = Loader(
-        Reader(folder / "set", verify=False), LaneSampler(manifest.samples, batch, window=depth)
+        Reader(folder / "set", verify=False), shuffled(manifest.samples, batch, window=depth)
     )
     contenders: dict[str, Callable[[int], int]] = {
         "ours": lambda epoch: ours(folder, batch, epoch),

@@ -2,13 +2,14 @@
 
     python scripts/bench/scale/large_dataset.py
 
-The manifest lists 10^9 samples of 100 kB in 100,000 shards. The shards that the rank touches are
+The manifest lists 10^9 samples of 100 kB in 100,000 shards. The shards are
 links to one sparse file of 1 GB, so the times include the checksums but no disk or network. The
 reader, the sampler and the loader are the real ones, with default settings and mixup.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import resource
 import subprocess
@@ -50,9 +51,8 @@ def write_dataset(folder: Path) -> None:
         "y": Field(dtype="int64", shape=(), role="label", classes=2),
     }
     save_manifest(folder, new_manifest("shards", fields, shards))
-    read = range(RANK * SHARDS // RANKS, (RANK + 1) * SHARDS // RANKS + 1)
-    for index in {*read, *range(RANK, SHARDS, RANKS)}:
-        (folder / shards[index].file).symlink_to(path)
+    for shard in shards:
+        (folder / shard.file).symlink_to(path)
 
 
 def count_reads() -> np.ndarray:
@@ -81,6 +81,7 @@ def run_rank(folder: Path, label: str) -> None:
         window_bytes=WindowSize(*config.window_size),
         pairs=True,
     )
+    sampler = dataclasses.replace(sampler, order=config.sample_order)
     loader = Loader(reader, sampler, context=context)
     batches = loader.epoch(0)
     next(batches)
