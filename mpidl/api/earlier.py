@@ -82,7 +82,8 @@ class Earlier:
             names = tree["data"].get(role, [])
             if not all(name in fields for name in ([names] if isinstance(names, str) else names)):
                 del tree["data"][role]
-        for key in ("source", "order", "train_args", "validation_args", "test_args"):
+        arguments = "train_args", "validation_args", "test_args"
+        for key in ("source", "order", "generated", "legacy_seeds", *arguments):
             tree["data"].pop(key, None)
         drop_checksums(tree, {"train", "validation", "test", *given.get("data", ())})
         for limit in ("max_steps", "output"):

@@ -12,7 +12,7 @@ from typing import Any
 from mpidl.api.earlier import Earlier
 from mpidl.api.inputs.datasets import LazyData, place_lazily
 from mpidl.api.inputs.given import GivenData, place
-from mpidl.api.inputs.samples import SampleOptions
+from mpidl.api.inputs.samples import SampleOptions, is_streamed
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.instance import NewFiles, store_instance
 from mpidl.api.progress import python_errors, show_messages
@@ -33,6 +33,7 @@ from mpidl.comm.context import Context, init
 from mpidl.compat import provide_former_names
 from mpidl.config import Config, TrainConfig
 from mpidl.config.inputs import make_relative
+from mpidl.data.custom.dataset import is_map_style
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
@@ -45,7 +46,8 @@ from mpidl.options import Place
 from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security
 from mpidl.task.spec import CUSTOM
-from mpidl.train.feed.custom_data import compare_ranks, describe_training
+from mpidl.train.feed.comparison import check_length
+from mpidl.train.feed.custom_data import describe_training
 from mpidl.usercode.code import is_code
 
 
@@ -80,7 +82,7 @@ def scan_training(
             check_supported(config)
             reader = open_reader(config, open_split(config, "train"), collates=False)
         try:
-            compare_ranks(reader, context)
+            check_length(reader.dataset, context)
             run = None if resumed is None else Path(resumed)
             reader.describe(describe_training(reader, config, run, context))
         finally:
@@ -187,6 +189,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
         start = StartingPoint(auto_resume=options.resume, overwrite=options.overwrite)
         check = partial(check_output, call.output, start)
         context.on_root(check, "looking at the output")
+        sections = _choose_seeds(call, sections, context, resumes=options.resume)
         before = None if earlier is None else Earlier(earlier, context)
         probe = partial(has_custom_step, sections, call.x, before)
         has_step = context.on_root(probe, "looking at the model", bool)
@@ -273,6 +276,24 @@ def _begin(call: FitCall, context: Context) -> tuple[Tree, FitOptions, Context]:
     return sections, options, open_channel(context, security.channel, agreed=fingerprint)
 
 
+def _choose_seeds(call: FitCall, sections: Tree, context: Context, *, resumes: bool) -> Tree:
+    """Set `data.legacy_seeds` before a dataset object is stored or scanned. Collective."""
+
+    def choose() -> bool | None:
+        arguments = call.x, call.test, call.given.get("validation")
+        if not any(is_streamed(value) and is_map_style(value) for value in arguments):
+            return None
+        run = Path(call.output or "")
+        if not (resumes and list_checkpoints(run / "checkpoints")):
+            return False
+        return look_at(run).settings.get("data", {}).get("legacy_seeds") is not False
+
+    legacy = context.on_root(choose, "looking for checkpoints", bool | None)
+    if legacy is None:
+        return sections
+    return sections | {"data": {"legacy_seeds": legacy} | sections.get("data", {})}
+
+
 def _plan_stored(
     call: FitCall, sections: Tree, options: FitOptions, earlier: Earlier | None, context: Context
 ) -> _Plan:
@@ -317,7 +338,8 @@ def _request(call: FitCall, sections: Tree, options: FitOptions) -> GivenData:
     validation = call.given.get("validation", "auto")
     if "validation" in sections.get("data", {}):
         validation = None  # the setting names the validation set, so none is split off
-    return GivenData(call.x, call.y, call.test, options.partitioned, validation)
+    legacy = bool(sections.get("data", {}).get("legacy_seeds"))
+    return GivenData(call.x, call.y, call.test, options.partitioned, validation, legacy)
 
 
 def _store(

@@ -41,6 +41,7 @@ HEAD_START = 5.0  # the coordinator keeps a lease if its own timeout expires wit
 ENDED = "its program has ended"
 LEFT = 5.0  # seconds between a finished rank's checks for ranks that still wait for it
 PAUSE = 0.01  # seconds between two polls for a reply
+HELPER_POLL = 0.25  # seconds between two checks of a helper process
 LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
 NAMED = 20  # maximum number of ranks listed in a report
 ASK, ANSWER, END, REQUEST, GRANT, PROGRESS = range(11, 17)  # message tags
@@ -49,6 +50,8 @@ _watchdog: Watchdog | None = None  # one thread watches all groups of a process
 # Timeout callbacks. The reporting rank passes the report and the missing ranks in MPI.COMM_WORLD;
 # other ranks pass "" and ().
 reports: list[Callable[[str, Sequence[int]], None]] = []
+_helper_limit: Callable[[], float] | None = None  # of the latest `start`, even on a single rank
+_awaited_helpers: list[Callable[[], str]] = []  # describe the processes that this rank waits for
 
 
 class RankActivity(NamedTuple):
@@ -87,7 +90,7 @@ def start(
             MPIDL_WATCHDOG is set.
         least: Function that returns the current lower bound on the timeout.
     """
-    global _watchdog
+    global _watchdog, _helper_limit
     if limit is not None or WATCHDOG.value:
         learned = None
     fixed = set_limit(limit)
@@ -97,6 +100,7 @@ def start(
     def allowed() -> float:
         return max(fixed if learned is None else learned(), least())
 
+    _helper_limit = learned if learned is not None else lambda: fixed
     if fixed == 0 or comm.Get_size() == 1:
         return
     with ends_process(allowed()) if _watchdog is None else nullcontext():
@@ -133,6 +137,32 @@ def bounded() -> Iterator[None]:
         return
     with ends_process(2 * _watchdog.limit()):
         yield
+
+
+def await_helper(is_ready: Callable[[float], object], describe: Callable[[], str]) -> float:
+    """Wait for a helper process of this rank, such as a data worker.
+
+    If other ranks time out first, their report names the helper.
+
+    Args:
+        is_ready: Waits for at most the given seconds, and returns whether the helper has answered.
+        describe: Names the helper and its activity. The timeout restarts when the text changes.
+
+    Returns:
+        0 if the helper has answered, or else the timeout that it has exceeded, in seconds.
+    """
+    activity, waited = "", 0.0  # counting polls omits the time for which the job was suspended
+    _awaited_helpers.append(describe)
+    try:
+        while not is_ready(HELPER_POLL):
+            before, activity = activity, describe()
+            waited = waited * (activity == before) + HELPER_POLL
+            limit = set_limit(None) if _helper_limit is None else _helper_limit()
+            if 0 < limit < waited:
+                return limit
+        return 0.0
+    finally:
+        _awaited_helpers.remove(describe)
 
 
 def _run_callbacks(text: str = "", missing: Sequence[int] = ()) -> None:
@@ -339,6 +369,8 @@ class Watchdog(threading.Thread):
                 f"{entry.f_code.co_name} ({entry.f_code.co_filename}:{line})"
                 for entry, line in islice(traceback.walk_stack(frame), 3)
             )
+            for describe in _awaited_helpers[:1]:
+                stack = f"a wait for {describe()}"
         return RankActivity(count, str(call or ""), stack)
 
     # --- messages ---

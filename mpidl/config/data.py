@@ -23,7 +23,7 @@ READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels 
 CUSTOM_KEYS = (
     *(f"{key}_args" for key in DATA_CODE_KEYS),
     *("collate", "workers", "ragged", "channels", "source", "code", "read_bytes"),
-    *("order", "drop_last"),
+    *("order", "drop_last", "start_method", "generated", "legacy_seeds"),
 )
 _versions: dict[tuple[str, str], Code] = {}  # the code that was read, by name and checksum
 
@@ -88,6 +88,14 @@ class DataConfig(Section, frozen=True):
             is a class.
         workers: Number of worker processes per rank that prefetch a custom dataset. 0 reads in the
             main process. Does not affect results.
+        start_method: How workers start. "fork" shares the rank's dataset. With "spawn", each worker
+            constructs the dataset again, which suits datasets that use threads.
+        generated: The held-out custom datasets whose constructor gets a seed of its own, because it
+            generates data. The others get the seed of data.train, so that `random_split` gives
+            disjoint parts. Default: those that would repeat the values of another split.
+        legacy_seeds: Read custom datasets as 0.4.0 did: with the same seeds for all splits, without
+            seeding their own generators, and without the epoch. By default a resumed run follows
+            its checkpoint.
         ragged: How a custom step receives a stored variable-size field NAME. "pad" pads it with
             zeros and adds NAME_lengths and NAME_mask to the batch. "concatenate" joins the samples
             and adds NAME_lengths, NAME_offsets and NAME_batch.
@@ -130,6 +138,9 @@ class DataConfig(Section, frozen=True):
     read_bytes: Annotated[int, Meta(ge=0)] | None = None
     order: Literal["auto", "uniform", "blocks", "lanes"] = "auto"
     drop_last: bool = False
+    start_method: Literal["fork", "spawn"] = "fork"
+    generated: tuple[Split, ...] | None = None
+    legacy_seeds: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -181,6 +192,12 @@ class DataConfig(Section, frozen=True):
         if self.order != "auto":
             return self.order
         return "uniform" if self.source or "train" in self.custom_splits else "blocks"
+
+    @property
+    def has_legacy_seeds(self) -> bool:
+        """Return the `legacy_seeds` of stored settings, which releases up to 0.4.0 omit."""
+        is_custom = bool(self.custom_splits or self.source)
+        return is_custom if self.legacy_seeds is None else self.legacy_seeds
 
     @property
     def splits(self) -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
@@ -18,7 +18,7 @@ from mpidl.data.prepare.custom import FEATURES, LABEL, STEP_REMEDY, PairStacker,
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError, DataError
 from mpidl.task import InputSpec
-from mpidl.usercode.code import is_code
+from mpidl.usercode.code import Code, is_code
 
 MAX_SAMPLES = 3_000_000_000  # the sampler multiplies two lengths in int64
 
@@ -72,13 +72,17 @@ def open_collate(config: Config) -> Collate | None:
     if is_object_name(data.collate):
         return cast("Collate", require_object("data.collate", data.collate))
     with guard_code(config.security):
-        target = load_seeded(data.find("collate", data.collate))
+        return _load_collate(data.find("collate", data.collate), data.collate_args)
+
+
+def _load_collate(code: Code, arguments: dict[str, Any]) -> Collate:
+    target = load_seeded(code)
     if inspect.isclass(target):
-        target = construct(target, data.collate_args, data.collate, "data.collate")
-    elif data.collate_args and callable(target):
-        target = partial(target, **data.collate_args)
+        target = construct(target, arguments, code.name, "data.collate")
+    elif arguments and callable(target):
+        target = partial(target, **arguments)
     if not callable(target):
-        what = f"{data.collate} must be callable, but is a {type(target).__name__}"
+        what = f"{code.name} must be callable, but is a {type(target).__name__}"
         raise ConfigError(
             what, setting="data.collate", remedy="name a function that takes a list of samples"
         )
@@ -101,7 +105,8 @@ def open_split(config: Config, split: str) -> CustomDataset:
         with guard_code(config.security):
             code = data.find(split, name)
         arguments = getattr(data, f"{split}_args")
-        dataset = CustomDataset.open(code, arguments, setting=setting, seed=config.train.seed)
+        seed, stream = config.train.seed, split if split in (data.generated or ()) else "train"
+        dataset = CustomDataset.open(code, arguments, setting=setting, seed=seed, split=stream)
     if not len(dataset):
         remedy = f"check the paths in {setting}_args, which are relative to the working directory"
         raise DataError(f"{dataset.name} has no samples", setting=setting, remedy=remedy)
@@ -122,8 +127,12 @@ def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> Cu
         ConfigError: A collate function or a length is given for a built-in task.
     """
     data, stack = config.data, None
+    dataset.legacy_seeds = bool(data.legacy_seeds)
     if collates:
         dataset.collate = open_collate(config) or dataset.collate
+        if name := data.code_names.get("collate"):
+            code = data.find("collate", name)
+            dataset.recipes["collate"] = partial(_load_collate, code, data.collate_args)
     elif dataset.collate is not None or type(dataset.samples) is range:
         problem = "has no data" if dataset.collate is None else "has a collate method"
         what = f"{dataset.name} {problem}, so the model must have a training_step"
@@ -135,7 +144,8 @@ def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> Cu
     key = dataset.setting.removeprefix("data.")
     arguments = msgspec.json.encode(getattr(data, f"{key}_args", {}), order="sorted")
     identity = dataset.code and dataset.code.sha256, arguments
-    return CustomReader(dataset, repr(identity), stack, data.workers)
+    spawn = data.start_method == "spawn"
+    return CustomReader(dataset, repr(identity), stack, data.workers, spawn=spawn)
 
 
 def describe_for(reader: CustomReader, spec: InputSpec) -> None:

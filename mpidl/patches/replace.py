@@ -75,3 +75,7 @@ VERIFY_BATCH_SIZE = AttributePatch(
 DYNAMO_RULES = AttributePatch(
     "torch._dynamo.trace_rules.torch_name_rule_map", "synchronize batch norm in compiled code"
 )
+_FILES = "record the files that a model reads while it is imported or constructed"
+OPEN = AttributePatch("builtins.open", _FILES)
+IO_OPEN = AttributePatch("io.open", _FILES)
+NUMPY_OPEN = AttributePatch("numpy.lib._datasource.open", _FILES)  # used by `loadtxt`

@@ -335,7 +335,7 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     with context.fail_together("reading security.trusted"):
         gate = Admission.of(config.security)
     context.on_root(lambda: gate.require("train"), "asking the policy")
-    has_step, custom = False, None
+    has_step, custom, settings = False, None, config.data
     if is_code(config.model.name) or config.task.name == CUSTOM:
         with shard_modules(config, context), context.fail_together("setting up the model"):
             from mpidl.modeling.custom.build import is_custom
@@ -344,9 +344,9 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     if config.data.custom_splits or config.data.source:
         from mpidl.train.feed.custom_data import open_custom_readers
 
-        custom = open_custom_readers(config, context, collates=has_step)
+        custom, settings = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
-    data = DataSets(config.data, config.stage, gate, context, custom, verification)
+    data = DataSets(settings, config.stage, gate, context, custom, verification)
     if is_code(config.model.name) or has_step:
         data.train.verify_together([0])  # every rank tries the model on the first samples
     return data, has_step

@@ -31,10 +31,12 @@ from mpidl.usercode.execution import (
 )
 from mpidl.usercode.imports import INIT, Folders, ImportedFile, find_imports
 from mpidl.usercode.local import is_installed
+from mpidl.usercode.opened import FileHashes, record_files
 
 SUFFIX = ".py"
 Guard = Callable[[Path], AbstractContextManager[None]]
 _files: dict[Path, set[str]] = {}  # for each executed file, its path and those of its imports
+_opened: dict[int, FileHashes] = {}  # the files that each executed module has read, by its id
 
 
 def is_code(name: object) -> bool:
@@ -98,6 +100,15 @@ class Code:
         """The name of the class or function within the file."""
         return self.name.rpartition(":")[2]
 
+    def _run(self) -> types.ModuleType:
+        source = self.name.rpartition(":")[0]
+        complete = self if self.imports else self.with_current_imports()
+        return _execute(replace(complete, name=f"{source}:", original=self.original or self.path))
+
+    def opened_files(self) -> FileHashes:
+        """Return the hashes of the files that were read while the code was executed."""
+        return _opened[id(self._run())]
+
     def load(self, *, any_object: bool = False) -> Any:
         """Return the function or class that the setting names; its file is executed once.
 
@@ -108,9 +119,7 @@ class Code:
             ConfigError: The file cannot be executed, or has nothing of that name.
         """
         source, _, attribute = self.name.rpartition(":")
-        complete = self if self.imports else self.with_current_imports()
-        original = self.original or self.path
-        module = _execute(replace(complete, name=f"{source}:", original=original))
+        module = self._run()
         target = getattr(module, attribute, None)
         if callable(target) or (any_object and target is not None):
             return target
@@ -186,19 +195,23 @@ def _execute(code: Code) -> types.ModuleType:
     if not code.module:
         extend_search_path(original)
     folders, modules = list(sys.path), set(sys.modules)
+    opened: FileHashes = {}
     try:
-        if private := private_names(code.imports, code.module or original.stem):
-            module = _execute_privately(code, private)
-        elif code.module:
-            module = execute_module(code.module, code.path, code.content, original)
-        else:
-            module = execute_file(code.path, code.content, original)
+        private = private_names(code.imports, code.module or original.stem)
+        with record_files(opened):
+            if private:
+                module = _execute_privately(code, private)
+            elif code.module:
+                module = execute_module(code.module, code.path, code.content, original)
+            else:
+                module = execute_file(code.path, code.content, original)
     except Exception as error:
         raise ConfigError(
             f"the file cannot be executed: {explain(error, code.path)}",
             file=code.path,
             remedy=_remedy(error),
         ) from error
+    _opened[id(module)] = opened
     _warn_of_unsaved(code, set(sys.modules) - modules, folders)
     return module
 

@@ -179,6 +179,11 @@ def _process_start() -> float:
     return time.time() - age + 0.02  # the start is rounded down to a clock tick
 
 
+def _open(*args: Any, **kwargs: Any) -> Any:
+    """Call the present built-in `open`, which `record_files` may have replaced."""
+    return builtins.open(*args, **kwargs)
+
+
 class PrivatePackage(MetaPathFinder, Loader):
     """An import hook that loads a user's modules from memory under a unique package name.
 
@@ -202,7 +207,7 @@ class PrivatePackage(MetaPathFinder, Loader):
         self._files = {file.module: file for file in files}
         self._tops = {top: folders.locate(top) for top in map(_top, self._files)}
         self._originals = originals
-        self._builtins = vars(builtins) | {"__import__": self._import}
+        self._builtins = vars(builtins) | {"__import__": self._import, "open": _open}
         self._importlib = types.ModuleType("importlib")
         vars(self._importlib).update(
             __getattr__=lambda name: getattr(importlib, name), import_module=self.import_module

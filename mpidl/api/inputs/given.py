@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -38,6 +39,7 @@ class GivenData:
     test: Any
     partitioned: bool | None
     validation: Any = "auto"
+    legacy_seeds: bool = False
 
 
 def place(
@@ -149,29 +151,32 @@ def _named_folder(split: str, argument: Any) -> Path | None:
 def _given(request: GivenData, seed: int) -> GivenSamples:
     """Return the samples that this rank has; `seed` seeds the reads of datasets."""
     streamed = is_streamed(request.x)
-    pair = _read(Pair(request.x, request.y), seed, streamed=streamed)
+    write = partial(write_down, seed=seed, legacy_seeds=request.legacy_seeds)
+    pair = _read(Pair(request.x, request.y), write, streamed=streamed)
     if request.x is None and request.y is not None:
         raise ConfigError("y is given without x", where=WHERE, remedy="give both")
     mode: Any = {True: "yes", False: "no", None: "maybe" if streamed else "no"}
     default = SHARE if is_default_split(request.validation) else 0.0
-    test = _read_held_out("test", request.test, request.y, default, seed)
-    validation = _read_held_out("validation", request.validation, request.y, 0.0, seed)
+    test = _read_held_out("test", request.test, request.y, default, write)
+    validation = _read_held_out("validation", request.validation, request.y, 0.0, write)
     if isinstance(test, float) and isinstance(validation, float) and test + validation >= 1:
         what = f"validation + test must be less than 1, got {validation:g} + {test:g}"
         raise ConfigError(what, where=WHERE, remedy="hold out smaller fractions")
     return GivenSamples(pair, test, mode[request.partitioned], validation)
 
 
-def _read(pair: Pair, seed: int, *, streamed: bool) -> Pair:
+def _read(pair: Pair, write: Callable[..., Pair], *, streamed: bool) -> Pair:
     if not streamed:
         return take_column(pair)
     if pair.y is not None:
         remedy = "make x yield (sample, label) pairs: zip(x, y)"
         raise ConfigError("y cannot be given with an iterator", where=WHERE, remedy=remedy)
-    return write_down(pair.x, seed)
+    return write(pair.x)
 
 
-def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int) -> Pair | float:
+def _read_held_out(
+    split: str, argument: Any, y: Any, default: float, write: Callable[..., Pair]
+) -> Pair | float:
     """Return the samples of `validation` or `test`, or the fraction of x to hold out (0: none)."""
     if is_disabled_split(argument):
         return 0.0
@@ -192,7 +197,7 @@ def _read_held_out(split: str, argument: Any, y: Any, default: float, seed: int)
     if is_frame(argument) and (isinstance(y, str | int) or is_names(y)):
         return take_column(Pair(argument, y))
     if is_streamed(argument) and not isinstance(argument, int | float):
-        return write_down(argument, seed)
+        return write(argument, split=split)
     if isinstance(argument, int | float) and 0 <= argument < 1:
         return float(argument)
     raise _invalid_split(split, argument)

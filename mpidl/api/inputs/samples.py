@@ -103,7 +103,9 @@ def take_column(pair: Pair) -> Pair:
     return Pair(rest, x[names[0] if len(names) == 1 else names])
 
 
-def write_down(samples: Any, seed: int = 0) -> Pair:
+def write_down(
+    samples: Any, seed: int = 0, *, split: str = "train", legacy_seeds: bool = False
+) -> Pair:
     """Write the samples of an iterator or dataset to a temporary file; return them as (x, y).
 
     The reads of a dataset are seeded, so that every rank and every call stores the same samples.
@@ -113,7 +115,8 @@ def write_down(samples: Any, seed: int = 0) -> Pair:
     """
     iterator: Iterator[Any]
     if is_map_style(samples):
-        dataset = CustomDataset(samples, name_object(samples))
+        dataset = CustomDataset(samples, name_object(samples), f"data.{split}")
+        dataset.legacy_seeds = legacy_seeds
         iterator = (dataset.read([index], seed=seed)[0] for index in range(len(dataset)))
     else:
         iterator = iter(samples)

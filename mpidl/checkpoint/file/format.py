@@ -137,6 +137,8 @@ class Meta(msgspec.Struct, frozen=True):
         thawed: The value that `parameters` would have if no parameter were frozen.
         frozen_file: The separate file of frozen weights, if any. It holds the elements that the
             HDF5 dataset "state" omits.
+        sample_hashes: Hashes of a few samples of each custom dataset, by split.
+        opened_files: Hashes of the project's files that the model's code has read, by path.
     """
 
     version: int
@@ -161,6 +163,8 @@ class Meta(msgspec.Struct, frozen=True):
     frozen: dict[str, int] = {}
     thawed: dict[str, tuple[int, list[int]]] = {}
     frozen_file: FrozenFile | None = None
+    sample_hashes: dict[str, list[tuple[str, str]]] = {}
+    opened_files: dict[str, str] = {}
 
     @classmethod
     def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from copy import copy, deepcopy
-from typing import Any, Self
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from functools import partial
+from typing import Any, ClassVar, Self
 
 import numpy as np
 
+from mpidl import step
+from mpidl.data.custom.dropping import mark_dropped, unmarked
 from mpidl.data.custom.names import names_dataset as names_dataset
 from mpidl.data.custom.seeding import (
     COLLATE,
+    COMPARE,
     CONSTRUCT,
     READ,
+    SET_EPOCH,
+    OwnedGenerators,
     Reseed,
     mix_seed,
     private_generators,
@@ -26,6 +33,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.nn.torch.tracking.failures import describe_failure
+from mpidl.usercode import generators
 from mpidl.usercode.allowed import find_code
 from mpidl.usercode.code import Code
 
@@ -67,10 +75,16 @@ class CustomDataset:
         code: The file that defines the dataset; None if the dataset was passed as a Python object.
         progress: A one-element list or buffer with the index of the sample that was read last. A
             worker process shares it with its rank, for crash reports.
+        recipes: Picklable functions that construct "samples" and "collate" in a spawned worker.
+        legacy_seeds: Read as mpidl 0.4.0 did: all splits share their seeds, only the global
+            generators are seeded, and the dataset is not told the epoch.
 
     Raises:
         DataError: `samples` is not a map-style dataset.
     """
+
+    # The latest call of `set_epoch` in this process. Two splits may wrap the same object.
+    _epoch_call: ClassVar[tuple[Any, ...]] = ()
 
     def __init__(
         self, samples: Any, name: str, setting: str = "", collate: Collate | None = None
@@ -80,11 +94,16 @@ class CustomDataset:
         self.setting = setting
         self.code: Code | None = None
         self.progress: Any = [IDLE]
+        self.recipes: dict[str, Callable[[], Any]] = {}
+        self.legacy_seeds = False
+        self._owned = OwnedGenerators()
+        self._token = object()
         self._rows: Indices | None = None
         self._length = self._measure()
         self.collate = collate or _collate_method(samples)
         self._is_tensor = type(samples) is _torch_class("torch", "Tensor")
         self._runs_code = not self._is_tensor and type(samples) not in _CONTAINERS
+        self._epoch_setters = list(_epoch_setters(samples))
 
     @classmethod
     def open(
@@ -94,6 +113,7 @@ class CustomDataset:
         *,
         setting: str = "",
         seed: int = 0,
+        split: str = "train",
     ) -> Self:
         """Construct a dataset from a class, function or object in a user's file.
 
@@ -103,6 +123,7 @@ class CustomDataset:
                 the `Code` that `find_code` returns for the stored checksum.
             arguments: Keyword arguments of the class or function.
             seed: Seeds the constructor, so that a random split is the same on all ranks.
+            split: The split whose constructor seed is used.
 
         Raises:
             ConfigError: The code cannot be found or executed, or does not take the arguments.
@@ -111,26 +132,32 @@ class CustomDataset:
         code = (
             find_code(source, "", setting or "the dataset") if isinstance(source, str) else source
         )
-        samples = load_seeded(code)
-        if is_factory(samples):
-            samples = construct(samples, arguments or {}, code.name, setting, seed)
-        elif arguments:
-            raise ConfigError(
-                f"{code.name} is an object, so it cannot take arguments: it has already been "
-                "constructed",
-                setting=_arguments_key(setting),
-                remedy="name a class or a function instead",
-            )
-        dataset = cls(samples, code.name, setting)
-        dataset.code = code
+        recipe = partial(_instantiate, code, arguments or {}, setting, seed, split)
+        dataset = cls(recipe(), code.name, setting)
+        dataset.code, dataset.recipes["samples"] = code, recipe
         return dataset
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the dataset for a spawned worker, which constructs the user's objects anew."""
+        is_method = self.collate == _collate_method(self.samples)
+        parts = {"samples": self.samples, "collate": None if is_method else self.collate}
+        parts |= {name: _Rebuilt(recipe) for name, recipe in self.recipes.items()}
+        state = {name: vars(self)[name] for name in ("_rows", "_length", "legacy_seeds")}
+        return type(self), (parts["samples"], self.name, self.setting, parts["collate"]), state
 
     def __len__(self) -> int:
         return self._length
 
+    @property
+    def split(self) -> str:
+        """The split whose seeds the reads use: "train", "validation" or "test"."""
+        is_held_out = self.setting in ("data.validation", "data.test") and not self.legacy_seeds
+        return self.setting.removeprefix("data.") if is_held_out else "train"
+
     def subset(self, indices: Indices, setting: str) -> Self:
         """Return some of the samples. Seeds and error messages keep the original indices."""
-        part = copy(self)
+        part = object.__new__(type(self))
+        vars(part).update(vars(self), recipes=dict(self.recipes))
         part._rows, part._length, part.setting = indices, len(indices), setting
         return part
 
@@ -140,13 +167,28 @@ class CustomDataset:
         return resolved
 
     def read(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> list[Any]:
-        """Read samples, seeding the random generators from (seed, epoch, index) for each one.
+        """Read samples, seeding the random generators from (seed, split, epoch, index).
 
         Raises:
             DataError: The dataset raises; the message has the index and the traceback.
         """
-        with private_generators() as reseed:
+        with self._reading(seed, epoch) as reseed:
             return self._read(self._resolve(indices), seed, epoch, reseed)
+
+    def read_alike(self, index: int, *, seed: int = 0) -> Any:
+        """Read a sample of epoch 0 with a seed that is the same for all indices and splits."""
+        with self._reading(seed, 0) as reseed:
+            return self._read_one(self._resolve([index])[0], stream_seed(COMPARE, 0, 0), reseed)
+
+    @contextmanager
+    def undisturbed(self) -> Iterator[None]:
+        """Return a context for trial reads, in which `set_epoch` is called anew."""
+        CustomDataset._epoch_call = ()
+        owned = generators.find({"": self.samples}) if self.legacy_seeds else {}
+        states = generators.capture(owned)
+        yield
+        generators.restore(owned, states)
+        CustomDataset._epoch_call = ()
 
     def batch(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
         """Read and collate a non-empty batch. Evaluation uses the default seed and epoch.
@@ -154,36 +196,84 @@ class CustomDataset:
         Raises:
             DataError: The dataset or the collate function raises.
         """
-        return self.batches([indices], seed=seed, epoch=epoch)[0]
+        return unmarked(self.batches([indices], seed=seed, epoch=epoch)[0])
 
     def batches(
         self, groups: Sequence[SampleIndices], *, seed: int = 0, epoch: int = 0
     ) -> list[Any]:
-        """Return one collated batch per group of indices, or None for an empty group."""
+        """Return the result of `collate_samples` for each group of indices; None if it is empty."""
         lists = list(map(self._resolve, groups))
         if self._is_tensor and self.collate is None:
             return [self.samples[indices].contiguous() if indices else None for indices in lists]
-        with private_generators() as reseed:
+        with self._reading(seed, epoch) as reseed:
             return [self._batch(part, seed, epoch, reseed) if part else None for part in lists]
+
+    @contextmanager
+    def _reading(self, seed: int, epoch: int) -> Iterator[Reseed]:
+        """Tell the dataset the epoch, and restore all generators afterwards."""
+        with private_generators() as reseed:
+            if self.legacy_seeds:
+                yield reseed
+                return
+            split: Any = self.split
+            try:
+                with step.activate(step.StepContext(epoch=epoch, split=split)):
+                    self._set_epoch(seed, epoch, reseed)
+                    yield reseed
+            finally:
+                self._owned.restore()
+
+    def _set_epoch(self, seed: int, epoch: int, reseed: Reseed) -> None:
+        call = self._token, self.split, seed, epoch
+        if not self._epoch_setters or call == CustomDataset._epoch_call:
+            return
+        CustomDataset._epoch_call, length = (), len(self.samples)
+        state = stream_seed(SET_EPOCH, seed, epoch, self.split)
+        try:
+            for index, method in enumerate(self._epoch_setters):
+                owned = OwnedGenerators()
+                owned.seed(method, mix_seed(state, index), reseed)
+                method(epoch)
+                owned.restore()
+        except (Exception, SystemExit) as error:
+            what = f"set_epoch({epoch}) of {self.name} fails"
+            raise user_code_error(what, error, self.setting) from error
+        if len(self.samples) != length:
+            raise DataError(
+                f"set_epoch({epoch}) of {self.name} must keep the length {length:,}, but changes "
+                f"it to {len(self.samples):,}",
+                setting=self.setting,
+                remedy="keep the length, and map the indices to the samples of each epoch",
+            )
+        self._owned = OwnedGenerators()  # the method may have replaced generators
+        CustomDataset._epoch_call = call
 
     def _batch(self, indices: list[int], seed: int, epoch: int, reseed: Reseed) -> Any:
         samples = self._read(indices, seed, epoch, reseed)
         if self.collate is not None:
-            reseed(collate_seed(indices, seed, epoch))
+            state = collate_seed(indices, seed, epoch, self.split)
+            self._owned.seed(None if self.legacy_seeds else self.collate, state, reseed)
         return collate_samples(self.collate, samples, indices, self.name)
 
     def _read(self, indices: list[int], seed: int, epoch: int, reseed: Reseed) -> list[Any]:
-        state, samples = stream_seed(READ, seed, epoch), []
-        for index in indices:
-            if self._runs_code:
-                self.progress[0] = index
-                reseed(mix_seed(state, index))
-            try:
-                samples.append(self.samples[index])
-            except (Exception, SystemExit) as error:
-                what = f"sample {index} of {self.name} cannot be read"
-                raise user_code_error(what, error, self.setting) from error
-        return samples
+        if not self._runs_code:
+            return [self.samples[index] for index in indices]
+        state = stream_seed(READ, seed, epoch, self.split)
+        return [self._read_one(index, mix_seed(state, index), reseed) for index in indices]
+
+    def _read_one(self, index: int, seed: int, reseed: Reseed) -> Any:
+        self.progress[0] = index
+        try:
+            owner = None if self.legacy_seeds else _source_of(self.samples, index)
+            self._owned.seed(owner, seed, reseed)
+            sample = self.samples[index]
+            if self._owned.has_new(owner):
+                self._owned.seed(owner, seed, reseed)
+                sample = self.samples[index]
+        except (Exception, SystemExit) as error:
+            what = f"sample {index} of {self.name} cannot be read"
+            raise user_code_error(what, error, self.setting) from error
+        return sample
 
     def _measure(self) -> int:
         samples = self.samples
@@ -202,14 +292,41 @@ class CustomDataset:
             raise user_code_error(f"len() of {self.name} fails", error, self.setting) from error
 
 
+class _Rebuilt:
+    """Unpickles as the result of a function."""
+
+    def __init__(self, recipe: Callable[[], Any]) -> None:
+        self._recipe = recipe
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._recipe, ()
+
+
+def _instantiate(
+    code: Code, arguments: Mapping[str, Any], setting: str, seed: int, split: str
+) -> Any:
+    samples = load_seeded(code)
+    if is_factory(samples):
+        return construct(samples, arguments, code.name, setting, seed, split)
+    if arguments:
+        raise ConfigError(
+            f"{code.name} is an object, so it cannot take arguments: it has already been "
+            "constructed",
+            setting=_arguments_key(setting),
+            remedy="name a class or a function instead",
+        )
+    return samples
+
+
 def construct(
     factory: Callable[..., Any],
     arguments: Mapping[str, Any],
     name: str,
     setting: str,
     seed: int = 0,
+    split: str = "train",
 ) -> Any:
-    """Call a user's class or function with seeded generators.
+    """Call a user's class or function with generators that are seeded from `seed` and `split`.
 
     Raises:
         ConfigError: An argument is unknown or missing.
@@ -227,7 +344,7 @@ def construct(
                 remedy=f"pass the arguments of {name}{signature}{f' in {key}' if key else ''}",
             ) from None
     with private_generators() as reseed:
-        reseed(stream_seed(CONSTRUCT, seed, 0))
+        reseed(stream_seed(CONSTRUCT, seed, 0, split))
         try:
             return factory(**deepcopy(arguments))
         except (Exception, SystemExit) as error:
@@ -238,9 +355,9 @@ def _arguments_key(setting: str) -> str:
     return f"{setting}_args" if setting.startswith("data.") else setting
 
 
-def collate_seed(indices: list[int], seed: int, epoch: int) -> int:
+def collate_seed(indices: list[int], seed: int, epoch: int, split: str = "train") -> int:
     """Return the seed for collating a micro-batch, which depends only on its samples."""
-    return mix_seed(mix_seed(stream_seed(COLLATE, seed, epoch), indices[0]), sum(indices))
+    return mix_seed(mix_seed(stream_seed(COLLATE, seed, epoch, split), indices[0]), sum(indices))
 
 
 def collate_samples(
@@ -248,12 +365,15 @@ def collate_samples(
 ) -> Any:
     """Join samples with a user's function, or with PyTorch's default collation.
 
+    Returns:
+        The batch, in a `PartialBatch` if the function has dropped samples.
+
     Raises:
         DataError: Collation fails; the message has the indices and the traceback.
     """
     function = collate or load_extra("torch", "a custom dataset").utils.data.default_collate
     try:
-        return function(samples)
+        batch = function(list(samples))
     except (Exception, SystemExit) as error:
         shown = ", ".join(map(str, indices[:SHOWN_INDICES]))
         more = ", ..." if len(indices) > SHOWN_INDICES else ""
@@ -264,6 +384,7 @@ def collate_samples(
             remedy = 'samples of different sizes need a function: data.collate = "data.py:collate"'
             failure = failure.replace(remedy=remedy)
         raise failure from error
+    return batch if collate is None else mark_dropped(batch, samples, collate)
 
 
 def user_code_error(what: str, error: BaseException, setting: str) -> DataError:
@@ -286,3 +407,28 @@ def _collate_method(samples: Any) -> Collate | None:
         samples = samples.dataset
     method = getattr(samples, "collate", None)
     return method if callable(method) else None
+
+
+def _epoch_setters(samples: Any) -> Iterator[Callable[[int], Any]]:
+    """Yield a dataset's `set_epoch`, or those of the datasets in a `Subset` or `ConcatDataset`."""
+    if inspect.getattr_static(samples, "set_epoch", None) is not None:
+        yield samples.set_epoch
+    elif isinstance(samples, _torch_class("torch.utils.data", "Subset") or ()):
+        yield from _epoch_setters(samples.dataset)
+    elif isinstance(samples, _torch_class("torch.utils.data", "ConcatDataset") or ()):
+        for part in samples.datasets:
+            yield from _epoch_setters(part)
+
+
+def _source_of(samples: Any, index: int) -> Any:
+    """Return the dataset in a `Subset` or `ConcatDataset` that holds a sample.
+
+    Seeding only its generators keeps the cost of a read independent of the number of datasets.
+    """
+    if type(samples) is _torch_class("torch.utils.data", "Subset"):
+        return _source_of(samples.dataset, int(samples.indices[index]) % len(samples.dataset))
+    if type(samples) is _torch_class("torch.utils.data", "ConcatDataset"):
+        part = bisect_right(samples.cumulative_sizes, index)
+        start = samples.cumulative_sizes[part - 1] if part else 0
+        return _source_of(samples.datasets[part], index - start)
+    return samples

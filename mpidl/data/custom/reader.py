@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.hashes import SampleHash, hash_sample
 from mpidl.data.custom.workers import WorkerPool
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import new_manifest
@@ -25,11 +26,16 @@ Stack = Callable[[list[Any], list[int]], Arrays]  # samples, indices -> "feature
 
 
 class ReadJob(NamedTuple):
-    """A request to read one batch for each group of sample indices, with a seed and an epoch."""
+    """A request to read one batch for each group of sample indices, with a seed and an epoch.
+
+    Attributes:
+        hashes: Return the hashes of each group's samples instead of a batch.
+    """
 
     groups: Sequence[Indices]
     seed: int = 0
     epoch: int = 0
+    hashes: bool = False
 
 
 class CustomReader(Reader):
@@ -40,7 +46,11 @@ class CustomReader(Reader):
             this string and the dataset's length; it does not cover the samples.
         stack: Function that turns samples into the fields of a built-in task. If None, samples are
             collated for a user's `training_step`, and the manifest has no fields.
-        workers: Number of worker processes, which the constructor forks.
+        workers: Number of worker processes, which the constructor starts.
+        spawn: Start the workers as new interpreters instead of forking them.
+
+    Attributes:
+        sample_hashes: The hashes of the start-up comparison, which checkpoints store.
     """
 
     def __init__(
@@ -49,6 +59,8 @@ class CustomReader(Reader):
         identity: str = "",
         stack: Stack | None = None,
         workers: int = 0,
+        *,
+        spawn: bool = False,
     ) -> None:
         self.dataset = dataset
         self.stack = stack
@@ -58,7 +70,8 @@ class CustomReader(Reader):
         self.digest = hashlib.sha256(f"{identity}\0{len(dataset)}".encode()).hexdigest()
         self.describe({})
         self._load = partial(_load, dataset, stack)
-        self._pool = WorkerPool(self._load, dataset, workers)
+        self._pool = WorkerPool(self._load, dataset, workers, spawn=spawn)
+        self.sample_hashes: list[SampleHash] = []
 
     def describe(self, fields: dict[str, Field]) -> None:
         """Set the fields of the manifest: the feature, and the label if there is one."""
@@ -115,8 +128,15 @@ class CustomReader(Reader):
         parts = [arrays for (arrays,) in self.stream(jobs)]
         return {name: np.concatenate([part[name] for part in parts]) for name in self.fields}
 
+    def hash_samples(self, indices: list[int], seed: int, *, in_workers: bool) -> list[SampleHash]:
+        """Hash samples as epoch 0 reads them, in this process or in the workers, if any."""
+        parts = np.array_split(np.array(indices, np.int64), in_workers * len(self._pool) or 1)
+        jobs = [ReadJob([part], seed, hashes=True) for part in parts]
+        results = self.stream(jobs) if in_workers else (self._load(*job) for job in jobs)
+        return [sample for (hashes,) in results for sample in hashes]
+
     def _checked(self, job: ReadJob, batches: list[Any]) -> list[Any]:
-        if self.stack is None or not self.fields:
+        if self.stack is None or job.hashes or not self.fields:
             return batches
         return [self._as_fields(*pair) for pair in zip(batches, job.groups, strict=True)]
 
@@ -148,8 +168,17 @@ class CustomReader(Reader):
 
 
 def _load(
-    dataset: CustomDataset, stack: Stack | None, groups: Sequence[Indices], seed: int, epoch: int
+    dataset: CustomDataset,
+    stack: Stack | None,
+    groups: Sequence[Indices],
+    seed: int,
+    epoch: int,
+    hashes: bool,
 ) -> list[Any]:
+    if hashes:
+        with dataset.undisturbed():
+            read = partial(dataset.read, seed=seed, epoch=epoch)
+            return [[hash_sample(*read([index])) for index in group] for group in groups]
     if stack is None:
         return dataset.batches(groups, seed=seed, epoch=epoch)
     return [

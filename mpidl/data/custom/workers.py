@@ -1,8 +1,9 @@
 """Worker processes that prefetch samples of a custom dataset for an MPI rank.
 
-Like the workers of a PyTorch DataLoader, they are forked, so they share the dataset's memory and
-need not construct or pickle the dataset. Workers never call MPI. They exit through `os._exit`,
-which skips the exit handlers of MPI and HDF5.
+Like the workers of a PyTorch DataLoader, they are forked by default, so they share the dataset's
+memory and need not construct or pickle the dataset. A spawned worker is a new interpreter, which
+constructs the dataset again. Workers never call MPI. They exit through `os._exit`, which skips the
+exit handlers of MPI and HDF5.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ import io
 import mmap
 import os
 import pickle
+import select
 import signal
 import socket
 import stat
 import struct
+import subprocess
 import sys
 import tempfile
 import weakref
@@ -30,6 +33,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from mpidl.collectives.watchdog import await_helper
 from mpidl.data.custom.dataset import IDLE, CustomDataset, user_code_error
 from mpidl.errors import DataError, MpidlError
 
@@ -81,7 +85,9 @@ def send_result(connection: socket.socket, result: Any) -> None:
             file.write(part)
             file.write(bytes(-len(part) % ALIGNMENT))
         file.flush()
-        socket.send_fds(connection, [b"\0"], [file.fileno()])
+        # `socket.send_fds` ignores its flags
+        rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", file.fileno())
+        connection.sendmsg([b"\0"], [rights], getattr(socket, "MSG_NOSIGNAL", 0))
 
 
 def receive_result(connection: socket.socket) -> Any:
@@ -108,7 +114,7 @@ def receive_result(connection: socket.socket) -> Any:
 
 def _anonymous_file() -> Any:
     if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("mpidl-batch"), "wb")
+        return open(os.memfd_create("mpidl-batch"), "w+b")
     return tempfile.TemporaryFile()
 
 
@@ -128,6 +134,11 @@ PR_SET_PDEATHSIG = 1
 STOP_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU"
 CRASH_SIGNALS = "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL", "SIGABRT"  # MPI installs handlers for them
 DESCRIPTORS = Path("/proc/self/fd")
+STARTING = -2  # in `CustomDataset.progress`
+_SPAWNED = (
+    "import sys; sys.path[:] = sys.argv[4:]; from mpidl.data.custom.workers import run_spawned; "
+    "run_spawned(*map(int, sys.argv[1:4]))"
+)
 
 
 class PendingRead:
@@ -141,7 +152,7 @@ class PendingRead:
         """Wait for the result.
 
         Raises:
-            DataError: The job failed, or its worker died.
+            DataError: The job failed, or its worker died or is stuck.
         """
         while self.outcome is None:
             self._worker.receive()
@@ -152,17 +163,23 @@ class PendingRead:
 
 
 class WorkerPool:
-    """Calls a function in forked processes, round-robin. One thread creates and uses the pool.
+    """Calls a function in worker processes, round-robin. One thread creates and uses the pool.
 
     Args:
         function: Reads `dataset`. Its arguments and its result must be picklable.
+        spawn: Start new interpreters instead of forking. `function` must then be picklable too.
+
+    Raises:
+        DataError: The dataset cannot be passed to a spawned worker.
     """
 
-    def __init__(self, function: Callable[..., Any], dataset: CustomDataset, count: int) -> None:
+    def __init__(
+        self, function: Callable[..., Any], dataset: CustomDataset, count: int, *, spawn: bool
+    ) -> None:
         self._workers: deque[_Worker] = deque()
         self.close = weakref.finalize(self, _stop, self._workers, os.getpid())
         for _ in range(count):
-            self._workers.append(_Worker(function, dataset))
+            self._workers.append(_Worker(function, dataset, spawn=spawn))
 
     def __len__(self) -> int:
         return len(self._workers)
@@ -179,40 +196,103 @@ def _stop(workers: deque[_Worker], owner: int) -> None:
 
 
 class _Worker:
-    def __init__(self, function: Callable[..., Any], dataset: CustomDataset) -> None:
+    def __init__(
+        self, function: Callable[..., Any], dataset: CustomDataset, *, spawn: bool
+    ) -> None:
         self._name = dataset.name
         self._pending: deque[PendingRead] = deque()
-        self._progress = memoryview(mmap.mmap(-1, 8)).cast("q")
-        self._progress[0] = IDLE
         self._status: int | None = None
-        parent, offsets = os.getpid(), _file_offsets()
+        self._process: subprocess.Popen[bytes] | None = None
         self._connection, remote = socket.socketpair()
+        self._poll = select.poll()
+        self._poll.register(self._connection, select.POLLIN)
+        with remote, _anonymous_file() as shared:
+            shared.truncate(_COUNT.size)
+            self._progress = _map_progress(shared.fileno())
+            self._progress[0] = STARTING if spawn else IDLE
+            if spawn:
+                self._pid = self._spawn(function, dataset, (remote.fileno(), shared.fileno()))
+            else:
+                self._pid = self._fork(function, dataset, remote)
+
+    def _fork(
+        self, function: Callable[..., Any], dataset: CustomDataset, remote: socket.socket
+    ) -> int:
+        parent, offsets = os.getpid(), _file_offsets()
         for stream in filter(None, (sys.stdout, sys.stderr)):
             stream.flush()  # else the child would print buffered text again
-        self._pid = os.fork()
-        if not self._pid:
-            try:
-                self._connection.close()
-                _detach(parent, offsets)
-                dataset.progress = self._progress
-                _serve(function, remote, dataset)
-            finally:
-                os._exit(1)
-        remote.close()
+        if pid := os.fork():
+            return pid
+        try:
+            self._connection.close()
+            _detach(parent, offsets)
+            dataset.progress = self._progress
+            _serve(function, remote, dataset)
+        finally:
+            os._exit(1)
+
+    def _spawn(
+        self, function: Callable[..., Any], dataset: CustomDataset, descriptors: tuple[int, int]
+    ) -> int:
+        try:
+            send_result(self._connection, (function, dataset))
+        except Exception as error:
+            self._connection.close()
+            raise _cannot_spawn(error) from error
+        command = [
+            sys.executable,
+            "-c",
+            _SPAWNED,
+            *map(str, (os.getpid(), *descriptors)),
+            *sys.path,
+        ]
+        # The child inherits the mask, which protects it until it ignores these signals.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.Signals[n] for n in STOP_SIGNALS])
+        try:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, pass_fds=descriptors
+            )
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return self._process.pid
 
     def submit(self, arguments: tuple[Any, ...]) -> PendingRead:
         with suppress(OSError):  # `receive` reports a dead worker
-            self._connection.sendall(pickle.dumps(arguments), getattr(socket, "MSG_NOSIGNAL", 0))
+            send_result(self._connection, arguments)
         self._pending.append(PendingRead(self))
         return self._pending[-1]
 
     def receive(self) -> None:
         """Complete the oldest pending job."""
         try:
-            outcome = receive_result(self._connection)
+            limit = await_helper(self._has_answered, self._describe)
+            outcome = (None, self._give_up(limit)) if limit else receive_result(self._connection)
         except (EOFError, OSError):
             outcome = None, self._describe_death()
         self._pending.popleft().outcome = outcome
+
+    def _has_answered(self, seconds: float) -> bool:
+        return self._status is not None or bool(self._poll.poll(1000 * seconds))
+
+    def _describe(self) -> str:
+        index = self._progress[0]
+        if index == STARTING:  # it counts as progress while the worker imports or constructs
+            with suppress(OSError):
+                ticks = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()[11]
+                return f"data worker {self._pid} of {self._name} at start-up ({ticks} CPU ticks)"
+        activity = f"at sample {index}" if index >= 0 else "between reads"
+        return f"data worker {self._pid} of {self._name} {activity}"
+
+    def _give_up(self, limit: float) -> DataError:
+        worker = self._describe()
+        self.stop()
+        return DataError(
+            f"{worker} has made no progress for {limit:g} s",
+            setting="data.workers",
+            remedy="if the dataset uses threads, which a fork does not copy, set data.start_method "
+            '= "spawn" or data.workers = 0; if it is only slow, raise sync.watchdog or '
+            "MPIDL_WATCHDOG",
+        )
 
     def stop(self) -> int:
         """Kill the process if it still runs, and return its exit code."""
@@ -221,6 +301,8 @@ class _Worker:
             with suppress(ProcessLookupError, ChildProcessError):  # if SIGCHLD is ignored
                 os.kill(self._pid, signal.SIGKILL)
                 self._status = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+            if self._process is not None:
+                self._process.returncode = self._status  # it must not wait for the pid again
             self._connection.close()
         return self._status
 
@@ -229,13 +311,40 @@ class _Worker:
         cause = f"exited with status {status}"
         if status < 0:
             cause = f"was killed by signal {-status} ({signal.strsignal(-status)})"
-        activity = "between reads" if index == IDLE else f"at sample {index}"
+        activity = {IDLE: "between reads", STARTING: "at start-up"}.get(index, f"at sample {index}")
         return DataError(
             f"data worker {self._pid} {cause} {activity} of {self._name}",
             setting="data.workers",
             remedy="if the node ran out of memory, lower data.workers; to debug a crash, set "
             "data.workers = 0",
         )
+
+
+def _map_progress(descriptor: int) -> Any:
+    return memoryview(mmap.mmap(descriptor, _COUNT.size)).cast("q")
+
+
+def _cannot_spawn(error: Exception) -> DataError:
+    failure = user_code_error("a spawned worker cannot get its dataset", error, "data.start_method")
+    remedy = 'name its code, as in "data.py:NAME", or set data.start_method = "fork"'
+    return failure.replace(remedy=remedy)
+
+
+def run_spawned(parent: int, descriptor: int, shared: int) -> NoReturn:
+    """Run a spawned worker, given the descriptors of its socket and of its progress counter."""
+    connection = socket.socket(fileno=descriptor)
+    try:
+        _detach(parent, {})
+        function, dataset = receive_result(connection)
+    except Exception as error:
+        send_result(connection, (None, _cannot_spawn(error)))
+        while True:  # the rank reads the error, and then stops this process
+            signal.pause()
+    try:
+        dataset.progress = _map_progress(shared)
+        _serve(function, connection, dataset)
+    finally:
+        os._exit(1)
 
 
 def _file_offsets() -> dict[int, int]:
@@ -251,7 +360,7 @@ def _file_offsets() -> dict[int, int]:
 
 
 def _detach(parent: int, offsets: dict[int, int]) -> None:
-    """Set up a forked worker: give it its own signal handlers and file offsets.
+    """Set up a worker: give it its own signal handlers and file offsets.
 
     The worker is also made to exit when its parent process does.
     """
@@ -273,17 +382,16 @@ def _detach(parent: int, offsets: dict[int, int]) -> None:
             os.lseek(reopened, offset, os.SEEK_SET)
             os.dup2(reopened, descriptor, inheritable=False)
             os.close(reopened)
-    if torch := sys.modules.get("torch"):
-        torch.set_num_threads(1)  # the OpenMP threads of the rank do not exist here
 
 
 def _serve(
     function: Callable[..., Any], connection: socket.socket, dataset: CustomDataset
 ) -> NoReturn:
     """Run the jobs that arrive from the parent rank, until closing the socket raises EOFError."""
-    jobs = connection.makefile("rb")
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)  # the OpenMP threads of the rank do not exist in a fork
     while True:
-        arguments = pickle.load(jobs)
+        arguments = receive_result(connection)
         try:
             send_result(connection, (function(*arguments), None))
         except MpidlError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -12,6 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.hashes import sample_leaves
 from mpidl.data.formats import with_named_roles
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import seems_first
@@ -43,7 +43,7 @@ class _DatasetSamples:
     def _fields(self, index: int) -> Iterator[tuple[str, str, NDArray[Any]]]:
         (sample,) = self._dataset.read([index], epoch=self._epoch)
         names: set[str] = set()
-        for name, value in _leaves(sample, "", self._dropped):
+        for name, value in sample_leaves(sample, "", self._dropped):
             try:
                 if name in names:
                     raise ValueError("another field has the same name")
@@ -57,36 +57,6 @@ class _DatasetSamples:
                     f"omit the field with --read {name}=drop",
                 ) from error
             yield name, TEXT if isinstance(value, str) else array.dtype.name, array
-
-
-def _leaves(value: Any, path: str, dropped: Collection[str]) -> Iterator[tuple[str, Any]]:
-    """Yield the values of a nested sample with their field names, such as "targets.energy"."""
-    members = _members(value, is_sample=not path)
-    if members is None:
-        yield path or "x", value
-        return
-    for key, member in members.items():
-        name = f"{path}.{key}" if path else str(key)
-        name = name.replace("/", ".")
-        if name not in dropped and member is not None:
-            yield from _leaves(member, name, dropped)
-
-
-def _members(value: Any, *, is_sample: bool) -> Mapping[Any, Any] | None:
-    """Return the members of a dict, tuple or dataclass by name; None for an array or scalar."""
-    if isinstance(value, Mapping):
-        return value
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    for method in ("_asdict", "to_dict"):  # named tuples; graphs of PyTorch Geometric
-        if callable(getattr(value, method, None)) and not hasattr(value, "__array__"):
-            return dict(getattr(value, method)())
-    is_record = is_sample and isinstance(value, list) and not all(map(np.isscalar, value))
-    if not is_record and not isinstance(value, tuple):
-        return None
-    if is_sample and len(value) <= 2:
-        return dict(zip("xy", value, strict=False))
-    return {f"x{index}" if is_sample else index: member for index, member in enumerate(value)}
 
 
 def _to_array(value: Any) -> NDArray[Any]:

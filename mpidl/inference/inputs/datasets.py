@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.data import DataConfig
+from mpidl.config.data import DataConfig, Split
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
 from mpidl.data.custom.reader import CustomReader
@@ -89,6 +89,10 @@ def open_custom_reader(
         MpidlError: The dataset cannot be opened, is empty, or differs in length between ranks.
     """
     with context.fail_together(f"opening {choice.name}"):
+        config = replace(
+            config, data=replace(config.data, legacy_seeds=config.data.has_legacy_seeds)
+        )
+        split = choice.split
         if not choice.split:
             stored = [key for key, name in config.data.splits.items() if name == choice.name]
             if (
@@ -99,12 +103,10 @@ def open_custom_reader(
                 logger.notice(
                     f"{choice.name} gets none of the run's arguments; pass them with --arg"
                 )
-            code = {key: digest for key, digest in config.data.code.items() if key != "test"}
-            data = replace(config.data, test=choice.name, test_args=dict(choice.arguments))
-            config = replace(config, data=replace(data, code=code))
+            config, split = _as_split(config, choice, stored)
         dataset = choice.dataset
         if dataset is None:
-            dataset = open_split(config, choice.split or "test")
+            dataset = open_split(config, split)
         reader = open_reader(config, dataset, collates=collates)
     if len(lengths := set(context.allgather_object(len(reader), int))) > 1:
         reader.close()
@@ -114,6 +116,22 @@ def open_custom_reader(
             agreed=True,
         )
     return reader
+
+
+def _as_split(config: Config, choice: DataChoice, same_name: list[str]) -> tuple[Config, str]:
+    """Put a dataset that the user has named into the settings, as the split whose seeds it gets.
+
+    Args:
+        same_name: The run's splits that name the same code.
+    """
+    data, arguments = config.data, dict(choice.arguments)
+    is_validation = "validation" in same_name and arguments == data.validation_args
+    split: Split = "validation" if is_validation else "test"
+    is_generated = not set(same_name).isdisjoint(data.generated or ())
+    changes: dict[str, Any] = {split: choice.name, f"{split}_args": arguments}
+    changes["code"] = {key: digest for key, digest in data.code.items() if key != split}
+    changes["generated"] = (split,) if is_generated else ()
+    return replace(config, data=replace(data, **changes)), split
 
 
 class DatasetSamples(CheckedReader):

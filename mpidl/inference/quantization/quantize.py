@@ -63,10 +63,10 @@ def quantize(
     about = ckpt.QuantizedStorage(recipe.mode, recipe.storage, names, folded, recipe.prune)
     with context.fail_together("quantizing"):
         buffers = quantize_buffers(model, about)
-    plain = {"parts": (), "ranks": 0, "shared": {}, "own": {}, "quantized": about}
+    plain = {"parts": (), "ranks": 0, "shared": {}, "own": {}, "sample_hashes": {}}
     ckpt.save_file(
         out,
-        msgspec.structs.replace(predictor.meta, **plain),
+        msgspec.structs.replace(predictor.meta, quantized=about, **plain),
         buffers,
         context,
         state=python_state_of(model),

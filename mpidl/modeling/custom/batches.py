@@ -15,6 +15,7 @@ import numpy as np
 from mpidl.config import Config, DataConfig
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.custom.dataset import SampleIndices
+from mpidl.data.custom.dropping import unmarked
 from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.loading.validate import check_values
 from mpidl.data.storage.mixture import Mixture
@@ -95,10 +96,14 @@ class BatchSource:
 
     def batch(self, low: int, high: int) -> Any:
         """Return samples [low, high) as a batch. Random transforms use fixed seeds."""
+        return unmarked(self.marked_batch(low, high))
+
+    def marked_batch(self, low: int, high: int) -> Any:
+        """Return `batch(low, high)`, in a `PartialBatch` if the collate function drops samples."""
         if self._expected and self._expected[0] == range(low, high):
             self._expected.popleft()
             return next(self._stream)[0]
-        return self.take(np.arange(low, high))
+        return self.marked_take(np.arange(low, high))
 
     def take(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
         """Read and collate the samples at `indices` (at least one, in any order).
@@ -108,9 +113,13 @@ class BatchSource:
         Raises:
             DataError: A sample cannot be read or collated.
         """
+        return unmarked(self.marked_take(indices, seed=seed, epoch=epoch))
+
+    def marked_take(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
+        """Return `take(indices)`, in a `PartialBatch` if the collate function drops samples."""
         reader = self.reader
         if isinstance(reader, CustomReader):
-            return reader.dataset.batch(indices, seed=seed, epoch=epoch)
+            return reader.dataset.batches([indices], seed=seed, epoch=epoch)[0]
         assert self._collator is not None
         unique, rows = np.unique(indices, return_inverse=True)
         runs = np.split(unique, np.flatnonzero(np.diff(unique) > 1) + 1)

@@ -155,7 +155,7 @@ class _LocalEvaluation:
         indices: Any = np.arange(samples.start, samples.stop)
         index = cuts.index(samples)
         context = replace(self._plan.context, batch=batch, micro_batch=index, samples=indices)
-        return self._source.batch(samples.start, samples.stop), context
+        return self._source.marked_batch(samples.start, samples.stop), context
 
     def _record(self, terms: Terms) -> _Partial:
         self._functions |= {name: term.function for name, term in terms.deferred.items()}

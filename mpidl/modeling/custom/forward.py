@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
+from mpidl.data.custom.dropping import PartialBatch
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.step.gather import (
     Attach,
@@ -289,6 +290,9 @@ class ForwardPasses:
                 other micro-batches.
         """
         batch, context = call
+        kept = context.samples
+        if isinstance(batch, PartialBatch):
+            batch, kept = batch.batch, [kept[position] for position in batch.kept]
         links: list[GatherLink] = []
         count, is_training = 0, context.split == "train"
 
@@ -310,7 +314,7 @@ class ForwardPasses:
                 self._where = this.where  # also names the step
                 if count < len(self.gathers):
                     raise diverged((PassEvent.GATHER, 0), (PassEvent.RETURN, 0), self._where)
-                terms = parse_result(this.result, context.samples, this.where)
+                terms = parse_result(this.result, kept, this.where)
                 if is_training and self._layer.needs_gradient:
                     check_differentiable(terms, context.samples, this.where)
         finally:

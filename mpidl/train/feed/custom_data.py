@@ -1,28 +1,25 @@
-"""Opens user-defined datasets on all ranks, and checks that all ranks see the same data."""
+"""Opens user-defined datasets on all ranks, compares them, and caches their statistics."""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
-import numpy as np
+from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.comm.context import Context
-from mpidl.config import Config
+from mpidl.config import Config, DataConfig
+from mpidl.data.custom.hashes import Contents, count_common_streams
 from mpidl.data.custom.names import find_object
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
-from mpidl.errors import DataError
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.storage import choose_protection, read_bytes, write_output
+from mpidl.train.feed.comparison import compare_reads, compare_splits, hash_contents
 from mpidl.train.feed.data_sets import SOURCE
 
 SCAN_FILE = "dataset-statistics.json"
@@ -37,13 +34,16 @@ class DatasetScan(msgspec.Struct, frozen=True):
 
 def open_custom_readers(
     config: Config, context: Context, *, collates: bool
-) -> dict[str, CustomReader]:
-    """Open the user-defined datasets, and return their readers keyed by setting. Collective.
+) -> tuple[dict[str, CustomReader], DataConfig]:
+    """Open the user-defined datasets, and compare their samples. Collective.
 
     All workers are forked now, before the run has a model, a GPU context or checkpoint threads.
 
     Args:
         collates: Whether samples are collated for a module's own `training_step`.
+
+    Returns:
+        The readers keyed by setting, and the `[data]` settings with the choice of seeds filled in.
 
     Raises:
         MpidlError: A dataset cannot be opened, differs between ranks, or conflicts with a setting.
@@ -52,12 +52,11 @@ def open_custom_readers(
     try:
         with context.fail_together("opening the datasets"):
             check_supported(config)
-            for split in config.data.custom_splits:
-                readers[split] = open_reader(config, open_split(config, split), collates=collates)
             if source := _open_source(config):
                 readers[SOURCE] = source
-        for split in config.data.custom_splits:
-            compare_ranks(readers[split], context)
+            for split in config.data.custom_splits:
+                readers[split] = open_reader(config, open_split(config, split), collates=collates)
+        data = _compare(readers, config, context, collates=collates)
         if "train" in readers and not collates:
             train, run = readers["train"], Path(config.train.output)
             train.describe(describe_training(train, config, run, context))
@@ -66,7 +65,47 @@ def open_custom_readers(
         for reader in readers.values():
             reader.close()
         raise
-    return readers
+    return readers, data
+
+
+def _compare(
+    readers: dict[str, CustomReader], config: Config, context: Context, *, collates: bool
+) -> DataConfig:
+    """Run the start-up comparison, and replace held-out datasets that repeat generated data.
+
+    All constructors get the same seed, so that they agree on a random split. A constructor that
+    generates data instead shows by beginning with the values of an earlier split, and by no longer
+    doing so with another seed.
+    """
+    data = replace(config.data, legacy_seeds=bool(config.data.legacy_seeds))
+    may_separate = data.generated is None and not data.legacy_seeds
+    contents: dict[str, Contents] = {}
+
+    def examine(reader: CustomReader) -> tuple[Contents, int]:
+        seed = config.train.seed if reader.dataset.setting == "data.train" else 0
+        compare_reads(reader, seed, context)
+        hashes = hash_contents(reader.dataset, seed, context) if len(readers) > 1 else []
+        return hashes, sum(count_common_streams(other, hashes) for other in contents.values())
+
+    for split, reader in list(readers.items()):
+        hashes, common = examine(reader)
+        if common and reader.dataset.code and may_separate:
+            separate = replace(data, generated=(*(data.generated or ()), split))
+            with context.fail_together("opening the datasets"):
+                dataset = open_split(replace(config, data=separate), split)
+                readers["spare"] = open_reader(config, dataset, collates=collates)
+            other_hashes, other_common = examine(readers["spare"])
+            if other_common < common:
+                readers[split], readers["spare"] = readers["spare"], reader
+                data, hashes = separate, other_hashes
+                logger.status(
+                    f"data.{split} is constructed with a seed of its own, because it would "
+                    "otherwise repeat the random numbers of another split (data.generated)"
+                )
+            readers.pop("spare").close()
+        contents["train" if split == SOURCE else split] = hashes
+    compare_splits(contents)
+    return data
 
 
 def _open_source(config: Config) -> CustomReader | None:
@@ -80,49 +119,9 @@ def _open_source(config: Config) -> CustomReader | None:
             "with the object and resume=True"
         )
         return None
-    return CustomReader(source.dataset, "", source.stack, config.data.workers)
-
-
-def compare_ranks(reader: CustomReader, context: Context) -> None:
-    """Check that all ranks have constructed the same dataset. Collective.
-
-    Raises:
-        DataError: The lengths differ, or the first sample cannot be read.
-    """
-    dataset = reader.dataset
-    lengths = context.allgather_object(len(dataset), int)
-    if len(set(lengths)) > 1:
-        rank = next(rank for rank, length in enumerate(lengths) if length != lengths[0])
-        raise DataError(
-            f"{dataset.name} must have the same length on all ranks, but has {lengths[0]:,} "
-            f"samples on rank 0 and {lengths[rank]:,} on rank {rank}",
-            setting=dataset.setting,
-            remedy="give every rank the whole dataset, which mpidl partitions; check that all "
-            "nodes see the same files",
-            agreed=True,
-        )
-    if context.size == 1:
-        return
-    digest = hashlib.sha256()
-    with context.fail_together(f"reading {dataset.name}"):
-        _hash_values(dataset.read([0]), digest)
-    if len(set(context.allgather_object(digest.hexdigest(), str))) > 1:
-        logger.status(
-            f"warning: sample 0 of {dataset.name} differs between ranks, so results depend on the "
-            "ranks and on resuming. Sort lists of files, and draw random numbers from the global "
-            "generators of PyTorch, NumPy or random, which mpidl seeds"
-        )
-
-
-def _hash_values(value: Any, digest: Any) -> None:
-    """Hash the numbers and strings in a sample, and skip objects of other types."""
-    if isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            _hash_values(item, digest)
-    elif isinstance(value, str | int | float) or hasattr(value, "__array__"):
-        with suppress(TypeError, RuntimeError, ValueError):
-            if (array := np.asarray(value)).dtype.kind != "O":
-                digest.update(array.tobytes())
+    source.dataset.legacy_seeds = bool(config.data.legacy_seeds)
+    spawn = config.data.start_method == "spawn"
+    return CustomReader(source.dataset, "", source.stack, config.data.workers, spawn=spawn)
 
 
 def describe_training(

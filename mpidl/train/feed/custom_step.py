@@ -42,14 +42,17 @@ class CustomStepFeed(Feed):
         for index, (low, high) in enumerate(pairwise(cuts)):
             indices = batch.samples[low:high]
             if low == high:
-                yield (self._make_placeholder(), indices) if self.stages_empty else None
+                yield (self._make_placeholder(batch.epoch), indices) if self.stages_empty else None
             elif isinstance(batch, CollatedBatch):
                 yield batch.micro_batches[index], indices
             else:
                 arrays = {name: array[low:high] for name, array in batch.arrays.items()}
                 yield self._collator(arrays, indices, self.sampler.seed, batch.epoch), indices
 
-    def _make_placeholder(self) -> Any:
+    def _make_placeholder(self, epoch: int) -> Any:
         if isinstance(self.loader.reader, CustomReader):
-            return self.loader.reader.dataset.batch(self._placeholder)
+            dataset = self.loader.reader.dataset
+            if dataset.legacy_seeds:
+                return dataset.batch(self._placeholder)
+            return dataset.batch(self._placeholder, seed=self.sampler.seed, epoch=epoch)
         return self._collator(self._first, self._placeholder)

@@ -73,6 +73,12 @@ class DataSets:
         """Return the reader of `data.test`, if it is open."""
         return self.held_out.get("test")
 
+    @property
+    def sample_hashes(self) -> dict[str, list[tuple[str, str]]]:
+        """Return the hashes of the start-up comparison of the custom datasets, by split."""
+        readers = self._custom.items()
+        return {"train" if key == SOURCE else key: reader.sample_hashes for key, reader in readers}
+
     def _copy(self, copies: StageConfig) -> Staging:
         with self.context.fail_together("asking the policy"):
             for place in self._places if self.context.is_root else ():

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
-from mpidl.config import Config
+from mpidl.config import Config, DataConfig
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
@@ -27,6 +27,8 @@ from mpidl.usercode.code import is_code
 
 FIRST = 1  # 0.1.0; it drew the samples in another order, and LAMB had another eps
 LAMB_EPS = 1e-8
+# Errors of reading a saved run's settings. Restoring the run reports them.
+_UNREADABLE = MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError
 
 
 def follow_checkpoint(
@@ -46,7 +48,7 @@ def follow_checkpoint(
 
         forget_scan(config, context)
     if resumes or file is not None:
-        config = follow_micro_batches(config, context, file)
+        config = follow_seeds(follow_micro_batches(config, context, file), context, file)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
@@ -74,13 +76,8 @@ def follow_micro_batches(
     """
 
     def read() -> int:
-        # Restoring the run reports an unreadable checkpoint.
-        with suppress(MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError):
-            meta, is_new_run = _read_start(config, resumes=True, file=file)
-            if is_new_run and in_memory:
-                tree = msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
-            else:
-                tree = {} if is_new_run or meta is None else meta.config
+        with suppress(*_UNREADABLE):
+            tree = _read_resumed(config, file, in_memory=in_memory)
             count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
             return count if count.bit_count() == 1 else 0
         return 0
@@ -89,6 +86,37 @@ def follow_micro_batches(
         return config
     count = context.on_root(read, "looking for checkpoints", int)
     return with_micro_batches(config, count) if count else config
+
+
+def follow_seeds(
+    config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
+) -> Config:
+    """Set `data.legacy_seeds` if the saved run has used them, unless it is set. Collective.
+
+    The arguments are those of `follow_micro_batches`.
+    """
+    data = config.data
+
+    def is_legacy() -> bool:
+        with suppress(*_UNREADABLE):
+            stored = _read_resumed(config, file, in_memory=in_memory)["data"]
+            return msgspec.convert(stored, DataConfig).has_legacy_seeds
+        return False
+
+    if data.legacy_seeds is not None or not (data.custom_splits or data.source):
+        return config
+    if not context.on_root(is_legacy, "looking for checkpoints", bool):
+        return config
+    logger.info("data.legacy_seeds = true, as in the run to resume")
+    return replace(config, data=replace(data, legacy_seeds=True))
+
+
+def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
+    """Return the stored settings of the run to resume; {} if there is no such run."""
+    meta, is_new_run = _read_start(config, resumes=True, file=file)
+    if is_new_run and in_memory:
+        return msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
+    return {} if is_new_run or meta is None else meta.config
 
 
 def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Path | None) -> Config:

@@ -45,6 +45,7 @@ class Restorer:
         self.private = parts.private
         self.validation = parts.data.held_out.get("validation")
         self.training = parts.data.train
+        self.sample_hashes = parts.data.sample_hashes
         self.arrays = arrays
         self.files = files
         self.folder = files.folder
@@ -131,6 +132,10 @@ class Restorer:
         origin = file or "memory"
         logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
         self._log_reordering(meta)
+        if meta.sample_hashes:
+            from mpidl.train.feed.comparison import compare_with_checkpoint
+
+            compare_with_checkpoint(self.sample_hashes, meta.sample_hashes)
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best = self.context.on_root(find_best, "reading best.h5", float | None)
         at = Position(meta.step, best, highest=best)

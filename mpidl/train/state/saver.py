@@ -128,8 +128,11 @@ class Saver:
         self.output = Path(config.train.output)
         self.private = parts.private
         self._parts = parts
-        self._given_data = config.data
-        self._set_window(config.data)
+        seeds = parts.data.config
+        self._given_data = replace_fields(
+            config.data, generated=seeds.generated, legacy_seeds=seeds.legacy_seeds
+        )
+        self._set_window(self._given_data)
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._is_proven = False
@@ -450,6 +453,8 @@ class Saver:
             best_score=position.best_score,
             origins=self._origins,
             teacher=self.restorer.teacher,
+            # The hashes would reveal whether a sample is in a private dataset.
+            sample_hashes={} if self.private else self._parts.data.sample_hashes,
         )
 
     @cached_property

@@ -84,6 +84,7 @@ def test_workers_and_resuming_change_no_bit(context, job):
     notes = []
     actual = train(settings("run", **job), context, resume=True, notes=notes)
     np.testing.assert_equal(actual, expected)
+    notes = [note for note in notes if "overlaps" not in note]  # the validation sets do
     assert not [note for note in notes if "statistics" in note or "warning" in note]
 
 

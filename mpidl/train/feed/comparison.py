@@ -1,0 +1,121 @@
+"""The start-up comparison of custom datasets: between reads, workers, ranks, splits and jobs.
+
+Rank 0 hashes a few samples of each dataset. Every other rank reads some of them, and compares them
+with a broadcast of those hashes, so the work of a rank does not grow with the number of ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import combinations
+
+from mpidl.comm import objects
+from mpidl.comm.context import Context
+from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.hashes import (
+    COMPARED_SAMPLES,
+    Contents,
+    SampleHash,
+    count_differences,
+    count_shared,
+    hash_leaves,
+    spread_indices,
+)
+from mpidl.data.custom.reader import CustomReader
+from mpidl.errors import DataError
+from mpidl.log import logger
+
+_REMEDY = (
+    "Sort lists of files and sets of names, keep no state between reads, and draw random numbers "
+    "from a global generator or from an attribute of the dataset, which mpidl seeds"
+)
+
+
+def check_length(dataset: CustomDataset, context: Context) -> None:
+    """Check that a dataset has the same length on all ranks. Collective.
+
+    Raises:
+        DataError: The lengths differ.
+    """
+    length = context.bcast_object(len(dataset), int)
+    with context.fail_together(f"comparing the length of {dataset.name}"):
+        if len(dataset) != length:
+            raise DataError(
+                f"{dataset.name} must have the same length on all ranks, but has {length:,} "
+                f"samples on rank 0 and {len(dataset):,} on rank {context.rank}",
+                setting=dataset.setting,
+                remedy="give every rank the whole dataset, which mpidl partitions; check that all "
+                "nodes see the same files",
+            )
+
+
+def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
+    """Warn if samples differ between reads, workers or ranks, else set `sample_hashes`. Collective.
+
+    Args:
+        seed: The seed with which the run reads the dataset.
+
+    Raises:
+        DataError: The lengths differ between ranks, or a sample cannot be read.
+    """
+    check_length(reader.dataset, context)
+    indices = spread_indices(len(reader))
+    stride = min(context.size - 1, COMPARED_SAMPLES // 2, len(indices))
+    local = slice(None) if context.is_root else slice(context.rank % stride, None, stride)
+    with context.fail_together(f"reading {reader.dataset.name}"):
+        first = reader.hash_samples(indices[local], seed, in_workers=False)
+        second = reader.hash_samples(indices[local][::-2], seed, in_workers=True)
+    hashes = context.bcast_object(first if context.is_root else [], list[SampleHash])
+    differs = count_differences(hashes[local], first) > 0
+    if objects.largest(context.comm, count_differences(first[::-2], second)):
+        problem = "gives other values when a sample is read again or by a worker"
+    elif rank := objects.largest(context.comm, context.rank * differs):
+        problem = f"has other samples on rank {rank:.0f} than on rank 0"
+    else:
+        reader.sample_hashes = hashes
+        return
+    logger.status(
+        f"warning: {reader.place} {problem}, so results depend on workers, ranks and resuming. "
+        + _REMEDY
+    )
+
+
+def hash_contents(dataset: CustomDataset, seed: int, context: Context) -> Contents:
+    """Hash the arrays of some samples, all read with the same random numbers. Collective.
+
+    Random transforms then cannot hide that two splits hold the same sample, while samples that
+    consist of random numbers alone are all equal, and identify nothing. Call `compare_reads` first,
+    in case the dataset caches the first draw of each sample.
+    """
+
+    def read() -> Contents:
+        with dataset.undisturbed():
+            indices = spread_indices(len(dataset))
+            return [hash_leaves(dataset.read_alike(index, seed=seed)) for index in indices]
+
+    return context.on_root(read, f"reading {dataset.name}", Contents)
+
+
+def compare_splits(contents: Mapping[str, Contents]) -> None:
+    """Warn about each held-out dataset that shares samples with an earlier split."""
+    for first, second in combinations(contents, 2):
+        if count := count_shared(contents[first], contents[second]):
+            logger.status(
+                f"warning: data.{second} overlaps data.{first}: {count} of "
+                f"{len(contents[second])} compared samples are in both, so its metrics are too "
+                f"optimistic. Give it other samples, for example with data.{second}_args"
+            )
+
+
+def compare_with_checkpoint(
+    hashes: Mapping[str, list[SampleHash]], stored: Mapping[str, list[SampleHash]]
+) -> None:
+    """Warn about each dataset whose samples differ from those that a checkpoint recorded."""
+    for split, samples in hashes.items():
+        if count := count_differences(stored.get(split, ()), samples):
+            logger.status(
+                f"warning: data.{split} has changed since the checkpoint: {count} of "
+                f"{len(samples)} compared samples differ, and the run continues with the new ones. "
+                "If that is not intended, restore the data, and sort lists of files and sets of "
+                "names"
+            )
