@@ -23,7 +23,7 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
-        test-wheels
+        test-wheels test-versions
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -48,7 +48,7 @@ test: setup-torch ## the quick tier: every feature once, in about 9 minutes (SEE
 	@scripts/test.sh --tier quick jobs unit mpi cuda slurm style
 
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit cuda mpi types fresh peer arm data docs
+	@scripts/test.sh --tier rest jobs slurm unit cuda mpi types versions fresh peer arm data docs
 
 test-full: test ## all tests: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
@@ -81,6 +81,9 @@ test-slurm: setup ## train through a real SLURM on this machine
 
 test-mpis: setup ## run the same jobs under Open MPI 4 and 5, MPICH and Intel MPI
 	@scripts/test.sh mpis
+
+test-versions: setup ## test each route with the oldest, a middle and the newest PyTorch (VERSIONS=2.6@3.12)
+	@VERSIONS="$(or $(VERSIONS),oldest 2.8@3.12 2.14@3.13)" scripts/test.sh versions
 
 test-time-limit: setup ## three array tasks of 3 minutes under a SLURM time limit of one minute
 	@scripts/setup.sh slurm

@@ -70,13 +70,20 @@ rank_tests() {  # rank_tests RANKS: rank 0 reports, the others are silent unless
         mpirun -n "$1" scripts/pytest_rank.sh "${options[@]}" -m mpi tests/ranks
 }
 
+version_tests() {  # version_tests VERSION: in the environment that setup_version.sh makes for it
+    local folder
+    folder=$(scripts/setup_version.sh "$1") &&
+        PATH=$folder/bin:$PATH PYTHONPATH=$PWD timeout --foreground --kill-after=20 900 \
+            mpirun -n 2 scripts/pytest_rank.sh -q --durations=5 tests/versions
+}
+
 start_sections() {  # start_sections NAME
-    local ranks counts=(4 3 2 1) mpis
+    local ranks counts=(4 3 2 1) mpis version
     case $1 in
     style | types | docs) section "$1" make --no-print-directory -o setup "$1" ;;
     unit)
         section "unit tests" tests "${workers[@]}" -m "not mpi and not slurm and not peer" \
-            --ignore=tests/{arm,contract,interpreted,jobs,ranks} tests
+            --ignore=tests/{arm,contract,interpreted,jobs,ranks,versions} tests
         ;;
     mpi)
         [ "$tier" != quick ] || counts=(3 2)
@@ -123,6 +130,11 @@ start_sections() {  # start_sections NAME
             installed peft lightning pytorch_lightning torchmetrics mlflow alembic wandb
         needs "PyTorch as a reference" "run make setup-peers" installed torch transformers &&
             section "PyTorch as a reference" tests --tier=both -m peer tests/unit
+        ;;
+    versions)
+        for version in ${VERSIONS:-oldest}; do
+            section "PyTorch $version" version_tests "$version"
+        done
         ;;
     arm)
         scripts/setup.sh arm

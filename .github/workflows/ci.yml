@@ -25,8 +25,12 @@ jobs:
           apt-get install -y --no-install-recommends \
               ca-certificates g++ git make python3 python3-venv
       - uses: actions/checkout@v4
+      # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: actions/cache@v4
         with:
-          path: ~/.cache/mpidl # the wheel of parallel h5py, CuPy, and the builds of the tests
-          key: h5py-${{ hashFiles('requirements/dev.txt', 'scripts/setup.sh') }}
+          path: ~/.cache/mpidl # the wheel of parallel h5py, environments, builds of the tests
+          key: h5py-${{ hashFiles('requirements/dev.txt', 'scripts/setup*.sh') }}
       - run: .ci/run

@@ -123,7 +123,8 @@ def _unpack_array(data: memoryview) -> NDArray[Any]:
     if not _DTYPE.fullmatch(array.dtype) or any(length < 0 for length in array.shape):
         raise ValueError("invalid array dtype or shape")
     dtype = np.dtype(array.dtype)
-    if math.prod(array.shape) * dtype.itemsize != len(array.data):
+    # With msgspec 0.19, `len` of a decoded memoryview is that of the whole message.
+    if math.prod(array.shape) * dtype.itemsize != array.data.nbytes:
         raise ValueError("array data does not match its shape")
     return np.frombuffer(bytearray(array.data), dtype).reshape(array.shape)
 

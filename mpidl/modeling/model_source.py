@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 import inspect
 import os
+import secrets
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError
-from mpidl.files import write_file
+from mpidl.files import partial_path, publish
 from mpidl.storage import current_operation
 from mpidl.usercode.source import write_source
 
@@ -66,7 +67,10 @@ def _keep(text: str, name: str, folder: Path) -> str:
     path = folder / f"{name}-{hashlib.sha256(content).hexdigest()[:12]}.py"
     if not path.is_file() or path.read_bytes() != content:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_file(path, content)
+        # All ranks write this file at the same time, so each needs its own temporary file.
+        partial = partial_path(path.with_suffix(f".{secrets.token_hex(8)}"))
+        partial.write_bytes(content)
+        publish(partial, path)
     current_operation().sign(path)
     return f"{os.path.relpath(path)}:{name}"
 

@@ -16,6 +16,7 @@ from mpidl import distributed as dist
 from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
+from mpidl.patches import private
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.compression import Compression
 from mpidl.torch.horovod.calls import (
@@ -273,7 +274,8 @@ def sparse_allreduce_async(
         return torch.sparse_coo_tensor(indices.T, values, tensor.shape, check_invariants=False)
 
     # The third tensor is empty; it makes the ranks compare their dense shapes.
-    parts = [tensor._indices().T, tensor._values(), tensor._values().new_empty(0, *tensor.shape)]
+    values = private.sparse_values(tensor)
+    parts = [private.sparse_indices(tensor).T, values, values.new_empty(0, *tensor.shape)]
     return Later(submit_allgather(parts, name and f"{name}.sparse", process_set), assemble).wait
 
 

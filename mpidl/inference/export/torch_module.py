@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import warnings
 from typing import Any
-from unittest.mock import patch
 
 import torch
 
@@ -16,9 +15,14 @@ from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 from mpidl.nn.verify import watch
 from mpidl.nn.verify.attributes import list_causes, sandbox
+from mpidl.patches.lookup import require_torch, torch_at_least
+from mpidl.patches.replace import ONNX_LOG
 from mpidl.usercode.code import explain
 
 SAMPLES = 2
+TRACING = (
+    {"dynamo": False} if torch_at_least("2.5") else {}
+)  # the newer exporter needs more packages
 FALLBACK = "or export the weights to a .safetensors file"
 TENSOR_CODE = (
     "use tensor operations instead (torch.where for a branch, x.size(0) for len(x), torch.rand for "
@@ -82,7 +86,9 @@ def convert_module(graph: OnnxGraph, layer: TorchModule, x: Value) -> Value:
 
     Raises:
         ConfigError: PyTorch cannot export the module, or it has data-dependent control flow.
+        PlatformError: PyTorch is older than 2.4, and so lacks the operator set.
     """
+    require_torch("2.4", "exporting a module to ONNX")
     try:
         program, findings = _trace(layer, x.shape)
     except Exception as error:
@@ -143,16 +149,16 @@ def _trace(layer: TorchModule, shape: Shape) -> tuple[bytes, watch.Findings]:
         if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
             wrapper.choose_precision(x)
         # After an error the exporter logs its whole graph, whatever `verbose` is.
-        with torch.no_grad(), patch.object(torch._C, "_jit_onnx_log", lambda *parts: None):
+        with torch.no_grad(), ONNX_LOG.replaced(lambda *parts: None):
             torch.onnx.export(
                 wrapper,
                 _example(layer, shape, SAMPLES),
                 file,
-                dynamo=False,  # the newer exporter needs more packages
                 opset_version=OPSET,
                 input_names=names,
                 output_names=["y"],
                 dynamic_axes={name: {0: BATCH} for name in (*names, "y")},
+                **TRACING,
             )
         wrapper.run(x)  # fills caches, which are not state
         findings = watch.watch_pass(module, wrapper.run, x)

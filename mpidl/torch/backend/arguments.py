@@ -21,6 +21,7 @@ REDUCTIONS = {
     ReduceOp.BOR: "bor",
     ReduceOp.BXOR: "bxor",
 }
+_DIVISIBLE = torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64
 
 
 def reduction(what: str, options: Any, tensors: Sequence[Any]) -> str:
@@ -49,7 +50,9 @@ def _is_defined(op: str, dtype: Any) -> bool:
         return False
     if dtype.is_complex:
         return op in ("sum", "mean")
-    return op not in BITWISE if dtype.is_floating_point else op != "mean"
+    if dtype.is_floating_point:
+        return op not in BITWISE
+    return op != "mean" or dtype in _DIVISIBLE
 
 
 def check_similar(what: str, tensors: Sequence[Any]) -> None:

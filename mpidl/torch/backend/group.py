@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -18,6 +19,9 @@ from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.distributed import devices
 from mpidl.distributed.groups import uses_nccl
+from mpidl.log import logger
+from mpidl.patches import private
+from mpidl.patches.lookup import torch_at_least
 from mpidl.torch.backend import arguments, operations
 from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense
@@ -28,9 +32,7 @@ Tensors = Sequence[Any]
 # A validated call: the function that runs it on the group, its inputs and its outputs.
 Call = tuple[Callable[[Group], None], Tensors, Tensors]
 BARRIER_TAG = -(1 << 40)  # monitored barriers count down from here; a user's tag is a C int
-# Before PyTorch 2.7, C++ callers do not keep a Python `Work` object alive.
-_KEEPS_WORK = torch.__version__ >= "2.7"
-_c10d = torch._C._distributed_c10d
+_c10d = private.c10d_bindings
 _OPTIONS = tuple(kind for name, kind in vars(_c10d).items() if name.endswith("Options"))
 _FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}  # keyword -> attribute
 
@@ -55,18 +57,45 @@ def _collective(options_type: Any) -> Callable[[Callable[..., Call]], Callable[.
                 args, opts = args[:count], _build_options(options_type, args[count:], fields)
             group = self.connected()
             try:
+                if self.unraised:
+                    raise self.unraised.pop()
                 call = validate(self, *args, opts)
             except ProcessGroupError as error:
                 self.reject(group, error, opts)
                 raise
-            work = self.submit(group, call, getattr(opts, "asyncOp", True))
-            if _KEEPS_WORK:
-                return work
-            return _c10d._create_work_from_future(work.get_future())
+            return self.submit(group, call, getattr(opts, "asyncOp", True))
 
-        return untraced(start)
+        method = untraced(start)
+        return method if torch_at_least("2.7") else _with_native_work(method)
 
     return decorate
+
+
+def _with_native_work(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorate a collective for PyTorch before 2.7, whose C++ code drops a Python `Work` object.
+
+    Callers that may be C++ get a native `Work` instead. Its `wait` ignores errors, so an error is
+    logged, and the group's next collective raises it.
+    """
+
+    @wraps(method)
+    def start(self: MessageGroup, *args: Any, **options: Any) -> Any:
+        work = method(self, *args, **options)
+        caller = getattr(inspect.currentframe(), "f_back", None)
+        if caller is not None and caller.f_globals is vars(c10d.distributed_c10d):
+            return work
+
+        def report(_: Any) -> Any:
+            if work.error is None:
+                return work.outputs
+            logger.error(str(work.error))
+            self.unraised[:] = [work.error]
+            raise work.error
+
+        # The base class runs the callback at once, not through the group's queue.
+        return private.work_from_future(torch.futures.Future.then(work.get_future(), report))
+
+    return start
 
 
 def _unsupported(call: str, remedy: str) -> Callable[..., NoReturn]:
@@ -139,6 +168,7 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         self._name, self._description = name, "undefined"
         self._side_streams: dict[Any, Any] = {}
         self._barriers = 0
+        self.unraised: list[BaseException] = []  # see `_with_native_work`
         self._group: Group | None = None
 
     def connect(self, comm: Any, port: Port, *, threads: bool) -> None:
@@ -177,8 +207,12 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
     def setGroupDesc(self, description: str) -> None:
         self._description = description
 
+    # Before 2.6, PyTorch does not call the four methods above.
+    group_name, _set_group_name = property(getGroupName), setGroupName
+    group_desc, _set_group_desc = property(getGroupDesc), setGroupDesc
+
     def get_group_store(self) -> Any:
-        return c10d.distributed_c10d._get_process_group_store(self)
+        return private.group_store(self)
 
     @property
     def _device_types(self) -> list[Any]:
@@ -250,7 +284,8 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         if route is not None and route.by_nccl is not None:
             self._run_on_stream(work, order, partial(operation, group))
             for used in (*inputs, *outputs) if is_async else ():
-                for part in (used._indices(), used._values()) if used.is_sparse else (used,):
+                getters = private.sparse_indices, private.sparse_values
+                for part in [get(used) for get in getters] if used.is_sparse else [used]:
                     part.record_stream(order.stream)
             return StreamWork(order, work.outputs)
 

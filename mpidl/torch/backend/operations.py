@@ -25,7 +25,7 @@ from mpidl.comm.activity import CollectiveCall
 from mpidl.distributed.arrays import FlatBuffer, TensorBuffer, all_reduce_grouped
 from mpidl.distributed.groups import uses_nccl
 from mpidl.nn.torch.tensors import assign
-from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError
+from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, is_integral
 
 BITWISE = {"band": torch.bitwise_and, "bor": torch.bitwise_or, "bxor": torch.bitwise_xor}
 LOGICAL = {"sum": "max", "product": "min"}  # reductions of booleans
@@ -51,11 +51,17 @@ def _elementwise(op: str, dtype: Any) -> str:
     return LOGICAL.get(op, op) if dtype is torch.bool else op
 
 
+def _is_composed(op: str, tensor: Any) -> bool:
+    """Return whether a reduction is bitwise or an integer mean, which only `all_reduce` has."""
+    return op in BITWISE or (op == "mean" and is_integral(tensor))
+
+
 def all_reduce(group: Group, tensor: Any, op: str) -> None:
     """Reduce a tensor over all ranks in place.
 
     Args:
-        op: "sum", "mean", "product", "min", "max", or a key of `BITWISE`.
+        op: "sum", "mean", "product", "min", "max", or a key of `BITWISE`. The mean of integers is
+            rounded toward zero, as with NCCL.
     """
     if tensor.is_sparse:
         _all_reduce_sparse(group, tensor)
@@ -64,6 +70,10 @@ def all_reduce(group: Group, tensor: Any, op: str) -> None:
         stacked = tensor.new_empty((group.size, *tensor.shape))
         all_gather(group, stacked, tensor)
         assign(tensor, fold(BITWISE[op], stacked.unbind()))
+    elif _is_composed(op, tensor):
+        compare_calls(group, "all_reduce", op)
+        all_reduce(group, tensor, "sum")
+        assign(tensor, tensor.div(group.size, rounding_mode="trunc"))
     else:
         buffer = TensorBuffer(tensor, ELEMENTS[tensor.dtype])
         _all_reduce_array(group, buffer.array, tensor.dtype, op)
@@ -76,14 +86,14 @@ def _all_reduce_array(group: Group, array: Any, dtype: Any, op: str) -> None:
 
 
 def all_reduce_fused(group: Group, tensors: Sequence[Any], op: str) -> None:
-    """Reduce several tensors in place, with one message for each dtype unless `op` is bitwise."""
+    """Reduce several tensors in place, with one message for each dtype if possible."""
 
     def reduce_fused(fused: Any, parts: list[FlatBuffer]) -> None:
         _all_reduce_array(group, fused, parts[0].dtype, op)
 
     if len(tensors) != 1:
         compare_calls(group, "all_reduce", f"lengths {[tensor.numel() for tensor in tensors]}")
-    if len(tensors) == 1 or op in BITWISE:
+    if len(tensors) == 1 or any(_is_composed(op, tensor) for tensor in tensors):
         for tensor in tensors:
             all_reduce(group, tensor, op)
     else:
@@ -104,7 +114,7 @@ def _all_reduce_sparse(group: Group, tensor: Any) -> None:
 def reduce(group: Group, tensor: Any, root: int, op: str) -> None:
     """Reduce a tensor over all ranks into the root's tensor. The other tensors are unchanged."""
     local = tensor if group.rank == root else tensor.detach().clone()
-    if op in BITWISE:
+    if _is_composed(op, tensor):
         compare_calls(group, "reduce", f"root {root}")
         all_reduce(group, local, op)
         return
@@ -168,7 +178,7 @@ def all_gather_rows(group: Group, tensor: Any) -> tuple[Any, int]:
 
 def reduce_scatter(group: Group, output: Any, tensor: Any, op: str) -> None:
     """Reduce a tensor of P equal blocks over all ranks, and write block r to rank r's `output`."""
-    if op in BITWISE:
+    if _is_composed(op, tensor):
         compare_calls(group, "reduce_scatter", op)
         total = tensor.detach().clone(memory_format=torch.contiguous_format)
         all_reduce(group, total, op)

@@ -10,6 +10,7 @@ import torch.distributed as c10d
 
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
+from mpidl.patches.lookup import torch_at_least
 
 LOOPBACK = "127.0.0.1"
 
@@ -98,6 +99,7 @@ def open_store(context: Context) -> tuple[LazyStore, str, int]:
 def _serve(interface: str) -> Any:
     listener = socket.create_server((interface, 0))
     port = listener.getsockname()[1]
-    return c10d.TCPStore(
-        LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-    )
+    options = {"master_listen_fd": listener.detach()}
+    if not torch_at_least("2.5"):  # its libuv server cannot take over a socket
+        options["use_libuv"] = False
+    return c10d.TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, **options)

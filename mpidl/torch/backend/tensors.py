@@ -46,6 +46,11 @@ def check_dense(tensor: Any, what: str) -> None:
         )
 
 
+def is_integral(tensor: Any) -> bool:
+    """Return whether a tensor holds integers."""
+    return not (tensor.is_floating_point() or tensor.is_complex())
+
+
 class StreamOrder:
     """Makes an operation on accelerator tensors run after the work on the caller's current stream.
 

@@ -9,6 +9,8 @@ from typing import Any, TypeVar, cast
 
 import torch
 
+from mpidl.patches import private
+
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -24,7 +26,7 @@ def untraced(function: Function) -> Function:
     def call(*args: Any, **options: Any) -> Any:
         nonlocal disabled
         if disabled is None:
-            if not hasattr(sys.modules.get("torch._dynamo"), "disable"):
+            if not hasattr(sys.modules.get(private.COMPILER_PACKAGE), "disable"):
                 return function(*args, **options)
             disabled = torch.compiler.disable(function)
         return disabled(*args, **options)

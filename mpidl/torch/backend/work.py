@@ -18,6 +18,7 @@ import torch.distributed as c10d
 
 from mpidl.errors import CollectiveError
 from mpidl.log import logger
+from mpidl.patches import private
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder
 from mpidl.torch.backend.untraced import untraced
 
@@ -68,7 +69,7 @@ class GroupWork(c10d.Work):  # type: ignore[misc]
         if self.error is None:
             future.set_result(self.outputs)
         else:
-            future._set_unwrap_func(_Failure.throw)
+            private.set_future_unwrap(future, _Failure.throw)
             future.set_result(_Failure(self.error))
 
     @untraced

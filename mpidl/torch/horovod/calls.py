@@ -12,7 +12,7 @@ import torch
 from mpidl.distributed import Handle, ProcessGroup
 from mpidl.distributed.groups import resolve_group
 from mpidl.distributed.negotiation import Call, CallRequest, negotiator_of, synchronize_ranks
-from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, check_dense
+from mpidl.torch.backend.tensors import ELEMENTS, ProcessGroupError, check_dense, is_integral
 from mpidl.torch.horovod.errors import (
     InvalidArgumentError,
     UnsupportedCallError,
@@ -31,7 +31,6 @@ from mpidl.torch.horovod.runners import (
     Operands,
     Product,
     Sum,
-    is_integral,
     scale_,
 )
 from mpidl.torch.ranks import ProcessSet, group_of

@@ -23,7 +23,7 @@ from mpidl.distributed.channel import FUSED_ARRAY
 from mpidl.distributed.devices import is_read_by_cupy
 from mpidl.distributed.negotiation import Call, runners
 from mpidl.torch.backend import operations
-from mpidl.torch.backend.tensors import StreamOrder
+from mpidl.torch.backend.tensors import StreamOrder, is_integral
 
 Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
 Adasum = "adasum"
@@ -78,11 +78,6 @@ def _transport(call: Call, tensor: Any, group: Group) -> Iterator[Group]:
         yield group
     finally:
         group.checks_overflow = checked
-
-
-def is_integral(tensor: Any) -> bool:
-    """Return whether a tensor holds integers."""
-    return not (tensor.is_floating_point() or tensor.is_complex())
 
 
 def scale_(tensor: Any, factor: float) -> Any:

@@ -165,6 +165,22 @@ def test_reductions(gloo, operation):
         compare(operation, (7,), dtype, gloo, op=op)
 
 
+@pytest.mark.ranks(2, 3)
+def test_the_average_of_integers_is_rounded_toward_zero(world):
+    rank, size = world.rank(), world.size()
+    local = torch.tensor([7, -7, 4]) * (rank == 0)
+    expected = torch.tensor([7 // size, -(7 // size), 4 // size])
+    results = [local.clone(), local.clone(), torch.empty_like(local), local.int()]
+    fraction = local.float()
+    c10d.all_reduce(results[0], ReduceOp.AVG)
+    c10d.reduce(results[1], 0, ReduceOp.AVG)
+    c10d.reduce_scatter(results[2], [local] * size, ReduceOp.AVG)
+    world.allreduce([results[3], fraction], ReduceOp.AVG).wait()
+    for index, result in enumerate(results):
+        assert torch.equal(result, local if index == 1 and rank else expected)
+    torch.testing.assert_close(fraction, torch.tensor([7, -7, 4]) / size)
+
+
 def test_complex_and_strided_tensors(gloo):
     for operation in (all_reduce, broadcast, all_gather, all_to_all_uneven):
         compare(operation, (3,), torch.complex64, gloo)
@@ -263,7 +279,7 @@ def mismatched_calls(is_odd, size):
         lambda: c10d.all_reduce(x, ReduceOp.MAX if is_odd else ReduceOp.SUM),
         lambda: c10d.all_reduce(x, ReduceOp.BAND if is_odd else ReduceOp.SUM),
         lambda: c10d.all_reduce(x.to("meta") if is_odd else x),
-        lambda: c10d.all_reduce(x.int(), ReduceOp.AVG),
+        lambda: c10d.all_reduce(x.bool(), ReduceOp.AVG),
         lambda: c10d.all_reduce(x, c10d._make_nccl_premul_sum(2.0)),
         lambda: c10d.all_reduce(x.to(dtype), async_op=True).get_future().wait(),
         lambda: c10d.barrier() if is_odd else c10d.all_reduce(x),

@@ -24,6 +24,8 @@ from mpidl.nn.specs import Shape
 from mpidl.nn.torch.convert.static import check_static, check_views
 from mpidl.nn.torch.tensors import Arguments
 from mpidl.nn.verify.attributes import sandbox
+from mpidl.patches import private
+from mpidl.patches.lookup import require_torch, torch_at_least
 
 BATCH = 13  # batch size of the trace; an unusual number, so the batch axis can be recognized
 FRAME = re.compile(r'File "(.+?)", line (\d+)')
@@ -179,7 +181,11 @@ def trace_module(
 
     Raises:
         ConfigError: The module cannot be traced, or a pass modifies it.
+        PlatformError: PyTorch is older than 2.5.
     """
+    # Before 2.6, `export` rewrites batch norm and in-place operations.
+    require_torch("2.5", "converting a module to mpidl's kernels")
+    export = torch.export.export if torch_at_least("2.6") else torch.export.export_for_training
     failure: Exception | None = None
     for arguments, x in batches:
         try:
@@ -188,7 +194,7 @@ def trace_module(
                     check_static(module, arguments, x, title)
                 with sandbox(module) as copy:
                     whole = _Whole(copy.train(), arguments)
-                    program = torch.export.export(whole, (x,), strict=False)
+                    program = export(whole, (x,), strict=False)
         except ConfigError:
             raise
         except Exception as error:
@@ -290,7 +296,7 @@ def _refuse_change(call: TracedCall) -> None:
 
 def _name(node: Any) -> str:
     """Return the name of an operation, without the underscore of in-place variants."""
-    name = getattr(node.target, "_opname", None) or getattr(node.target, "__name__", "operation")
+    name = private.operator_name(node.target) or getattr(node.target, "__name__", "operation")
     return str(name).strip("_")
 
 
@@ -298,7 +304,7 @@ def _arguments(node: Any, known: dict[Any, Any]) -> dict[str, Any]:
     """Return all arguments of a node by name, including defaults."""
     take = torch.fx.node.map_arg
     args, named = take(node.args, known.__getitem__), take(node.kwargs, known.__getitem__)
-    schema = getattr(node.target, "_schema", None)
+    schema = private.find_schema(node.target)
     if schema is None:
         return {str(index): value for index, value in enumerate(args)} | dict(named)
     defaults = {arg.name: arg.default_value for arg in schema.arguments if arg.has_default_value()}
@@ -362,6 +368,8 @@ def replay(call: TracedCall, known: Callable[[Any], Any]) -> Any:
     arguments = {name: value(item) for name, item in call.arguments.items()}
     if call.op == "getitem":
         return arguments["0"][arguments["1"]]
+    if call.op == "view" and "size" in arguments:  # the strides may differ from those of the trace
+        return arguments["self"].reshape(arguments["size"])
     return call.target(**arguments)
 
 
