@@ -19,8 +19,15 @@ def test_set_epoch_keeps_a_restored_position(tmp_path):
     straight.set_epoch(1)
     expected = labels(straight)
     assert sorted(np.ravel(expected)) == list(range(24))
-    resumed.load_state_dict({"epoch": 1, "step": 2})
+    resumed.load_state_dict(straight.state_dict() | {"epoch": 1, "step": 2})
     resumed.set_epoch(1)
     assert labels(resumed) == expected[2:]
     resumed.set_epoch(1)
     assert labels(resumed) == expected
+
+
+def test_a_state_of_an_earlier_release_keeps_its_order(tmp_path):
+    write(tmp_path / "data", {"label": np.arange(24)})
+    shards = Shards(tmp_path / "data", 4, seed=1)
+    shards.load_state_dict({"epoch": 1, "step": 2})
+    assert labels(shards)[0] == [2, 8, 14, 21]  # as in 0.4.0
