@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.checkpoint.file.format import Meta
+from mpidl.comm.context import Context
 from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
 from mpidl.usercode.allowed import distrust, offer_copies
+from mpidl.usercode.code import is_code
 
 
 def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
@@ -29,3 +31,9 @@ def read_stored_config(meta: Meta, checkpoint: Path) -> Config:
         ConfigError: The settings are invalid, or name code that the user has not allowed.
     """
     return build_config(stored_settings(meta, checkpoint), str(checkpoint))
+
+
+def compare_model_files(config: Config, meta: Meta, context: Context) -> None:
+    """Warn on rank 0 if the model that was just built has read files that changed since `meta`."""
+    if context.is_root and meta.opened_files and is_code(config.model.name):
+        config.model.chosen.compare_files(meta.opened_files)

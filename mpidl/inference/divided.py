@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Array, create_ops
 from mpidl.checkpoint.file.format import AVERAGE
-from mpidl.checkpoint.settings import read_stored_config
+from mpidl.checkpoint.settings import compare_model_files, read_stored_config
 from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
 from mpidl.collectives.backend import create_ops_together
@@ -73,6 +73,7 @@ class DividedPredictor(Predictor):
             part = division.divide
             with as_stored(snapshot.meta.parameters):
                 self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
+            compare_model_files(self.config, snapshot.meta, context)
             self.inputs = Inputs(self.task, self.model)
             self.through = DividedForward(self.model, division)
             rows = find_local_rows(self.task, self.through.samples)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
-from mpidl.checkpoint.settings import read_stored_config
+from mpidl.checkpoint.settings import compare_model_files, read_stored_config
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context, init
 from mpidl.data.admission import Admission
@@ -99,6 +99,7 @@ class Predictor:
             self.scoring_ops = self.ops
             with as_stored(saved.meta.parameters):
                 self.model: Model = self._build_model()
+            compare_model_files(self.config, saved.meta, context)
             self.inputs = self.own_inputs = Inputs(self.task, self.model)
             self.through: Forward = self.task.through_samples(self.model)
             quantized.load(saved, self.model)

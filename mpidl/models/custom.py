@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
@@ -27,6 +28,7 @@ from mpidl.nn.frozen import TORCH
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.usercode.code import Code, explain
+from mpidl.usercode.opened import project_files, record_files, report_changed_files
 from mpidl.usercode.signature import CustomOptions, make_options, parameters_of
 
 GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of classes or channels"}
@@ -119,9 +121,22 @@ class OwnModel:
         self.sizes: Mapping[str, Mapping[str, Any]] = getattr(function, "sizes", {})
         self.split: Mapping[str, Split] = getattr(function, "split", {})
         self.arguments = FieldArguments.of(function)
+        self._opened_on_import = self._opened = code.opened_files()
         self._names = set(parameters_of(function))
         taken = TAKEN | dict.fromkeys(self._positional(), "")
         self.Options = make_options(function, GIVEN, taken, code.name, ModuleOptions)
+
+    def opened_files(self, output: Path) -> dict[str, str]:
+        """Return the hashes of the project's files that the latest construction has read.
+
+        Args:
+            output: The run directory, whose files are omitted.
+        """
+        return project_files(self._opened, self.code.location().parent, output)
+
+    def compare_files(self, stored: Mapping[str, str]) -> None:
+        """Warn if the latest construction has read other files than `opened_files` recorded."""
+        report_changed_files(stored, self._opened, self.code.location().parent)
 
     def _positional(self) -> list[str]:
         """Return the first two argument names if the signature is (shape, outputs, *, ...)."""
@@ -228,8 +243,10 @@ class OwnModel:
 
     def _run(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the user's function or class, and report its errors as `ConfigError`."""
+        self._opened = dict(self._opened_on_import)
         try:
-            return self.function(*args, **kwargs)
+            with record_files(self._opened):
+                return self.function(*args, **kwargs)
         except MpidlError:
             raise
         except Exception as error:

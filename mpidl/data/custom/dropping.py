@@ -7,6 +7,8 @@ from contextlib import suppress
 from copy import deepcopy
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpidl.data.custom.hashes import sample_members
 
 
@@ -24,6 +26,13 @@ class PartialBatch(NamedTuple):
 def unmarked(batch: Any) -> Any:
     """Return the user's batch, whether or not it is wrapped in a `PartialBatch`."""
     return batch.batch if isinstance(batch, PartialBatch) else batch
+
+
+def open_batch(batch: Any, indices: Any) -> tuple[Any, Any]:
+    """Return the user's batch, and those of the `indices` whose samples it contains."""
+    if isinstance(batch, PartialBatch):
+        return batch.batch, np.asarray(indices)[batch.kept]
+    return batch, indices
 
 
 def mark_dropped(batch: Any, samples: list[Any], collate: Callable[[list[Any]], Any]) -> Any:

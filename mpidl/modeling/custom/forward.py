@@ -11,7 +11,7 @@ divergent branch in user code raises an error instead of hanging.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any, TypeVar
 
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
-from mpidl.data.custom.dropping import PartialBatch
+from mpidl.data.custom.dropping import open_batch
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.step.gather import (
     Attach,
@@ -190,11 +190,13 @@ class MicroPass:
 
     Attributes:
         links: One for each gathered tensor that requires a gradient, in the order of the calls.
+        dropped: Number of samples that the collate function has omitted.
     """
 
     step_pass: StepPass
     terms: Terms
     links: list[GatherLink] = field(default_factory=list)
+    dropped: int = 0
 
 
 class ForwardPasses:
@@ -290,9 +292,9 @@ class ForwardPasses:
                 other micro-batches.
         """
         batch, context = call
-        kept = context.samples
-        if isinstance(batch, PartialBatch):
-            batch, kept = batch.batch, [kept[position] for position in batch.kept]
+        batch, kept = open_batch(batch, context.samples)
+        if dropped := len(context.samples) - len(kept):
+            context = replace(context, samples=kept)
         links: list[GatherLink] = []
         count, is_training = 0, context.split == "train"
 
@@ -314,13 +316,15 @@ class ForwardPasses:
                 self._where = this.where  # also names the step
                 if count < len(self.gathers):
                     raise diverged((PassEvent.GATHER, 0), (PassEvent.RETURN, 0), self._where)
-                terms = parse_result(this.result, kept, this.where)
+                terms = parse_result(this.result, context.samples, this.where)
                 if is_training and self._layer.needs_gradient:
                     check_differentiable(terms, context.samples, this.where)
         finally:
             self._is_running = False
         this.result = None
-        return MicroPass(this, terms, links) if is_training else MicroPass(this, terms.detached())
+        if not is_training:
+            return MicroPass(this, terms.detached())
+        return MicroPass(this, terms, links, dropped)
 
     def _wait_for_parts(self, parts: list[EncodedTensor]) -> None:
         if not self._is_alone:

@@ -102,8 +102,8 @@ def compare_splits(contents: Mapping[str, Contents]) -> None:
         if count := count_shared(contents[first], contents[second]):
             logger.status(
                 f"warning: data.{second} overlaps data.{first}: {count} of "
-                f"{len(contents[second])} compared samples are in both, so its metrics are too "
-                f"optimistic. Give it other samples, for example with data.{second}_args"
+                f"{len(contents[second])} compared samples are in both, apart from random "
+                "transforms, so its metrics are too optimistic. Give it other samples"
             )
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.restarts import note_attempt
+from mpidl.checkpoint.settings import compare_model_files
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, keep_usable
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
@@ -132,6 +133,7 @@ class Restorer:
         origin = file or "memory"
         logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
         self._log_reordering(meta)
+        compare_model_files(self.config, meta, self.context)
         if meta.sample_hashes:
             from mpidl.train.feed.comparison import compare_with_checkpoint
 

@@ -46,6 +46,7 @@ from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
+from mpidl.usercode.code import is_code
 from mpidl.usercode.copies import write_copies
 
 
@@ -136,6 +137,9 @@ class Saver:
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._is_proven = False
+        self._opened_files: dict[str, str] = {}
+        if is_code(config.model.name):
+            self._opened_files = config.model.chosen.opened_files(self.output)
         self._background = (
             config.checkpoint.mode == "async"
             and not config.security.seal_for
@@ -453,6 +457,7 @@ class Saver:
             best_score=position.best_score,
             origins=self._origins,
             teacher=self.restorer.teacher,
+            opened_files=self._opened_files,
             # The hashes would reveal whether a sample is in a private dataset.
             sample_hashes={} if self.private else self._parts.data.sample_hashes,
         )

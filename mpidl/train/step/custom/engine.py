@@ -368,7 +368,7 @@ def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]
 def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> StepScalars:
     """Return a micro-batch's loss and counts, scaled for summation over the global batch."""
     loss = micro_pass.terms.loss
-    scalars = StepScalars(count=len(micro_pass.step_pass.context.samples))
+    scalars = StepScalars(count=len(micro_pass.step_pass.context.samples) + micro_pass.dropped)
     if len(loss) == 1:
         scalars.loss, scalars.present = loss[0].total, loss[0].count
     else:

@@ -11,6 +11,7 @@ import numpy as np
 
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
+from mpidl.data.custom.dropping import open_batch
 from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.forward import GatherPending
@@ -81,11 +82,11 @@ class SplitProbe:
 
         for indices, seed in parts:
             with layer.gathering():
-                batch = self._source.take(indices, seed=seed)
+                batch, kept = open_batch(self._source.marked_take(indices, seed=seed), indices)
                 # The first index seeds the pass.
                 context = replace(self._position, samples=np.roll(indices, seed))
                 result = layer.run(TRAINING, batch, context, abandon).result
-                terms = parse_result(result, indices, layer.title).loss
+                terms = parse_result(result, kept, layer.title).loss
                 sums = [(term.value * term.weight, term.count) for term in terms]
             with layer.working():
                 yield sums
