@@ -23,14 +23,14 @@ from mpidl.data.tables.text.opening import WINDOWS
 from mpidl.data.tables.text.table import TextTable
 from mpidl.errors import DataError
 from mpidl.inference.inputs.ids import KEY, SAMPLE
-from mpidl.inference.results.output import FORMULA, NUMBER, write_result
+from mpidl.inference.results.csv_text import CsvCells
+from mpidl.inference.results.output import write_result
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
 
 SEPARATORS = ",", ";", "\t"  # preserved in the output; other separators become commas
 _MARK = next(mark for mark, encoding in MARKS.items() if encoding == "utf-8")
 _PREDICTED = "value", "label"  # the outputs whose columns get the suffix "predicted"
-_QUOTED = r"""["\r\n]|^\s|\s$"""
 _COMMA, _POINT = r"^[+-]?\d+,\d+$", r"^[+-]?\d+\.\d+$"
 
 
@@ -207,15 +207,17 @@ class JoinedTable:
         """
         separator = self._files[0].separator
         separator = separator if separator in SEPARATORS else ","
-        header = [_cell(to_texts([name]), separator) for name in (*self.names, *added)]
-        yield (_MARK if _is_from_excel(self._files[0]) else b"") + _lines(header, separator)
+        text = CsvCells(separator)
+        header = [text.escape(to_texts([name])) for name in (*self.names, *added)]
+        yield (_MARK if _is_from_excel(self._files[0]) else b"") + text.lines(header)
         has_commas, start = None if separator != "," else False, 0
         for cells in self._rows():
             stop = start + len(cells[0])
             has_commas = _have_commas(cells) if has_commas is None else has_commas
             predicted = rows.take(start, stop, "," if has_commas else ".")
-            yield _lines([_cell(column, separator) for column in (*cells, *predicted)], separator)
+            yield text.lines([text.escape(column) for column in (*cells, *predicted)])
             start = stop
+        text.note_changes()
         if not rows.is_done:
             raise DataError(
                 "the table has fewer rows than predictions: it has changed during the prediction",
@@ -246,36 +248,6 @@ def _to_strings(column: Any) -> Any:
     except arrow.ArrowException:  # lists, and bytes that are no text
         column = to_texts(["" if cell is None else str(cell) for cell in column.to_pylist()])
     return compute.fill_null(column, one(""))
-
-
-def _cell(strings: Any, separator: str) -> Any:
-    """Escape formulas, and quote the strings that need it (RFC 4180)."""
-    begins = compute.match_substring_regex(strings, FORMULA)
-    if to_numpy(begins).any():
-        formula = compute.and_(
-            begins, compute.invert(compute.match_substring_regex(strings, NUMBER))
-        )
-        safe = compute.binary_join_element_wise(one("'"), strings, one(""))
-        strings = compute.if_else(formula, safe, strings)
-    quoted = compute.or_(
-        compute.match_substring_regex(strings, _QUOTED), compute.match_substring(strings, separator)
-    )
-    if not to_numpy(quoted).any():
-        return strings
-    inner = compute.replace_substring(strings, '"', '""')
-    return compute.if_else(
-        quoted, compute.binary_join_element_wise(one('"'), inner, one('"'), one("")), strings
-    )
-
-
-def _lines(columns: Sequence[Any], separator: str) -> bytes:
-    """Join columns of cells into newline-terminated rows."""
-    if not len(columns[0]):
-        return b""
-    rows = compute.binary_join_element_wise(*columns, one(separator))
-    rows = compute.binary_join_element_wise(rows, one("\n"), one(""))
-    stops = np.frombuffer(rows.buffers()[1], np.int32, len(rows) + 1, 4 * rows.offset)
-    return bytes(memoryview(rows.buffers()[2])[stops[0] : stops[-1]])
 
 
 def _have_commas(columns: Sequence[Any]) -> bool:

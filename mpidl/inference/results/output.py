@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import json
 import math
-import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,12 +26,7 @@ ROWS = 1 << 20  # rows per read
 # Positions of the sample index, key and class name columns in a table
 IDS = ("last", "first", "none")
 _BEFORE = "0.1.0"  # version string of the releases that put the index and key columns first
-_FORMATS = dict.fromkeys("iub", "%d")  # floats use "%s", the shortest round-trip form
-# Spreadsheets evaluate cells that start with these characters as formulas ...
-_STARTS = "=+@\t\r-"
-FORMULA = f"^[{_STARTS}]"
-# ... except for numbers, dates and telephone numbers
-NUMBER = r"(?i)^[+-]?([\d\s.,:/eE+-]*|inf|infinity|nan)%?$"
+CELLS = 1 << 20  # cells that are formatted at a time
 
 
 def check_target(path: Path) -> None:
@@ -199,32 +193,19 @@ def _write_npz(file: IO[bytes], columns: Columns) -> None:
 
 def write_csv(file: IO[bytes], columns: Columns) -> None:
     """Write a table with one column for each element of a sample."""
+    from mpidl.inference.results.csv_text import CsvCells
+
     names: list[str] = []
-    formats: list[str] = []
     parts: list[NDArray[Any]] = []
     for name, array in columns.items():
         size = math.prod(array.shape[1:])
         names += [name] if array.ndim == 1 else [f"{name}_{index}" for index in range(size)]
-        formats += [_FORMATS.get(array.dtype.kind, "%s")] * size
-        flat = array.reshape(len(array), size)
-        parts.extend(_quoted(flat).T if array.dtype.kind == "S" else flat.T)
-    # A record array keeps each column's dtype, so large integers stay exact.
-    kinds = np.dtype([(str(index), part.dtype) for index, part in enumerate(parts)])
-    table = np.rec.fromarrays(parts, dtype=kinds)
-    header = ",".join(names)
-    np.savetxt(
-        file, table, fmt=formats, delimiter=",", header=header, comments="", encoding="utf-8"
-    )
-
-
-def _quoted(strings: NDArray[Any]) -> NDArray[Any]:
-    """Quote byte strings as CSV cells (RFC 4180), and prefix formulas with an apostrophe."""
-    words = np.char.replace(np.char.decode(strings, "utf-8", "backslashreplace"), '"', '""')
-    starts = np.full(words.shape, '"', "U2")
-    for place in zip(*np.nonzero(np.isin(words.astype("U1"), list(_STARTS))), strict=True):
-        if not re.match(NUMBER, words[place]):
-            starts[place] = "\"'"
-    return np.char.add(np.char.add(starts, words), '"')
+        parts.extend(array.reshape(len(array), size).T)
+    file.write(f"{','.join(names)}\n".encode())
+    cells, step = CsvCells(), 1 + CELLS // len(parts)
+    for low in range(0, len(parts[0]), step):
+        file.write(cells.lines([cells.format(part[low : low + step]) for part in parts]))
+    cells.note_changes()
 
 
 Writer = Callable[[IO[bytes], Columns], None]

@@ -158,11 +158,13 @@ def test_tables_hold_large_numbers_and_any_key(rows: list[tuple[int, str]]) -> N
         assert cells[1] == key or (cells[1] == f"'{key}" and key[0] in "=+-@\t\r")
 
 
-def test_keys_and_classes_are_not_formulas() -> None:
+def test_keys_and_classes_are_not_formulas(capsys: pytest.CaptureFixture[str]) -> None:
     buffer = io.BytesIO()
     write_csv(buffer, {"key": np.array([b"=high", b"-ve", b"@a", b"-5", b"007", b""])})
     cells = [row[0] for row in csv.reader(buffer.getvalue().decode().splitlines()[1:])]
     assert cells == ["'=high", "'-ve", "'@a", "-5", "007", ""]
+    note = capsys.readouterr().err
+    assert "3 cell(s) such as '=high'" in note and ".npz" in note
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
