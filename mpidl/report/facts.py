@@ -368,6 +368,13 @@ class RunFacts:
         labels = [spec for spec in fields if spec.role == "label" and spec.shape in ((), (1,))]
         return labels[0].classes or 0 if len(labels) == 1 else 0
 
+    def class_names(self, count: int) -> Sequence[str]:
+        """Return the names of `count` classes; their indices if they have no names."""
+        target = self.meta.inputs.get("target") if self.meta else None
+        names = target.get("class_names") if isinstance(target, dict) else None
+        is_known = isinstance(names, list | tuple) and len(names) == count
+        return [str(name) for name in (names if is_known and names else range(count))]
+
     def step_seconds(self) -> float:
         """Return the latest job's step time, as the median over ranks, or 0 if unknown."""
         if not self.steps or not self.ranks:

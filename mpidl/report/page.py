@@ -20,11 +20,14 @@ import mpidl
 from mpidl.config import build_config
 from mpidl.config.load import WRITER
 from mpidl.data.custom.names import is_custom_dataset
+from mpidl.data.schema.field import Field
+from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.errors import MpidlError
 from mpidl.options import full_names
 from mpidl.report import BASE
 from mpidl.report.advice import Advice, advise
 from mpidl.report.charts import comparison_charts, run_charts
+from mpidl.report.confusion import read_confusion
 from mpidl.report.facts import PARTS, STEP, Rank, RunFacts, differences, newest_speed, total_seconds
 from mpidl.report.svg import draw_bars, draw_chart
 from mpidl.storage import write_output
@@ -227,6 +230,7 @@ def _body(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
     yield _card("Recommendations", _advice_list(advice, begun=facts.last_step > 0))
     yield f'<section class="figures">{"".join(_figures(facts))}</section>'
     yield f'<section class="charts">{"".join(map(draw_chart, run_charts(facts)))}</section>'
+    yield _card("Confusion matrix", _confusion(facts))
     yield _card("Time breakdown", describe_parts(facts))
     yield _card("Communication", describe_exchanges(facts))
     yield _card("Interruptions", _interruptions(facts))
@@ -294,6 +298,24 @@ def _duration(seconds: float) -> str:
     return f"{minutes} min {rest} s" if minutes else f"{seconds:.1f} s"
 
 
+def _confusion(facts: RunFacts) -> str:
+    """Return the confusion matrix as a table whose cells are shaded by their share of the row."""
+    if (confusion := read_confusion(facts.folder, facts.records)) is None:
+        return ""
+    names = [escape(shorten(name)) for name in facts.class_names(len(confusion.counts))]
+    rows = ["<th>true \\ predicted</th>" + "".join(f"<th>{name}</th>" for name in names)]
+    for name, counts in zip(names, confusion.counts, strict=True):
+        shades = (f"#3f6fb5{160 * count // max(sum(counts), 1):02x}" for count in counts)
+        cells = (
+            f'<td style="background:{shade}">{count:,}</td>'
+            for shade, count in zip(shades, counts, strict=True)
+        )
+        rows.append(f"<th>{name}</th>{''.join(cells)}")
+    body = "".join(f"<tr>{row}</tr>" for row in rows)
+    caption = f"<p>On the {escape(confusion.split)} data, after step {confusion.step:,}.</p>"
+    return f'{caption}<div class="scroll"><table class="matrix">{body}</table></div>'
+
+
 def _interruptions(facts: RunFacts) -> str:
     rows = [
         {
@@ -328,12 +350,25 @@ def _data(facts: RunFacts) -> str:
                     "role": spec.role,
                     "shape and dtype": f"{shape} {spec.dtype}",
                     "classes": f"{spec.classes:,}" if spec.classes else "",
+                    "names": ", ".join(spec.class_names or ()),
+                    "columns": _column_types(manifest.plan or OPEN, field, spec),
                 }
             )
     names = (
         (key, facts.settings.get(key)) for key in ("data.train", "data.validation", "data.test")
     )
     return columns(rows) + table({k: v for k, v in names if is_custom_dataset(str(v))})
+
+
+def _column_types(plan: ReadingPlan, name: str, field: Field) -> str:
+    """Return the table columns that make up a field, as in "age, soil (3 categories)"."""
+    if name not in ("features", "label") or not plan.columns:
+        return ", ".join(field.columns)
+    return ", ".join(
+        f"{column} ({len(entry.words)} categories)" if entry.kind == "word" else column
+        for column, entry in plan.columns.items()
+        if entry.role == field.role or column in field.columns
+    )
 
 
 def _environment(facts: RunFacts) -> str:

@@ -19,10 +19,12 @@ from numpy.typing import NDArray
 
 from mpidl.data import Reader
 from mpidl.data.custom.names import names_dataset
+from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.errors import MpidlError
 from mpidl.report.facts import STEP, Rank, RunFacts
-from mpidl.task.metrics import ratio
 
 
 class Advice(NamedTuple):
@@ -43,7 +45,8 @@ Rule = Callable[[RunFacts], Advice | None]
 SAMPLES = 2000  # samples inspected for target leakage
 PIECES = 20  # contiguous ranges from which those samples are read
 COLUMNS = 4096  # wider features are not treated as tabular
-KNOWN = 0.98  # explained variance above which a feature counts as a leak
+FEWEST = 50  # samples below which a feature may fit the label by chance
+KNOWN, KNOWN_CLASS = 0.98, 0.95  # results of `explain` above which a feature counts as a leak
 
 
 def find_leaks(facts: RunFacts) -> list[str]:
@@ -68,20 +71,35 @@ def _leaking_columns(manifest: Manifest, folder: Path) -> list[str]:
         if spec.role == "feature" and len(spec.shape) == 1 and spec.shape[0] <= COLUMNS
         if not spec.ragged
     }
-    if len(labels) != 1 or not tables or manifest.samples < 50:
+    if len(labels) != 1 or not tables or manifest.samples < FEWEST:
         return []
     label = manifest.fields[labels[0]]
     if label.shape not in ((), (1,)) or label.ragged:
         return []
     reader = Reader(folder, verify=False, fields=[*tables, *labels])
     arrays = reader.read(spread(manifest.samples, SAMPLES))
-    targets = arrays[labels[0]].reshape(-1)
-    leaks = []
+    targets, is_class = arrays[labels[0]].reshape(-1), label.classes is not None
+    shares: dict[str, float] = {}
     for name, spec in tables.items():
-        shares = explain(arrays[name], targets, is_class=label.classes is not None)
-        names = spec.columns or [f"{name}[{column}]" for column in range(len(shares))]
-        leaks += [pair for pair in zip(shares, names, strict=False) if pair[0] > KNOWN]
-    return [name for _, name in sorted(leaks, key=lambda pair: -pair[0])]
+        columns = _file_columns(name, spec, arrays[name], manifest.plan or OPEN)
+        x = np.stack([*columns.values()], axis=1)
+        shares |= zip(columns, explain(x, targets, is_class=is_class), strict=True)
+    leaks = [name for name, share in shares.items() if share > (KNOWN_CLASS if is_class else KNOWN)]
+    return sorted(leaks, key=lambda name: -shares[name])
+
+
+def _file_columns(
+    name: str, field: Field, x: NDArray[Any], plan: ReadingPlan
+) -> dict[str, NDArray[Any]]:
+    """Return the values of each column by name, with one code for a categorical column."""
+    owners = {f"{n}={word}": n for n, column in plan.columns.items() for word in column.words}
+    columns: dict[str, NDArray[Any]] = {}
+    for place, column in enumerate(field.columns or [f"{name}[{n}]" for n in range(x.shape[1])]):
+        if owner := owners.get(column) or (not plan.columns and column.rpartition("=")[0]):
+            columns[owner] = columns.get(owner, 0) + (place + 1) * x[:, place]
+        else:
+            columns[column] = x[:, place]
+    return columns
 
 
 def spread(samples: int, most: int) -> list[tuple[int, int]]:
@@ -93,30 +111,34 @@ def spread(samples: int, most: int) -> list[tuple[int, int]]:
 
 
 def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
-    """Return the explained variance between each feature and the label: R², or eta² for classes.
+    """Return how well each feature alone predicts the label, from 0 (not at all) to 1.
+
+    Each label is compared with the label of its neighbor in the order of the feature, which finds
+    nonlinear relations too.
 
     Args:
         x: Features, shape (n, columns).
         label: Class indices or continuous targets, shape (n,).
         is_class: Whether `label` holds class indices.
     """
-    x = np.asarray(x, np.float64)
-    x = x - np.nanmean(x, axis=0)
-    total = np.nansum(x * x, axis=0)
-    if not is_class:
-        y = np.asarray(label, np.float64)
-        y = y - np.nanmean(y)
-        common = np.nansum(x * y[:, None], axis=0) ** 2
-        whole = total * np.nansum(y * y)
-        return list(ratio(common, whole).tolist())
-    between = np.zeros(x.shape[1])
-    classes, places = np.unique(label, return_inverse=True)
-    if len(classes) < 2 or len(classes) > len(label) // 5:
+    rows = np.random.default_rng(0).permutation(len(label))  # the file may be sorted by label
+    rows = rows[~np.isnan(label[rows])]
+    x = np.nan_to_num(x[rows].astype(np.float64), nan=-np.inf)
+    _, ranks, counts = np.unique(label[rows], return_inverse=True, return_counts=True)
+    if len(rows) - counts.max(initial=0) < LEAST or (is_class and len(counts) > len(rows) // 5):
         return [0.0] * x.shape[1]
-    for number in range(len(classes)):
-        members = x[places == number]
-        between += len(members) * np.nanmean(members, axis=0) ** 2
-    return list(ratio(between, total).tolist())
+    by_chance = 1 - np.sum((counts / len(rows)) ** 2) if is_class else 2 * ranks.var()
+    shares = []
+    for column in x.T:
+        order = np.argsort(column, kind="stable")
+        is_tied = column[order][1:] == column[order][:-1]
+        # A repeated value, such as a category, is compared only with itself.
+        touches_tie = np.r_[False, is_tied[:-1]] | np.r_[is_tied[1:], False]
+        steps = np.diff(ranks[order])[is_tied | ~touches_tie]
+        borders = min(len(counts) - 1, np.count_nonzero(~is_tied))  # between intervals of classes
+        error = np.count_nonzero(steps) - borders if is_class else np.sum(steps**2.0)
+        shares.append(float(np.clip(1 - error / (by_chance * len(steps)), 0, 1)))
+    return shares
 
 
 MOST_BYTES = 16 << 20  # read limit per dataset for the overlap check
@@ -183,7 +205,8 @@ def knows_the_label(facts: RunFacts) -> Advice | None:
         return None
     return Advice(
         f"possible target leakage: the feature {leaks[0]} alone almost determines the label",
-        f"if it is unavailable at prediction time, shard again with --read '{leaks[0]}=drop'",
+        "if it is unavailable at prediction time, shard again with "
+        + write_option("--read", leaks[0], "drop"),
     )
 
 

@@ -28,9 +28,16 @@ from mpidl.fault.flight import FOLDER, NodeSlot, jobs
 from mpidl.fault.recorder import Recorder
 from mpidl.log import logger
 from mpidl.optim import RunState
+from mpidl.report.confusion import MOST_CLASSES, Confusion, write_confusion
 from mpidl.sync import SynchronousStrategy
 from mpidl.task import Evaluation
-from mpidl.train.observers.events import Observer, RunResult, RunStart, SavedRecord
+from mpidl.train.observers.events import (
+    EvaluationRecord,
+    Observer,
+    RunResult,
+    RunStart,
+    SavedRecord,
+)
 from mpidl.train.observers.metrics import CurvesObserver, MetricsObserver, ProgressObserver
 
 LAUNCHERS = {"mpirun", "mpiexec", "orterun", "prterun", "prun"}
@@ -198,6 +205,22 @@ class ReportObserver(Observer):
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._evaluations: dict[int, EvaluationRecord] = {}  # with a confusion matrix, by step
+
+    def evaluated(self, record: EvaluationRecord) -> None:
+        if 0 < len(record.result.details.get("confusion_matrix", ())) <= MOST_CLASSES:
+            self._evaluations[record.step] = record
+
+    def _save_confusion(self, result: RunResult, best_step: int) -> None:
+        """Store the confusion matrix of the final test, else of the best or latest evaluation."""
+        if not self._evaluations:
+            return
+        record = self._evaluations.get(best_step) or self._evaluations[max(self._evaluations)]
+        split, step, quality = record.split, record.step, record.result
+        if result.test is not None:
+            split, step, quality = "test", result.test.checkpoint_step, result.test.quality
+        counts = quality.details["confusion_matrix"]
+        write_confusion(self._folder, Confusion(split, step, float(quality.loss), counts))
 
     def run_finished(self, result: RunResult) -> None:
         """Write the report. A failure is only logged, because the run is already saved."""
@@ -206,6 +229,7 @@ class ReportObserver(Observer):
 
         try:
             facts = read_facts(self._folder, "stopped" if result.stopped else "finished")
+            self._save_confusion(result, (facts.best or {}).get("step", 0))
             write_report([facts], self._folder / FILE)
         except (OSError, MpidlError) as error:
             logger.info(f"there is no report: {wrap(error, 'writing the report')}")

@@ -201,7 +201,7 @@ def test_what_features_explain() -> None:
     noise, amounts = rng.normal(size=500), rng.normal(size=500)
     x = np.stack([noise, 3 - 2 * amounts, np.full(500, 7.0)], axis=1)
     shares = explain(x, amounts, is_class=False)
-    assert shares[0] < 0.1 and shares[1] == pytest.approx(1) and shares[2] == 0
+    assert shares[0] < 0.1 and shares[1] > 0.999 and shares[2] < 0.1
     assert explain(x, np.arange(500), is_class=True) == [0, 0, 0]  # ids are no classes
 
 
@@ -287,3 +287,32 @@ def test_a_parameter_server_does_not_make_its_worker_a_straggler():
 
     assert advice(5.0, 0.0) is None
     assert "rank 1" in advice(5.0, 10.0, 0.0).what
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_leak_need_not_be_linear() -> None:
+    rng = np.random.default_rng(0)
+    classes, noise = np.repeat([0, 1, 2], 100), rng.normal(size=300)
+    codes = rng.integers(0, 30, 300) * 3 + classes
+    sparse = np.where(rng.random(300) < 0.8, 0, noise)
+    columns = [np.arange(300), codes, noise, sparse, np.full(300, np.nan)]
+    shares = explain(np.stack(columns, axis=1), classes, is_class=True)
+    assert min(shares[:2]) > 0.95 and max(shares[2:]) < 0.3
+    assert explain(noise[:, None], np.cos(3 * noise), is_class=False)[0] > 0.98
+
+
+def test_the_report_shows_the_confusion_matrix_with_class_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    rows = (f"{n % 7},{'xy'[n % 2]},{('oak', '<elm>')[n % 3 == 0]}\n" for n in range(30))
+    Path("a.csv").write_text("height,soil,tree\n" + "".join(rows))
+    Path("run.toml").write_text(
+        'data = {train = "data", validation = "data"}\nmodel = {name = "mlp", hidden = [2]}\n'
+        'train = {epochs = 2, global_batch = 16, output = "run"}\n'
+    )
+    assert main(["shard", "a.csv", "--label", "tree", "--out", "data"]) == 0
+    assert main(["train", "run.toml"]) == main(["evaluate", "run", "--json"]) == 0
+    (a, b), (c, d) = json.loads(capsys.readouterr().out.splitlines()[-1])["confusion_matrix"]
+    text = Page(render([read_facts(Path("run"))])).text
+    assert f"<elm>{a}{b}oak{c}{d}" in text and "height, soil (2 categories)" in text
