@@ -262,7 +262,14 @@ def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, A
         given["unlabeled"] = True
     if earlier is not None:
         given = options_like(earlier, given)
-    if _windows(args, given) is not None:
+    windows = _windows(args, given)
+    if (both := set(args.reading.label) & set(args.reading.features)) and not (
+        windows and windows.ahead
+    ):
+        what = f"{min(both)!r} is both a feature and a label"
+        remedy = "give it only one role; for a forecast from its past, add --frames and --ahead"
+        raise DataError(what, file=name_files(args.source), column=min(both), remedy=remedy)
+    if windows is not None:
         given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given.get("plan", OPEN))
     return given
 

@@ -7,7 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from mpidl.comm.context import Context
+from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
 from mpidl.data.schema.field import Arrays, Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
@@ -20,6 +23,7 @@ from mpidl.data.sources.labels import (
     real_labels,
     without_missing,
 )
+from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
@@ -52,6 +56,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
+_NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
@@ -105,16 +110,13 @@ def open_source(
         roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
         roles = replace(roles, unlabeled=unlabeled)
         _check_roles(roles, where)
+        roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
             importer, given = _choose_importer(paths, other, options)
-        source = None
-        if not importer.COLLECTIVE:
-            source = importer.open(paths, roles, given)
     if several := _several_formats(paths, importer, given) if not format else []:
         source = open_apart(several, paths, roles, context)
-    elif importer.COLLECTIVE:
-        source = importer.open(paths, roles, given, context)  # type: ignore[call-arg]
-    assert source is not None
+    else:
+        source = _open_or_merge(importer, paths, roles, given, context)
     with together(context, f"opening {where}"):
         source = source if importer.HEEDS_ROLES else _with_roles(source, roles, where)
         source = real_labels(source, plan, where)
@@ -122,6 +124,7 @@ def open_source(
         notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
         source = replace(source, notes=notes, missing=missing)
         source = channels_last(source, channels, where, plan, training)
+        source = with_past_fields(source, [_find_field(name, source.fields) for name in past])
         return source if known else _check_plan_applies(source, plan, where)
 
 
@@ -181,14 +184,75 @@ def _choose_importer(
     name = format or ("hdf5" if is_hdf5_folder else detect_format(paths[0], options))
     IMPORTERS.check(name)
     importer = IMPORTERS[name]
+    return importer, _read_options(name, options)
+
+
+def _open_files(
+    importer: type[Importer],
+    paths: Sequence[Path],
+    roles: Roles,
+    options: Section,
+    context: Context | None = None,
+) -> Source:
+    """Concatenate the samples of the files. Collective if the importer is collective."""
     if len(paths) > 1 and not importer.SEVERAL_FILES:
         raise DataError(
-            f"expected one input of the format {name}, got {len(paths)}",
+            f"expected one input of the format {_format_name(importer)}, got {len(paths)}",
             file=paths[1],
             remedy="shard each on its own; if each file is one sample, load it in a Python "
             "dataset: mpidl shard data.py:Name",
         )
-    return importer, _read_options(name, options)
+    if importer.COLLECTIVE:
+        return importer.open(paths, roles, options, context)  # type: ignore[call-arg]
+    return importer.open(paths, roles, options)
+
+
+def _format_name(importer: type[Importer]) -> str:
+    return next(name for name, known in IMPORTERS.items() if known is importer)
+
+
+def _open_or_merge(
+    importer: type[Importer],
+    paths: Sequence[Path],
+    roles: Roles,
+    options: Section,
+    context: Context | None,
+) -> Source:
+    """Concatenate the files, or merge them if they hold different variables. Collective."""
+    activity = f"opening {name_files(paths)}"
+    try:
+        with together(None if importer.COLLECTIVE else context, activity):
+            return _open_files(importer, paths, roles, options, context)
+    except DataError as error:
+        has_rows = getattr(options, "sample_per", None) in (None, "row")
+        is_shared = context is None or context.size == 1 or error.agreed
+        if len(paths) == 1 or not (has_rows and is_shared and _format_name(importer) in _NAMED):
+            raise
+        with together(context, activity):
+            if (source := _merge_files(importer, paths, roles, options)) is None:
+                raise
+            return source
+
+
+def _merge_files(
+    importer: type[Importer], paths: Sequence[Path], roles: Roles, options: Any
+) -> Source | None:
+    """Return the merged variables of the files, or None if they do not hold different ones."""
+    listed = (getattr(options, "variables", None) or "").replace(" ", "").split(",")
+    every = structs.replace(options, variables=None) if any(listed) else options
+    unnamed = replace(roles, features=(), labels=())
+    groups = group_files(paths, lambda path: _open_files(importer, [path], unnamed, every))
+    parts = []
+    for fields, files in groups.items():
+        features, labels, variables = (
+            tuple(name for name in names if _find_field(name, fields))
+            for names in (roles.features, roles.labels, listed)
+        )
+        if variables or (not any(listed) and (features or labels or not roles.features)):
+            chosen = structs.replace(options, variables=",".join(variables)) if variables else every
+            named = replace(roles, features=features, labels=labels)
+            parts.append((files, _open_files(importer, files, named, chosen)))
+    return merge_sources(parts) if parts else None
 
 
 def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:
@@ -314,7 +378,8 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
 
 
 def _check_roles(roles: Roles, where: str) -> None:
-    if both := set(roles.labels) & set(roles.features):
+    """Reject a name in both roles, except in a time series, where its past is the feature."""
+    if roles.plan.series is None and (both := set(roles.labels) & set(roles.features)):
         raise DataError(
             f"{sorted(both)[0]!r} is both a feature and a label",
             file=where,

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
+from mpidl.data.schema.plan import OPEN, ColumnPlan, ReadingPlan
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.image_decoding import ImageOptions, ImageReader, Masks
 from mpidl.data.sources.labels import number_words, without_missing
@@ -93,6 +93,8 @@ def _image_columns(table: ArrowTable, roles: Roles) -> list[str]:
 def choose_format(path: Path, roles: Roles) -> str | None:
     """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
     columns = roles.plan.columns
+    if [(plan.kind, plan.role) for plan in columns.values()] == [("text", "feature")]:
+        return "text"
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if any(plan.why == _WHY for plan in columns.values()) else None
     table = ArrowTable([path], peek=True)
@@ -406,13 +408,20 @@ class ColumnStream:
     are_open: NDArray[np.bool_]
 
     @classmethod
-    def open(cls, paths: Sequence[Path], text: str | None, context: Context | None) -> ColumnStream:
-        """Open a text column: `text`, else the only string column, else "text". Collective."""
+    def open(
+        cls,
+        paths: Sequence[Path],
+        text: str | None,
+        context: Context | None,
+        plan: ReadingPlan = OPEN,
+    ) -> ColumnStream:
+        """Open the column `text`, else that of `plan`, the only one, or "text". Collective."""
         where = name_files(paths)
         with together(context, f"opening {where}"):
             schema = ArrowTable(paths[:1], peek=True).schema
             strings = [column.name for column in schema if _is_string(column.type)]
-            name = text or (strings[0] if len(strings) == 1 else TEXT_COLUMN)
+            planned = [name for name in strings if plan.column(name).kind == "text"] or strings
+            name = text or (planned[0] if len(planned) == 1 else TEXT_COLUMN)
             if name not in strings:
                 what = f"has no column {name!r} of strings; it has {list_names(strings) or 'none'}"
                 remedy = "name one column of strings with --text"

@@ -23,6 +23,7 @@ from mpidl.data.sources.variables import (
     beside,
     check_variables,
     choose_variables,
+    grids_of,
     holds_words,
     reference_of,
     series_of,
@@ -38,9 +39,7 @@ _CLASSIC, _CDF5 = (b"CDF\x01", b"CDF\x02"), b"CDF\x05"  # signatures of the form
 class NetcdfImporter(Importer):
     """Imports the variables that have the sample dimension; missing values become NaN."""
 
-    INPUT = (
-        "NetCDF-3 and NetCDF-4 files, joined along their sample dimension (needs the netcdf extra)"
-    )
+    INPUT = "NetCDF-3 and NetCDF-4 files, joined by sample and by variable (needs the netcdf extra)"
     SUFFIXES = (".nc", ".nc4", ".nc3", ".cdf")
     SEVERAL_FILES = True
 
@@ -80,6 +79,7 @@ def join_datasets(
         metadata={name: _describe(first, name, chosen) for name in chosen.names},
         plan=ReadingPlan(arrays=chosen.plans, series=series_of(first, chosen)),
         notes=chosen.notes,
+        grids=grids_of(first, chosen),
     )
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, structs
 
 from mpidl.comm.context import Context
+from mpidl.data.schema.field import DIALECT
 from mpidl.data.schema.plan import ColumnPlan, LinePlan, ReadingPlan
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.sources.source import Roles, Source, together
@@ -32,6 +33,7 @@ from mpidl.registry import NoOptions
 
 if TYPE_CHECKING:
     from mpidl.data.tables.text.opening import TextHints
+    from mpidl.data.tables.text.table import TextTable
 
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _TEXTS = (".txt", ".data", ".asc", ".prn", ".tab")  # suffixes of either tables or prose
@@ -109,7 +111,12 @@ class CsvImporter(TableImporter):
             if options.sheet and not any(map(is_workbook, paths)):
                 what, remedy = "is not a workbook, so it has no sheets", "omit --sheet"
                 raise DataError(what, file=paths[0], option="--sheet", remedy=remedy)
-        return super().open(paths, roles, options, context)
+        source = super().open(paths, roles, options, context)
+        given = {key: getattr(options, key) for key in DIALECT}
+        dialect = _trained_dialect(roles) | {k: str(v) for k, v in given.items() if v is not None}
+        if not dialect or "features" not in source.metadata:
+            return source
+        return source.with_metadata({"features": {"reference": dialect}})
 
     @classmethod
     def table(
@@ -128,7 +135,7 @@ class CsvImporter(TableImporter):
             inherited = [key for key, value in structs.asdict(given).items() if value is None]
             fits = _has_columns(paths[0], hints, roles, context)
             hints = structs.replace(hints, lines=lines if fits else given, inherited=inherited)
-        table = open_text(paths, context, hints)
+        table, hints = _open_as_trained(paths, hints, roles, context)
         if table.named and hints.header is None and is_row(table.names, roles):
             table = open_text(paths, context, structs.replace(hints, header=False))
         table = replace(table, lines=None if lines == LinePlan() else lines)
@@ -138,6 +145,31 @@ class CsvImporter(TableImporter):
             f"{paths[0].name} holds a table, and is read as one (--format text reads it as prose)"
         )
         return replace(table, notes=(note, *table.notes))
+
+
+def _trained_dialect(roles: Roles) -> dict[str, str]:
+    """Return the options in `DIALECT` that were given for a model's training data."""
+    reference = next(iter(roles.known.values()), {})
+    return {key: str(reference[key]) for key in DIALECT if key in reference}
+
+
+def _open_as_trained(
+    paths: Sequence[Path], hints: TextHints, roles: Roles, context: Context | None
+) -> tuple[TextTable, TextHints]:
+    """Open a text table, with the dialect of the training data if detection fails. Collective."""
+    from mpidl.data.tables.text.table import open_text
+
+    trained = _trained_dialect(roles)
+    if "encoding" in trained and hints.encoding is None:
+        with suppress(DataError):  # text in another encoding is seldom valid UTF-8
+            return _open_as_trained(paths, structs.replace(hints, encoding="utf-8"), roles, context)
+        hints = structs.replace(hints, encoding=trained["encoding"])
+    if trained and not _has_columns(paths[0], hints, roles, context):
+        separator = hints.separator or _separator(trained.get("separator", ""))
+        header = trained["header"] == "True" if "header" in trained else None
+        header = header if hints.header is None else hints.header
+        hints = structs.replace(hints, separator=separator, header=header)
+    return open_text(paths, context, hints), hints
 
 
 def _has_columns(path: Path, hints: TextHints, roles: Roles, context: Context | None) -> bool:

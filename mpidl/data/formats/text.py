@@ -21,6 +21,7 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
+from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.source import Importer, Roles, Source, together
 from mpidl.errors import DataError
@@ -282,19 +283,21 @@ class TextImporter(Importer):
             tokenizer, vocabulary = cls._prepare(() if is_column else paths, options)
             stream: ByteStream | ColumnStream = ByteStream(() if is_column else paths)
         notes: tuple[str, ...] = ()
+        plan = None
         if is_column:
             from mpidl.data.formats import huggingface
 
-            stream = huggingface.ColumnStream.open(paths, options.text, context)
+            stream = huggingface.ColumnStream.open(paths, options.text, context, roles.plan)
+            plan = ReadingPlan({stream.name: ColumnPlan("text", "feature", why="it is the corpus")})
             notes = (f"only column {stream.name!r} is read, with a newline after each row",)
         if tokenizer is None:
             source = _windows(len(stream), stream.read, None, window, vocabulary, where)
-            return replace(source, notes=(*notes, *source.notes))
+            return replace(source, notes=(*notes, *source.notes), plan=plan)
         dtype = np.uint16 if vocabulary <= 1 << 16 else np.uint32
         texts = paths if isinstance(stream, ByteStream) else stream
         tokens, borders = encode_texts(texts, tokenizer, dtype, window, context)
         source = _windows(len(tokens), lambda a, b: tokens[a:b], borders, window, vocabulary, where)
-        source = replace(source, notes=(*notes, *source.notes))
+        source = replace(source, notes=(*notes, *source.notes), plan=plan)
         reference: Reference = {"tokenizer": name_vocabulary(tokenizer), "window": window}
         return source.with_metadata({"tokens": {"reference": reference}})
 

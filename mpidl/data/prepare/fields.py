@@ -162,6 +162,7 @@ def complete_fields(
     missing: bool = False,
     candidates: Sequence[str] = (),
     optional: Collection[str] = (),
+    label_columns: Sequence[str] = (),
 ) -> dict[str, Field]:
     """Return the fields with class counts and statistics, merged from the scans of all ranks.
 
@@ -173,6 +174,7 @@ def complete_fields(
         candidates: Names to suggest if no field is a label.
         optional: Labels that were guessed from their names. If one does not hold valid classes, it
             gets the role "other" instead of causing an error.
+        label_columns: The table columns of the field "label", by which messages refer to it.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
@@ -181,13 +183,14 @@ def complete_fields(
     of_table = any(field.columns for field in fields.values())
     for name, field in fields.items():
         tallies = [part[name] for part in parts]
+        shown = label_columns[0] if name == "label" and len(label_columns) == 1 else name
         if field.ragged and (count := sum(tally.missing for tally in tallies)):
             logger.info(
                 f"{name!r} holds {count:,} NaN or infinite value(s), which are stored as they are"
             )
         if field.role == "label" and not field.ragged:
             try:
-                classes = _count_classes(name, field, tallies, samples)
+                classes = _count_classes(shown, field, tallies, samples)
                 names = field.class_names if classes else None
                 field = msgspec.structs.replace(field, classes=classes, class_names=names)
             except DataError as error:
@@ -199,7 +202,7 @@ def complete_fields(
                 field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
-            field = _with_statistics(name, field, counted, missing=missing)
+            field = _with_statistics(shown, field, counted, missing=missing)
             if not of_table:
                 _note_mark(name, field, counted)
         if not (counted and missing):
@@ -262,14 +265,29 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         field = msgspec.structs.replace(field, present=float(1 - lacking / total))
     if lacking:
         what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
-        logger.info(f"{name!r} lacks {lacking:,} of {total:,} values: {what}")
+        if len(field.shape) == len(field.missing) == 1 and field.shape[0] > 1:
+            what = f"the mean of all {field.shape[0]:,} columns is imputed, not that of each column"
+        subject = _name_gaps(name, field, elements < total / np.size(elements))
+        count = f"{lacking:,}" if field.columns else f"{lacking:,} of {total:,}"
+        logger.info(f"{subject} {count} values: {what}")
     if statistics.std == 0:
+        shown = field.columns[0] if len(field.columns) == 1 else name
         logger.info(
-            f"the {field.role} {name!r} is {statistics.mean:g} in all samples: nothing can be "
+            f"the {field.role} {shown!r} is {statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
     _note_coarse(name, field, statistics)
     return field
+
+
+def _name_gaps(name: str, field: Field, has_gaps: Any) -> str:
+    """Return "'x' lacks" for a field, or the same for the table columns that `has_gaps` selects."""
+    if len(field.columns) != np.size(has_gaps):
+        return f"{name!r} lacks"
+    gaps = (column for column, lacks in zip(field.columns, has_gaps, strict=True) if lacks)
+    columns = [*dict.fromkeys(repr(column.partition("=")[0]) for column in gaps)]
+    more = f" and {len(columns) - 10} more" if len(columns) > 10 else ""
+    return ", ".join(columns[:10]) + more + (" lacks" if len(columns) == 1 else " lack")
 
 
 def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
@@ -309,9 +327,9 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     steps = np.spacing(np.abs(means).astype(field.dtype)).astype(np.float64)
     # The second condition skips constant channels, whose std is only float64 rounding error
     for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
-        which = f"column {columns[channel]!r} of " if columns else ""
+        which = f"column {columns[channel]!r}" if columns else repr(name)
         logger.info(
-            f"{which}{name!r} has values about {means[channel]:.9g} that differ by "
+            f"{which} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "
             "subtract a constant from them in the source"
         )

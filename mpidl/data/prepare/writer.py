@@ -257,6 +257,7 @@ class _Writer:
                 missing=self.source.missing,
                 candidates=self.source.candidates,
                 optional=self.source.optional_labels,
+                label_columns=self.source.plan.label_columns if self.source.plan else (),
             )
             for name, field in fields.items():
                 fields[name] = self._with_absent(name, field, together)

@@ -28,6 +28,7 @@ Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
+DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
 LONGEST = 200  # maximum length of a string in a manifest
 CONVERT = (
     "convert one of them; if both mean the same, make these attributes identical in the files or "
@@ -88,7 +89,7 @@ def refuse_other(
         there: The same field in the dataset to compare with, whose name is `origin`.
     """
     ours, theirs = _attributes(here), _attributes(there)
-    for key in (ours.keys() & theirs.keys()) - {"tiff"}:  # "tiff" only selects the decoder
+    for key in (ours.keys() & theirs.keys()) - {"tiff", *DIALECT}:  # these only select the decoder
         if ours[key] != theirs[key]:
             raise DataError(
                 f"the attribute {key} of {name!r} must match, but is {ours[key]!r} here and "

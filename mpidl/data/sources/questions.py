@@ -39,8 +39,13 @@ def collect_error(errors: list[DataError]) -> Iterator[None]:
 
 def combine_errors(errors: Sequence[DataError]) -> DataError:
     """Return one error with a line for each problem and for each distinct remedy."""
-    problems = dict.fromkeys(error.what for error in errors)
-    remedies = dict.fromkeys(error.remedy for error in errors)
+    problems = _distinct([error.what for error in errors])
+    remedies = _distinct([error.remedy for error in errors])
     return errors[0].replace(
         what=join_messages("\n  ", problems), remedy=join_messages("\n    ", remedies)
     )
+
+
+def _distinct(messages: Sequence[str]) -> list[str]:
+    """Return the messages that are not part of an earlier message."""
+    return [text for n, text in enumerate(messages) if not any(text in old for old in messages[:n])]

@@ -16,10 +16,11 @@ from mpidl.data.schema.plan import Role
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.selection import reordered, subset
 from mpidl.data.sources.series_order import Steps, order_steps
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
+PAST = "past_of"  # key in `Field.reference`: the label whose past values a feature holds
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
 
 
@@ -240,14 +241,20 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
     label_fields, feature_field = source.labels.values(), source.fields.get("features")
     if all(np.dtype(field.dtype).kind != "f" for field in label_fields):
         return source
+    present = feature_field.columns if feature_field else ()
+    if any(PAST in (field.reference or {}) for field in source.fields.values()):
+        return source
+    if set(labels) & set(present):  # the user has chosen which labels are features
+        return source
     named = (
         feature_field.columns if feature_field else source.plan is not None and source.plan.columns
     )
     if not named or sum(math.prod(field.shape) for field in label_fields) != len(labels):
         note = MessageText(
-            "past values of the label are not used as features: they are only added for ",
+            "past values of the label are not used as features; to use them, name it with both ",
+            Option("--feature"),
+            " and ",
             Option("--label"),
-            " in tables with a header; if the forecast needs them, add a copy of the label",
         )
         return replace(source, notes=(*source.notes, note))
 
@@ -257,7 +264,38 @@ def _with_past(source: Source, labels: Sequence[str]) -> Source:
         features = [arrays["features"], past] if "features" in arrays else [past]
         return {**arrays, "features": np.concatenate(features, axis=1)}
 
-    columns = (*(feature_field.columns if feature_field else ()), *labels)
+    columns = (*present, *labels)
     return source.with_metadata(
         {"features": {"columns": columns, "role": "feature"}}, read=read, column=None
     )
+
+
+def find_past_fields(roles: Roles) -> tuple[Roles, tuple[str, ...]]:
+    """Return the roles under the names in the files, and the arrays whose past is a feature.
+
+    These are the arrays that the user names in both roles, or whose past a trained model takes.
+    """
+    known = {str(entry.get(PAST, name)): entry for name, entry in roles.known.items()}
+    trained = [name for name, entry in known.items() if PAST in entry]
+    named = [name for name in roles.labels if name in roles.features]
+    return replace(roles, known=known), tuple(dict.fromkeys([*trained, *named]))
+
+
+def with_past_fields(source: Source, labels: Iterable[str | None]) -> Source:
+    """Return the source with a feature NAME_past, a copy of the field NAME, for each label."""
+    copies = {f"{name}_past": name for name in labels if name}
+    if not copies:
+        return source
+
+    def read(start: int, stop: int) -> Arrays:
+        arrays = source.read(start, stop)
+        return arrays | {copy: arrays[name] for copy, name in copies.items()}
+
+    metadata: dict[str, FieldMetadata] = {}
+    for copy, name in copies.items():
+        field = source.fields[name]
+        reference = {**(field.reference or {}), PAST: name}
+        metadata[copy] = FieldMetadata(
+            role="feature", units=field.units, fill=field.fill, reference=reference
+        )
+    return source.with_metadata(metadata, read=read, column=None)

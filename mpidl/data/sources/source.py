@@ -206,6 +206,7 @@ class Source:
         cut: The sliding windows and their time steps, if the samples are windows of a time series.
         sizes: The `Ragged.sizes` of all samples for each ragged field.
         separate: Whether samples are read one at a time, so that long ranges have no advantage.
+        grids: The coordinates along each named axis of a sample, if the format has them.
     """
 
     samples: int
@@ -226,6 +227,7 @@ class Source:
     values: Callable[[str], NDArray[Any]] | None = None
     sizes: Mapping[str, Integers] = field(default_factory=dict)
     separate: bool = False
+    grids: Mapping[str, NDArray[Any]] = field(default_factory=dict)
 
     @cached_property
     def fields(self) -> dict[str, Field]:

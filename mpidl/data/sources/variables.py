@@ -129,7 +129,7 @@ def choose_variables(
     """
     wanted = [name.strip() for name in (options.variables or "").split(",") if name.strip()]
     if not wanted and roles.features:
-        wanted = [*roles.features, *roles.labels]
+        wanted = list(dict.fromkeys([*roles.features, *roles.labels]))
     for name in wanted:
         if name not in dataset:
             raise _no_variable(path, dataset, name)
@@ -302,6 +302,15 @@ def check_variables(
                     column=name,
                     remedy="interpolate the files to one grid, or shard them separately",
                 )
+
+
+def grids_of(dataset: Any, chosen: ChosenVariables) -> dict[str, NDArray[Any]]:
+    """Return the numeric coordinates of the chosen variables' axes, except the sample axis."""
+    axes = {axis for name in chosen.names for axis in dataset[name].dims} - {chosen.dim}
+    numeric = (
+        axis for axis in axes if axis in dataset.coords and dataset[axis].dtype.kind in "iuf"
+    )
+    return {axis: _grid(dataset[axis]) for axis in sorted(numeric)}
 
 
 def _grid(coordinate: Any) -> Any:

@@ -140,8 +140,9 @@ def _without_counters(
     if 0 < len(set(counters)) < len(slots):
         planner = planner._replace(counters=counters)
         layout = _settle_dates(table, planner, planner.plan(layout.arrays))
+    remedy = "; to ignore it, add --read NAME=drop" if len(layout.fields.slots) > 1 else ""
     notes = [
-        (name, f"a feature, but it may be an id, as {why}; to ignore it, add --read NAME=drop")
+        (name, f"a feature, but it may be an id, as {why}{remedy}")
         for name in names
         if name not in planner.counters and (why := why_identifier(name, values[name]))
     ]

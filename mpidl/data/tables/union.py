@@ -54,6 +54,10 @@ class UnitedTable(HeldTable):
             notes += (*file.notes, *_note_units(path, view.units, self.units))
             self.units = {**view.units, **self.units}
             tables.append(_read_columns(view, roles, str(path)))
+        if key := _shared_key(tables):
+            tables = [{name: cells for table in tables for name, cells in table.items()}]
+            self.paths = self.paths[:1]
+            notes.append(f"the files hold different columns of the same rows, as {key!r} shows")
         self.names = tuple(dict.fromkeys([name for table in tables for name in table] + [*empty]))
         for name in self.names:
             lacking = [p for p, table in zip(self.paths, tables, strict=True) if name not in table]
@@ -63,7 +67,7 @@ class UnitedTable(HeldTable):
         columns = {n: _join([table.get(n) for table in tables], self.lengths) for n in self.names}
         self._table = arrow.table(columns)
         self.schema, self.total = self._table.schema, sum(self.lengths)
-        if len(parts) > 1:
+        if len(tables) > 1:
             notes.append(f"{len(parts)} files differ in format or columns: each is read on its own")
         self.notes = tuple(dict.fromkeys(notes))
 
@@ -85,7 +89,23 @@ class UnitedTable(HeldTable):
 
     def place(self, row: int) -> str:
         file, row = self.locate(row)
-        return f"{self._files[file].place(row)} of {self.paths[file].name}"
+        is_merged = len(self.paths) < len(self._files)
+        return self._files[file].place(row) + ("" if is_merged else f" of {self.paths[file].name}")
+
+
+def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:
+    """Return a column that shows that the tables hold different columns of the same rows, or "".
+
+    Each table must have columns of its own. The others must be in all tables, with equal cells.
+    """
+    shared = [name for name in tables[0] if all(name in table for table in tables)]
+    others = [name for table in tables for name in table if name not in shared]
+    if len(set(others)) < len(others) or any(len(table) == len(shared) for table in tables):
+        return ""
+    columns = {name: [table[name] for table in tables] for name in shared}
+    if not all(cells.equals(each[0]) for each in columns.values() for cells in each):
+        return ""
+    return next((n for n, each in columns.items() if len(each[0].unique()) == len(each[0]) > 1), "")
 
 
 def _note_units(path: Path, file_units: Mapping[str, str], units: Mapping[str, str]) -> list[str]:

@@ -15,7 +15,7 @@ _COUNTER = re.compile(
 )
 _IDENTIFIER = re.compile(
     r"(?i)(.*[ ._-])?(id|subject|subj|patient|participant|person|individual|case|serial)"
-    r"([ ._-]?(id|no|nr|num|number|code|\d+))?|id[ ._-].*|.*\.id"
+    r"([ ._-]?(id|no|nr|num|number|code|\d+))?|id[ ._-].*|[a-z]id|.*(num|code)|(fips|zip|tract).*"
 )
 
 
@@ -23,8 +23,8 @@ def is_counter(name: str, values: NDArray[Any]) -> bool:
     """Return whether the name of an integer column suggests a row counter, and its values agree."""
     if len(values) < FEWEST or not _COUNTER.fullmatch(name):
         return False
-    is_permuted = len(np.unique(values)) == len(values) and np.ptp(values) < 2 * len(values)
-    return bool(is_permuted or _counts_up(values))
+    is_dense = np.ptp(values) < 2 * len(values) or _counts_up(values)
+    return bool(is_dense and len(np.unique(values)) == len(values))
 
 
 def is_row_number(values: NDArray[Any]) -> bool:
@@ -44,7 +44,11 @@ def why_identifier(name: str, values: NDArray[Any]) -> str:
         return ""
     if _counts_up(values):
         return "its values mostly rise by 1 from row to row"
-    if (distinct >= MANY or np.ptp(values) < distinct) and is_grouped(values):
+    # Ids are sorted, or lie close together compared with their size; amounts seldom do.
+    is_close = np.ptp(values) < max(2 * distinct, values.min())
+    is_sorted = bool((np.diff(values) >= 0).all())
+    has_pattern = (is_close or is_sorted or 2 * distinct <= len(values)) and is_grouped(values)
+    if has_pattern and (distinct >= MANY or np.ptp(values) < distinct):
         return "no value repeats" if distinct == len(values) else "equal values are adjacent"
     is_named = _IDENTIFIER.fullmatch(name) or _COUNTER.fullmatch(name)
     return "its name suggests one" if is_named else ""

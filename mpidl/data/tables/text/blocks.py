@@ -109,6 +109,9 @@ class TextRows:
                 if not data:
                     return
                 size, usual = self._cut(data, start, final=final)
+                if size > LONGEST and not re.search(rb"[\r\n]", data[len(left) : LONGEST + 1]):
+                    what = f"line {{line}} is longer than {LONGEST >> 20} MiB"
+                    raise MalformedRow(start, 1, what, "convert the table to Parquet")
                 if size:
                     yield WholeRows(start, data[:size], usual)
                 elif final or len(data) > LONGEST:

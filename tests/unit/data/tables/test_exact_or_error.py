@@ -447,3 +447,11 @@ def test_a_wide_table(read, separator, mark):
     rows[5][7], values[4, 7] = "NA", NAN
     source = read("".join(separator.join(row).replace(".", mark) + "\n" for row in rows))
     np.testing.assert_array_equal(source.read(0, 9)["features"], np.float32(values[:, :-1]))
+
+
+def test_a_row_beyond_the_limit_is_rejected(read, monkeypatch):
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.BLOCK", 64)
+    monkeypatch.setattr("mpidl.data.tables.text.blocks.LONGEST", 1024)
+    assert read(f"x,z,y\n1,a,0\n2,{'A' * 1015},1\n3,c,1\n").samples == 3
+    with raises(DataError, match="line 3"):
+        read(f"x,z,y\n1,a,0\n2,{'A' * 1030},1\n3,c,1\n")

@@ -111,6 +111,7 @@ SHUFFLED = Random(0).sample(range(1, ROWS + 1), ROWS)
         ("lfd", range(60), SORTED, False, "--read lfd=number"),
         ("day", range(1, 61), MIXED, True, "--read day=drop"),
         ("animal", [n // 4 + 1 for n in range(60)], MIXED, True, "--read animal=drop"),
+        ("row", range(1, 21), MIXED, True, "--read row=drop"),
         ("index", [100, 104, 97, 104], MIXED, True, ""),
         ("month", [202401, 202402, 202403], MIXED, True, "--read month=date"),
     ],

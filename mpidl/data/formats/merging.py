@@ -1,0 +1,126 @@
+"""Merges files that hold different variables of the same samples, as in the CMIP layout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import reduce
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from msgspec import structs
+from numpy.typing import NDArray
+
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.series_order import read_column
+from mpidl.data.sources.source import Source, name_files, read_values
+from mpidl.errors import DataError
+
+
+def group_files(
+    paths: Sequence[Path], open_file: Callable[[Path], Source]
+) -> dict[frozenset[str], list[Path]]:
+    """Group files by their variables. Return {} unless each group has variables of its own.
+
+    Groups may share variables with one value per sample, such as times or ids.
+    """
+    groups: dict[frozenset[str], list[Path]] = {}
+    arrays: set[str] = set()
+    for path in paths:
+        try:
+            fields = open_file(path).fields
+        except DataError:
+            return {}
+        groups.setdefault(frozenset(fields), []).append(path)
+        arrays |= {name for name, field in fields.items() if field.shape}
+    pairs = list(combinations(groups, 2))
+    are_apart = all(a - b and b - a and arrays.isdisjoint(a & b) for a, b in pairs)
+    return groups if pairs and are_apart else {}
+
+
+def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]]) -> Source:
+    """Return one source with the fields of all `parts`, which are pairs of files and their source.
+
+    A part without a sample axis, such as a terrain map, is repeated for each sample.
+
+    Raises:
+        DataError: The parts differ in their samples, times or grids.
+    """
+    timed = [(name_files(paths), source) for paths, source in parts if not _is_static(source)]
+    static = [(name_files(paths), source) for paths, source in parts if _is_static(source)]
+    samples = (timed or static)[0][1].samples
+    named = [*timed, *((where, _repeated(source, samples)) for where, source in static)]
+    for first, second in combinations(named, 2):
+        _check_aligned(first, second)
+    sources = [source for _, source in named]
+    owners = {name: source for source in sources for name in source.fields}
+
+    def read(start: int, stop: int) -> Arrays:
+        return {name: array for part in sources for name, array in part.read(start, stop).items()}
+
+    plans = (source.plan or OPEN for source in reversed(sources))
+    notes = [note for _, source in timed for note in source.notes]
+    notes += [f"{where} has no sample axis, and is repeated for each sample" for where, _ in static]
+    return Source(
+        samples,
+        read,
+        {name: metadata for source in sources for name, metadata in source.metadata.items()},
+        notes=(*notes, f"the files hold different variables of the same {samples:,} samples"),
+        column=lambda name, start, stop: owners[name].read_field(name, start, stop),
+        plan=reduce(ReadingPlan.with_words, plans),
+        values=lambda name: read_values(owners.get(name, sources[0]), name),
+    )
+
+
+def _is_static(source: Source) -> bool:
+    axes = [plan.axes for plan in (source.plan or OPEN).arrays.values() if plan.axes]
+    return source.samples == 1 and bool(axes) and all(sample_axis(each) is None for each in axes)
+
+
+def _repeated(source: Source, samples: int) -> Source:
+    """Return a source that repeats the only sample of `source`."""
+    sample = source.read(0, 1)
+
+    def read(start: int, stop: int) -> Arrays:
+        return {name: np.repeat(array, stop - start, axis=0) for name, array in sample.items()}
+
+    plans = (source.plan or OPEN).arrays
+    arrays = {name: structs.replace(p, axes=("sample", *p.axes)) for name, p in plans.items()}
+    return replace(source, samples=samples, read=read, column=None, plan=ReadingPlan(arrays=arrays))
+
+
+def _check_aligned(first: tuple[str, Source], second: tuple[str, Source]) -> None:
+    """Check that two parts have the same samples, and the same coordinates on axes of one size."""
+    (origin, ours), (where, theirs) = first, second
+    remedy = "give each variable for the same times, in the same file order, and on the same grid"
+    if ours.samples != theirs.samples:
+        what = f"has {theirs.samples:,} samples, but {origin} has {ours.samples:,}"
+        raise DataError(what, file=where, remedy=remedy)
+    series = (ours.plan or OPEN).series
+    pairs = {
+        name: (read_column(ours, name), read_column(theirs, name))
+        for name in (series.order if series else ())
+    }
+    for name in sorted(ours.fields.keys() & theirs.fields.keys()):
+        pairs[name] = (
+            ours.read_field(name, 0, ours.samples),
+            theirs.read_field(name, 0, ours.samples),
+        )
+    pairs |= {name: (grid, theirs.grids.get(name)) for name, grid in ours.grids.items()}
+    for name, (expected, actual) in pairs.items():
+        if _differ(expected, actual):
+            what = f"the values of {name!r} differ from those in {origin}"
+            raise DataError(what, file=where, column=name, remedy=remedy)
+
+
+def _differ(first: NDArray[Any] | None, second: NDArray[Any] | None) -> bool:
+    """Return whether two arrays of one shape differ by more than the rounding of their dtypes."""
+    if first is None or second is None or first.shape != second.shape:
+        return False
+    if np.float32 in (first.dtype, second.dtype):
+        first, second = first.astype(np.float32), second.astype(np.float32)
+    return not np.array_equal(first, second)

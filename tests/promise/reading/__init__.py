@@ -1,0 +1,1 @@
+"""A corpus of small tables, with what each release has read from them."""
