@@ -3,6 +3,12 @@
 PyTorch calls `register` at the end of `import torch` in every program. This module is therefore
 outside the package, whose import installs import hooks, and imports mpidl only when a program
 selects the backend.
+
+Two functions get a wrapper that passes the calls for other backends on unchanged. Neither wrapper
+can wait until the backend is selected:
+
+* `init_process_group` needs torchrun's variables before it calls any code of a backend.
+* `monitored_barrier` rejects every backend but gloo, and a program may import it by name first.
 """
 
 from __future__ import annotations
@@ -15,22 +21,11 @@ from typing import Any
 
 BACKEND = "mpidl"
 _IMPLEMENTATION = "mpidl.torch.processes"
-# PyTorch's functions that reject the backend before they call it, and their group parameters.
-_GROUP_FUNCTIONS = {
-    "monitored_barrier": "group",
-    "split_group": "parent_pg",
-    "shrink_group": "group",
-}
-originals: dict[str, Callable[..., Any]] = {}  # the functions of PyTorch that `register` extends
+originals: dict[str, Callable[..., Any]] = {}  # the functions of PyTorch that `register` wraps
 
 
 def register() -> None:
-    """Register the backend, and extend the functions of PyTorch that cannot reach it.
-
-    `init_process_group` needs torchrun's variables before it calls a backend. The functions in
-    `_GROUP_FUNCTIONS` call the group's method of the same name. Calls for other backends are passed
-    on unchanged.
-    """
+    """Register the backend, and wrap the two functions of PyTorch that cannot reach it."""
     c10d: Any = import_module("torch.distributed")
     if not c10d.is_available() or hasattr(c10d.Backend, BACKEND.upper()):
         return
@@ -40,14 +35,13 @@ def register() -> None:
     )
     for device in set(c10d.Backend.default_device_backend_map) - set(defaults):
         del c10d.Backend.default_device_backend_map[device]  # never become a default backend
-    for name in ("init_process_group", *_GROUP_FUNCTIONS):
-        if not hasattr(c10d, name):  # an older PyTorch
-            continue
+    for name, wrapper in (
+        ("init_process_group", _with_mpi_rendezvous(c10d.init_process_group)),
+        ("monitored_barrier", with_group_method(c10d.monitored_barrier, "group")),
+    ):
         originals[name] = getattr(c10d, name)
-        extend = _with_group_method if name in _GROUP_FUNCTIONS else _with_mpi_rendezvous
-        extended = extend(originals[name])
         for module in (c10d, c10d.distributed_c10d):
-            setattr(module, name, extended)
+            setattr(module, name, wrapper)
 
 
 def _create_group(options: Any, backend_options: Any = None) -> Any:
@@ -64,11 +58,18 @@ def _with_mpi_rendezvous(original: Callable[..., Any]) -> Callable[..., Any]:
     return init_process_group
 
 
-def _with_group_method(original: Callable[..., Any]) -> Callable[..., Any]:
+def with_group_method(original: Callable[..., Any], parameter: str) -> Callable[..., Any]:
+    """Wrap a function so that it calls the method of the same name if the group is mpidl's.
+
+    Args:
+        original: A function of `torch.distributed` that rejects the backend before it calls it.
+        parameter: The name of its parameter for the group.
+    """
+
     @wraps(original)
     def call(*args: Any, **options: Any) -> Any:
         arguments = signature(original).bind(*args, **options).arguments
-        group = arguments.pop(_GROUP_FUNCTIONS[original.__name__], None)
+        group = arguments.pop(parameter, None)
         if group is None:
             group = import_module("torch.distributed").group.WORLD
         if type(group).__module__.startswith("mpidl."):

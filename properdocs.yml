@@ -73,6 +73,7 @@ nav:
       - Strategies: reference/strategies.md
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md
+      - What mpidl changes in a process: reference/process.md
       - Compatibility: reference/compatibility.md
   - Python API reference:
       - Overview: reference/api.md

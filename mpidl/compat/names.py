@@ -11,7 +11,7 @@ from functools import wraps
 from importlib import import_module
 from importlib.util import find_spec
 from operator import attrgetter
-from types import FrameType, FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, TypeVar
 
 from mpidl.compat.rows import THIRD, Call, Name, Value, Variable, find, package_of
@@ -159,6 +159,24 @@ def provide_submodule_names(package: str, *submodules: str) -> None:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     sys.modules[package].__getattr__ = get  # type: ignore[method-assign]
+
+
+class _FormerPackage(ModuleType):
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Keep a function when Python binds a deprecated submodule of the same name."""
+        function = vars(self).get(name)
+        if isinstance(value, ModuleType) and isinstance(function, FunctionType):
+            # `module.ring.ring` and `module.ring` then both work.
+            names = vars(sys.modules[function.__module__])
+            vars(function).update({key: names[key] for key in names if not key.startswith("_")})
+        else:
+            super().__setattr__(name, value)
+
+
+def provide_former_submodules(module: str) -> None:
+    """Let Python search for the deprecated submodules of a module that was a package."""
+    sys.modules[module].__path__ = []
+    sys.modules[module].__class__ = _FormerPackage
 
 
 def with_former_names(kind: T) -> T:

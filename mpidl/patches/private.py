@@ -112,8 +112,8 @@ def saved_argument(node: Any, name: str) -> Any:
     return getattr(node, f"_saved_{name}", None)
 
 
-def keep_backward_buffers() -> Any:
-    """Return a context in which a compiled backward pass can run twice."""
+def repeatable_backward() -> Any:
+    """Return a context in which a compiled backward pass can run twice, as `step.gather` needs."""
     config, purpose = "torch._functorch.config", "repeat a compiled backward pass"
     donates = not isinstance(_find(f"{config}.donated_buffer", purpose), MissingName)  # since 2.5
     return _find(f"{config}.patch", purpose)({"donated_buffer": False} if donates else {})

@@ -6,12 +6,13 @@ docs/reference/process.md lists them for users.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from mpidl.patches.lookup import MissingName, find_name
 
 _INHERITED = object()
+_permanent = ExitStack()
 
 
 class AttributePatch:
@@ -39,6 +40,10 @@ class AttributePatch:
         """Return the attribute's value; raise PlatformError if this PyTorch does not have it."""
         value = find_name(self.path, self.purpose)
         return value() if isinstance(value, MissingName) else value
+
+    def replace_permanently(self, replacement: Any) -> None:
+        """Replace the attribute until the process ends."""
+        _permanent.enter_context(self.replaced(replacement))
 
     @contextmanager
     def replaced(self, replacement: Any) -> Iterator[None]:
@@ -79,3 +84,6 @@ _FILES = "record the files that a model reads while it is imported or constructe
 OPEN = AttributePatch("builtins.open", _FILES)
 IO_OPEN = AttributePatch("io.open", _FILES)
 NUMPY_OPEN = AttributePatch("numpy.lib._datasource.open", _FILES)  # used by `loadtxt`
+INIT_PROCESS_GROUP = AttributePatch("torch.distributed.init_process_group", "keep the MPI ranks")
+SPLIT_GROUP = AttributePatch("torch.distributed.split_group", "explain that it is unsupported")
+SHRINK_GROUP = AttributePatch("torch.distributed.shrink_group", "explain that it is unsupported")

@@ -4,7 +4,7 @@
 
     mpidl.torch.init_process_group()  # before creating the library's trainer
 
-`torch.distributed.init_process_group("mpidl")` also arrives here; see `mpidl.autoload`.
+`torch.distributed.init_process_group("mpidl")` also arrives here; see `mpidl_autoload`.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ from mpidl.comm import mpi
 from mpidl.distributed.groups import communicator_of_members, world
 from mpidl.environment import WATCHDOG
 from mpidl.errors import ConfigError
+from mpidl.patches.lookup import find_name
+from mpidl.patches.replace import INIT_PROCESS_GROUP, SHRINK_GROUP, SPLIT_GROUP
 from mpidl.torch import ranks
 from mpidl.torch.backend.group import MessageGroup
 from mpidl.torch.backend.mailbox import Mailbox
 from mpidl.torch.backend.store import LOOPBACK, LazyStore, open_store
+from mpidl_autoload import with_group_method
 
 autoload.register()
 _stores: list[LazyStore] = []  # PyTorch does not keep the Python objects alive
@@ -51,6 +54,9 @@ def is_worker() -> bool:
 def create_group(options: Any) -> MessageGroup:
     """Create a process group. PyTorch calls this function on the group's ranks only."""
     rank, size, name = options.group_rank, options.group_size, str(options.group_id)
+    for patch, parameter in ((SPLIT_GROUP, "parent_pg"), (SHRINK_GROUP, "group")):
+        if not patch.is_applied and find_name(patch.path, patch.purpose):
+            patch.replace_permanently(with_group_method(patch.current(), parameter))
     if is_worker():
         return MessageGroup(rank, size, name)
     members = list(options.global_ranks_in_group) or list(range(size))
@@ -182,4 +188,4 @@ def init_process_group(*args: Any, timeout: timedelta | None = None, **_: Any) -
         _apply_timeout(timeout)
         return
     initialize_by_name(timeout=timeout)
-    c10d.init_process_group = init_process_group
+    INIT_PROCESS_GROUP.replace_permanently(init_process_group)

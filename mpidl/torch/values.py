@@ -20,6 +20,7 @@ from mpidl.distributed.negotiation import CallRequest, synchronize_ranks
 from mpidl.errors import CheckpointError, CollectiveError, DataError
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.tensors import assign, flat_bytes
+from mpidl.patches import private
 from mpidl.torch.gradients.tracking import optimized_tensors
 from mpidl.torch.horovod.calls import agree_on_root
 from mpidl.torch.horovod.errors import with_horovod_errors
@@ -77,7 +78,7 @@ def _is_dense(tensor: Any) -> bool:
 def _fingerprint(tensor: Any) -> tuple[Any, ...]:
     """Return a tensor's shape, version and checksum, to detect writes (even through `.data`)."""
     buffer = TensorBuffer(tensor, host=True)
-    return tensor.shape, tensor._version, zlib.crc32(buffer.array.data)
+    return tensor.shape, private.tensor_version(tensor), zlib.crc32(buffer.array.data)
 
 
 def copy_parameters(named: dict[str, Any], root: int, group: ProcessGroup | None) -> None:

@@ -104,7 +104,9 @@ def _children(
         contents = inspection.ObjectView(value) if is_searched else inspection.attributes_of(value)
         children = {**inherited[id(cls)], **contents}
         if is_a(value, loaded("torch.nn", "Module")):
-            yield from children.pop("_modules", {}).items()
+            from mpidl.patches.private import SUBMODULES_KEY
+
+            yield from children.pop(SUBMODULES_KEY, {}).items()
         yield from children.items()
 
 

@@ -23,6 +23,7 @@ from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.nn.torch.tensors import find_aliases, tensor_to_numpy, to_channels_last
 from mpidl.nn.verify.attributes import find_differences, list_causes, sandbox, take_snapshot
 from mpidl.nn.verify.compare import Batch, Function, Probe, find_mismatch, relative_error
+from mpidl.patches import private
 
 Call = Callable[[Any, Batch], Any]  # runs a module on a batch
 CONSTRUCT = (
@@ -160,5 +161,5 @@ def _export_state(layer: Any, reference: Any) -> bytes:
         for name, buffer in list(module.named_buffers(remove_duplicate=False)):
             if name not in slots or slots[name].shape != buffer.shape:
                 path, _, key = name.rpartition(".")
-                module.get_submodule(path)._non_persistent_buffers_set.add(key)
+                private.non_persistent_names(module.get_submodule(path)).add(key)
         return bytes(layer.export_state(module).data)

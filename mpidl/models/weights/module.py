@@ -108,6 +108,7 @@ def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dic
     from mpidl.nn.torch.device import device_of
     from mpidl.nn.torch.state import stored
     from mpidl.nn.torch.tensors import from_numpy
+    from mpidl.patches.private import buffer_table
 
     layer: Any = model.layers[0]
     owners = dict(layer.module.named_modules(remove_duplicate=False))
@@ -123,14 +124,14 @@ def _assign_outside_slots(model: Model, tensors: Tensors) -> tuple[set[str], dic
         if owner is not None and key == "_extra_state" and name in layer.module.state_dict():
             owner.set_extra_state(from_numpy(array))
             assigned.add(name)
-        elif owner is not None and key in owner._buffers:
-            current, tensor = owner._buffers[key], from_numpy(array)
+        elif owner is not None and key in buffer_table(owner):
+            current, tensor = buffer_table(owner)[key], from_numpy(array)
             is_open = current is None or not current.numel()
             fits = (
                 id(current) in flat_ids if slot is None else stored(tensor).shape == slot.spec.shape
             )
             if not fits and (is_open or slot is None or current.shape == tensor.shape):
-                owner._buffers[key] = tensor.to(device_of(model.ops).kind)
+                buffer_table(owner)[key] = tensor.to(device_of(model.ops).kind)
                 assigned.add(name)
                 if slot is not None:
                     unchanged[slot.spec.name] = np.zeros(slot.spec.shape)

@@ -23,6 +23,7 @@ from mpidl.nn.torch.tensors import SPATIAL, Arguments
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
+from mpidl.patches.private import buffer_table
 
 SAMPLES = 2
 SETTING = "model.name"
@@ -169,7 +170,7 @@ class _Trial:
         named = module.named_parameters()
         unused = tuple(name for name, p in named if p.requires_grad and p.grad is None)
         module.zero_grad()
-        layers = [norm._buffers.get("num_batches_tracked") for norm in batch_norms(module)]
+        layers = [buffer_table(norm).get("num_batches_tracked") for norm in batch_norms(module)]
         statistics = {id(buffer) for buffer in (*norms.buffers, *layers) if buffer is not None}
         effects = probe.classify(self._pass_or(y), statistics)
         evaluation_error = self._evaluate(y.shape)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import ast
-import builtins
 import linecache
 import operator
 import re
 import sys
 import types
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -21,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from mpidl.nn.verify.attributes import find_differences, find_variables, freeze_value, take_snapshot
 from mpidl.patches.private import tree_leaves
+from mpidl.patches.replace import LEN
 from mpidl.usercode.generators import host_fingerprints
 
 BATCH = 5  # of a watched pass; the first axis of a tensor is the batch if it is a multiple
@@ -152,10 +152,9 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             return torch.Size((batch, *size[1:]))
         return batch if axes[0] in (0, -tensor.dim()) else size
 
-    @contextmanager
-    def tracking_len(self) -> Iterator[None]:
+    def tracking_len(self) -> AbstractContextManager[None]:
         """Return a context that patches `len`, so that `len(x)` is tracked like `x.shape[0]`."""
-        plain_len = builtins.len
+        plain_len = LEN.current()
 
         def tracked_len(value: Any, /) -> int:
             length = plain_len(value)
@@ -164,11 +163,7 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
                 return size
             return length
 
-        builtins.len = tracked_len
-        try:
-            yield
-        finally:
-            builtins.len = plain_len
+        return LEN.replaced(tracked_len)
 
 
 class _BatchSize(int):

@@ -71,7 +71,9 @@ class ModuleCopy:
                 tensor.grad = None
 
     def _read_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._module.parameters()]
+        from mpidl.patches.private import tensor_version
+
+        return list(map(tensor_version, self._module.parameters()))
 
     def expire(self) -> None:
         """Mark the copy as out of date, and warn once if a callback has changed its weights."""

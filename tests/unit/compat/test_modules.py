@@ -55,6 +55,22 @@ assert ckpt.best_interval and one is other
     assert done.returncode == 0, done.stderr
 
 
+def test_a_module_that_was_a_package_has_its_submodules_and_keeps_its_functions() -> None:
+    code = """
+import importlib, pathlib, sys
+from mpidl.collectives import algorithms
+from mpidl.collectives.algorithms import ring, tree
+for name in pathlib.Path(sys.argv[1]).read_text().split():
+    if pathlib.Path(name.rpartition(".")[0].replace(".", "/") + ".py").exists():
+        importlib.import_module(name)
+from mpidl.collectives.algorithms.ring import ring as former
+assert algorithms.ring is algorithms.ring.ring is former is ring and algorithms.tree is tree
+assert "mpidl.collectives.algorithms.tree" in sys.modules
+"""
+    released = Path(__file__).with_name("released-modules.txt")
+    subprocess.run([sys.executable, "-W", "ignore", "-c", code, released], check=True, cwd=ROOT)
+
+
 def test_others_are_missing_as_before() -> None:
     with pytest.raises(ModuleNotFoundError, match="no_such"):
         import_module("mpidl.train.no_such")

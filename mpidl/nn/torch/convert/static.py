@@ -22,6 +22,7 @@ from mpidl.nn.verify.attributes import (
     take_snapshot,
 )
 from mpidl.nn.verify.watch import BATCH, Findings, watch_pass
+from mpidl.patches import private
 
 IN_PYTORCH = 'train the module in PyTorch (model.kernels = "pytorch")'
 
@@ -139,7 +140,7 @@ def check_views(graph: Any, locate: Callable[[Any], str]) -> None:
     position = {node: index for index, node in enumerate(graph.nodes)}
     views: dict[Any, list[Any]] = {}  # node -> all nodes so far that share its memory
     for node in graph.nodes:
-        schema = getattr(node.target, "_schema", None)
+        schema = private.find_schema(node.target)
         alias = schema.returns[0].alias_info if schema is not None and schema.returns else None
         base = node.args[0] if node.args else None
         is_item = getattr(node.target, "__name__", "") == "getitem" and len(views[base]) > 1

@@ -30,6 +30,7 @@ from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects
 from mpidl.nn.torch.tracking.factory import named_tensors
 from mpidl.nn.torch.trial import ModuleTrial, TrialInput
+from mpidl.patches import private
 
 TRAINING, VALIDATION = "training_step", "validation_step"
 EVALUATION = -1  # in place of the step, in the key of random numbers
@@ -114,13 +115,6 @@ def _calls_batch_norm(module: Any) -> bool:
     return False
 
 
-def _repeatable_backward() -> Any:
-    """Return a context in which a compiled backward pass can run twice, as `step.gather` needs."""
-    from torch._functorch import config
-
-    return config.patch(donated_buffer=False)
-
-
 class StepModule(TorchModule):
     """A layer that wraps a PyTorch module with its own `training_step`.
 
@@ -159,7 +153,7 @@ class StepModule(TorchModule):
         if self.is_eager or not self._compile:
             return method
         if name not in self._methods:
-            self._methods[name] = _repeatable_backward()(torch.compile(method))
+            self._methods[name] = private.repeatable_backward()(torch.compile(method))
         return self._methods[name]
 
     def invoke(self, method: str, batch: Any) -> Any:
@@ -278,7 +272,7 @@ class StepModule(TorchModule):
         with self._device.working(), self._binding.gathering(), self._backward_code(this):
             if not roots or not inputs:
                 return [None] * len(inputs)
-            with _repeatable_backward() if self._compile else nullcontext():
+            with private.repeatable_backward() if self._compile else nullcontext():
                 return list(
                     torch.autograd.grad(roots, inputs, slopes, retain_graph=True, allow_unused=True)
                 )

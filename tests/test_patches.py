@@ -1,0 +1,114 @@
+"""`mpidl.patches` holds all patches and private PyTorch names, and the manual lists the patches."""
+
+import ast
+import math
+import re
+
+import pytest
+
+import mpidl_autoload
+from mpidl.errors import PlatformError
+from mpidl.patches import replace
+from mpidl.patches.lookup import MissingName, find_name, require_torch
+from tests import patch_rule
+from tests.paths import ROOT
+from tests.raising import raises
+
+torch = pytest.importorskip("torch")
+
+REJECTED = """
+torch._C._own()
+import torch._dynamo
+from torch.nn import _reduction
+from torch.utils._pytree import tree_map
+import torch.nn.functional as F; F._own(1)
+tensor._version
+layer._parameters["weight"]
+node._saved_weight
+getattr(node, "_saved_weight", None)
+hasattr(torch, "_own")
+vars(layer).get("_orig_mod")
+KEYS = ("_buffers",)
+sys.modules.get("torch._dynamo")
+class Net(torch.nn.Module): size = lambda self: len(self._modules)
+torch.batch_norm = wrapper
+first, torch.nn.Linear.forward = 1, wrapper
+del torch.relu
+from torch.nn import Parameter; alias: Any = Parameter; alias.data = wrapper
+c10d = import_module("torch.distributed"); c10d.barrier = wrapper
+import builtins; builtins.len = wrapper
+setattr(torch.Tensor, name, wrapper)
+vars(torch)["relu"] = wrapper
+mock.patch.object(torch, "relu", wrapper)
+patch("builtins.len", wrapper)
+"""
+ACCEPTED = """
+other._own
+self._parameters = parameters; self._parameters.bind()
+row._replace(size=1)
+torch.__version__
+x = torch.zeros(2); x[0] = 1; x.grad = None
+setattr(layer, "weight", torch.ones(1))
+name = f"{block}_values"
+class Norm(torch.nn.BatchNorm1d): _check_input_dim = None
+"""
+
+
+def test_no_other_package_patches_pytorch_or_uses_its_private_names():
+    assert patch_rule.find_violations() == []
+
+
+def test_the_rule_rejects_each_kind_of_violation_and_nothing_else():
+    of_pytorch = patch_rule.names_of_pytorch()
+
+    def is_rejected(line):
+        tree, known = ast.parse(f"import torch\n{line}"), {"_own", "_parameters", "_replace"}
+        return patch_rule.FileRule(tree, known, of_pytorch).violations() == [2]
+
+    assert [line for line in REJECTED.strip().splitlines() if not is_rejected(line)] == []
+    assert [line for line in ACCEPTED.strip().splitlines() if is_rejected(line)] == []
+
+
+def test_the_manual_lists_exactly_the_patches():
+    page = (ROOT / "docs/reference/process.md").read_text()
+    before, table = page.split("| replaced |")
+    cells = [row.split("|")[1] for row in table.split("\n\n")[0].splitlines()[2:]]
+    patches = [each for each in vars(replace).values() if isinstance(each, replace.AttributePatch)]
+    assert set(re.findall("`(.+?)`", "".join(cells))) == {patch.path for patch in patches}
+    mpidl_autoload.register()
+    assert all(f"`{name}`" in before for name in mpidl_autoload.originals)
+
+
+def test_this_pytorch_has_the_private_names():
+    from mpidl.patches import private
+
+    missing = {name for name, value in vars(private).items() if isinstance(value, MissingName)}
+    assert missing <= {"swap_storage"}  # gradients are copied without it
+
+
+def test_a_missing_name_raises_an_error_with_its_purpose_and_the_version():
+    missing = find_name("torch._C._no_such_name", "do its job")
+    assert not missing
+    patch = replace.AttributePatch("torch._C._no_such_name", "do its job")
+    uses = missing, lambda: isinstance(1, missing), patch.replaced(None).__enter__
+    for use in uses:
+        with raises(PlatformError, match=f"_no_such_name to do its job.*{torch.__version__[:3]}"):
+            use()
+
+
+def test_versions_are_compared_as_numbers(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.10.0a0+git1")
+    require_torch("2.9", "a feature")
+    require_torch("2.10", "a feature")
+    with raises(PlatformError, match=r"a feature needs PyTorch 2\.11"):
+        require_torch("2.11", "a feature")
+
+
+def test_overlapping_uses_of_a_patch_may_end_in_any_order():
+    patch, original = replace.AttributePatch("math.tau", "test"), math.tau
+    first, second = patch.replaced(1), patch.replaced(2)
+    first.__enter__()
+    with second:
+        first.__exit__(None, None, None)
+        assert math.tau == 2
+    assert math.tau == original and not patch.is_applied
