@@ -61,6 +61,8 @@ class DataConfig(Section, frozen=True):
         legacy_inputs: Prepare inputs as 0.3.0 did: normalize the masks and integers of a model with
             several inputs, and subtract the first channel's mean if only std is set. By default a
             run follows the checkpoint that it resumes or takes its weights from.
+        standardize_one_hot: Standardize the one-hot columns of a table like its other columns. By
+            default they stay 0 and 1, unless the run resumes a checkpoint that standardized them.
         shuffle: Shuffle the samples in every epoch. The order depends on the seed and the epoch.
         order: How samples are shuffled. "uniform" permutes all samples, so every rank reads from
             the whole dataset. "blocks" gives each rank random blocks of consecutive samples.
@@ -125,6 +127,7 @@ class DataConfig(Section, frozen=True):
     validation: str | None = None
     exact: tuple[str, ...] | None = None
     legacy_inputs: bool | None = None
+    standardize_one_hot: bool | None = None
     train_args: dict[str, Any] = field(default_factory=dict)
     validation_args: dict[str, Any] = field(default_factory=dict)
     test_args: dict[str, Any] = field(default_factory=dict)

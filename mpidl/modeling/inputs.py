@@ -21,7 +21,7 @@ from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
-from mpidl.task.spec import channel_shape, normalization
+from mpidl.task.spec import channel_shape, normalization, one_hot_columns
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -203,6 +203,11 @@ def _normalization(
             f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
+    if data.mean is None and data.std is None and not data.standardize_one_hot:
+        # Standardizing would turn a rare category into an outlier.
+        unscaled = set(one_hot_columns(field.columns, mean, std))
+        mean = tuple(0.0 if place in unscaled else value for place, value in enumerate(mean))
+        std = tuple(1.0 if place in unscaled else value for place, value in enumerate(std))
     mean = mean if data.mean is None else (data.mean,)
     if data.std is not None:  # see `Scale`
         std = (data.std,) * (1 if data.legacy_inputs else len(mean))

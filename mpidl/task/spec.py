@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Literal
 
@@ -279,3 +279,14 @@ def normalization(field: Field, layout: str, *, channels: bool = True) -> tuple[
     if channels and statistics.channel_means and not gray:
         mean, std = statistics.channel_means, statistics.channel_stds
     return mean, tuple(value or 1.0 for value in std)
+
+
+def one_hot_columns(columns: Sequence[str], mean: Numbers, std: Numbers) -> list[int]:
+    """Return the positions of the columns like "soil=clay" whose statistics show zeros and ones."""
+    if not len(columns) == len(mean) == len(std):
+        return []
+    return [
+        place
+        for place, (column, share) in enumerate(zip(columns, mean, strict=True))
+        if "=" in column and math.isclose(std[place] ** 2, share * (1 - share), rel_tol=1e-5)
+    ]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.data.loading.training import UNEVEN
+from mpidl.data.schema.plan import OPEN
 
 LISTED = 50  # maximum number of class weights to write
+WIDE = 20  # a wide table has at least this many columns, and fewer rows per column
 FLIPPED = ("left", "right")  # class names that a horizontal flip would swap
 
 
@@ -72,7 +74,8 @@ def _normalization(facts: Facts) -> Setting:
             "normalize", "field", "8-bit values: one mean and standard deviation for all channels"
         )
     if facts.kind == "vector":
-        return Setting("normalize", "channel", "standardize each column separately")
+        why = "standardize each column separately; one-hot columns stay 0 and 1"
+        return Setting("normalize", "channel", why)
     return Setting("normalize", "channel", "channels may have different units and scales")
 
 
@@ -90,6 +93,9 @@ def suggest_task(facts: Facts) -> Block:
                 "top_k", 5, f"also report top-5 accuracy, as is usual for {facts.classes} classes"
             )
         )
+    if facts.task == "classification" and facts.imbalance < UNEVEN and _is_wide_table(facts):
+        why = "few rows for so many columns: the loss shows overfitting earlier than the accuracy"
+        settings.append(Setting("best", "loss", why))
     if facts.task == "rollout":
         settings += _rollout(facts)
     if facts.task == "segmentation" and facts.ignore >= 0:
@@ -99,6 +105,13 @@ def suggest_task(facts: Facts) -> Block:
             Setting("classes", classes, f"class ids are 0 to {classes - 1}"),
         ]
     return Block("task", tuple(settings))
+
+
+def _is_wide_table(facts: Facts) -> bool:
+    """Return whether a table with held-out data has few rows for its number of columns."""
+    is_table = facts.kind == "vector" and all(field.columns for field in facts.features.values())
+    is_wide = facts.elements >= WIDE and facts.samples < WIDE * facts.elements
+    return is_table and is_wide and bool(facts.validation or facts.test)
 
 
 def _rollout(facts: Facts) -> list[Setting]:
@@ -116,7 +129,8 @@ def _rollout(facts: Facts) -> list[Setting]:
 
 
 def _why_task(facts: Facts) -> str:
-    label = ", ".join(repr(name) for name in facts.labels)
+    columns = (facts.manifest.plan or OPEN).label_columns if "label" in facts.labels else ()
+    label = ", ".join(map(repr, columns or facts.labels))
     if facts.task == "regression":
         if facts.look_like_classes:
             return f"{label}: floats with few integer values; shard classes as integers"

@@ -21,6 +21,7 @@ from mpidl.log import logger
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
+from mpidl.task.spec import one_hot_columns
 from mpidl.train.feed.batches import Feed
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code
@@ -50,6 +51,7 @@ def follow_checkpoint(
     if resumes or file is not None:
         config = follow_seeds(follow_micro_batches(config, context, file), context, file)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
+    config = _follow_one_hot(config, context, resumes=resumes, file=file)
     if config.model.name not in ADDED:
         return config
     look = partial(_find_added, config, resumes=resumes, file=file)
@@ -140,6 +142,26 @@ def _follow_inputs(config: Config, context: Context, *, resumes: bool, file: Pat
         return config
     logger.info("data.legacy_inputs = true, as in the checkpoint that the run begins from")
     return replace(config, data=replace(data, legacy_inputs=True))
+
+
+def _follow_one_hot(
+    config: Config, context: Context, *, resumes: bool, file: Path | None
+) -> Config:
+    """Set `data.standardize_one_hot` if the run resumes a checkpoint that was trained that way."""
+    if config.data.standardize_one_hot is not None or not (resumes or file):
+        return config
+
+    def is_standardized() -> bool:
+        meta, is_new_run = _read_start(config, resumes=resumes, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return False
+        spec = ckpt.read_input_spec(meta, config.train.output)
+        return any(one_hot_columns(field.columns, field.mean, field.std) for field in spec.features)
+
+    if not context.on_root(is_standardized, "looking for checkpoints", bool):
+        return config
+    logger.info("data.standardize_one_hot = true, as in the checkpoint that the run begins from")
+    return replace(config, data=replace(config.data, standardize_one_hot=True))
 
 
 def _read_start(
