@@ -60,11 +60,7 @@ def plain_scalar(value: Any) -> Any:
     returned unchanged.
     """
     kind = type(value)
-    if (
-        kind in ATOMS
-        or not issubclass(kind, tuple(_SCALARS))
-        or is_a(value, enum.Enum | np.generic)
-    ):
+    if not issubclass(kind, tuple(_SCALARS)) or issubclass(kind, (bool, enum.Enum, np.generic)):
         return value
     return next(convert(value) for base, convert in _SCALARS.items() if issubclass(kind, base))
 
@@ -143,7 +139,8 @@ class ObjectView(dict[Key, Any]):
         self.owner = owner
         self._base = base or container_base(owner)
         self._keys: dict[Key, Any] = {}
-        for position, (key, item) in enumerate(base.items(owner) if base else items_of(owner)):
+        items = list(base.items(owner) if base else items_of(owner))  # a thread may change them
+        for position, (key, item) in enumerate(items):
             name = key if type(key) in (str, int) else f"#{position}"
             self[name], self._keys[name] = item, key
         if not base and not uses_itself_as_dict(owner):

@@ -22,12 +22,13 @@ from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.specs import ParameterSpec, Shape
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.device import device_of
+from mpidl.nn.torch.snapshot.walk import display_name
 from mpidl.nn.torch.state import stored
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import SUM, TorchReductions, to_number
 from mpidl.nn.torch.tensors import to_array, to_tensor
 from mpidl.nn.torch.tracking import failures
-from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, display_name, export_state
+from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
 from mpidl.usercode.python_state import Export, PythonState, list_names
 

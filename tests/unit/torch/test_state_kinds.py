@@ -3,6 +3,7 @@
 import itertools
 import json
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,8 +13,9 @@ from mpidl.cli.main import main
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
+from mpidl.nn.torch.tracking.attributes import Attributes  # noqa: E402
 from tests.unit.torch import state_kinds  # noqa: E402
-from tests.unit.torch.state_kinds import KINDS, Net, Number  # noqa: E402
+from tests.unit.torch.state_kinds import KINDS, Net, Number, Record  # noqa: E402
 
 X, Y = state_kinds.samples().tensors
 SETTINGS = f"""
@@ -87,6 +89,14 @@ def test_check_passes_with_every_kind(settings, capsys):
     assert main(["check", settings, "--json"]) == 0
     checks = json.loads(capsys.readouterr().out.splitlines()[-1])["checks"]
     assert checks["resume"]["status"] == checks["reload"]["status"] == "passed"
+
+
+def test_checkpoints_hold_a_list_of_dataclasses_that_has_grown():
+    first, second = (SimpleNamespace(records=[Record()]) for _ in range(2))
+    tracked, records = Attributes(first), second.records
+    first.records.append(Record(4))
+    Attributes(second).restore(tracked.changes())
+    assert records == second.records == [Record(), Record(4)]
 
 
 def test_state_names_what_it_cannot_restore(capfd):

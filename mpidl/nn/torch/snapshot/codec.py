@@ -114,7 +114,7 @@ class NodeEncoder:
 
     def encode(self, value: Any, path: str) -> Node:
         """Return the node of a value; `path` locates the value in error messages."""
-        if _is_inline(value := plain_scalar(value)):
+        if _is_inline(value) or _is_inline(value := plain_scalar(value)):
             return value  # type: ignore[no-any-return]
         if (atom := _atom(value)) is not None:
             return atom

@@ -87,7 +87,8 @@ class Attributes:
         self._device = device
         self.entries = Walk(root, stored).entries
         values = [entry.value for entry in self.entries.values() if entry.kind == "value"]
-        self._known = KnownCode(values)
+        structures = [entry.value for entry in self.entries.values() if entry.kind == "structure"]
+        self._known = KnownCode([*values, *structures])
         self.initial = self.records(self.entries)
         self.unstable: frozenset[Path] = frozenset()
 
