@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib import import_module
 from typing import Any
@@ -101,15 +101,13 @@ def checked_buffer(
     Raises:
         CollectiveError: The array cannot be sent, or cannot be modified in place.
     """
-    if type(given) is not np.ndarray and devices.is_tensor(given):
-        buffer: FlatBuffer = _tensor_buffer(given)
-    else:
-        given = given if type(given) is np.ndarray else _as_array(given)
-        if not hasattr(given, "flags") or isinstance(given, np.generic):
-            checks.array(given, what, name)  # raises
-        if writable and not getattr(given.flags, "writeable", True):
+    if type(given) is np.ndarray or not devices.is_tensor(given):
+        array = given if type(given) is np.ndarray else _as_array(given, what, name)
+        if writable and not getattr(array.flags, "writeable", True):
             checks.refuse_read_only(what, name)
-        buffer = FlatBuffer(given)
+        buffer = FlatBuffer(array)
+    else:
+        buffer = _tensor_buffer(given)
     if booleans and buffer.array.dtype == np.bool_:
         buffer.array = buffer.array.view(np.uint8)
     checks.array(buffer.array, what, name, writable=False)
@@ -162,19 +160,17 @@ def split_into(fused: Any, arrays: Sequence[Any]) -> None:
         array[...] = fused[start:end]
 
 
-def _as_array(given: Any) -> Any:
-    """Return a zero-copy NumPy or CuPy view of an array. Other objects are returned unchanged."""
-    if isinstance(given, np.generic | str | bytes):
-        return given
-    if hasattr(given, "dtype") and hasattr(given, "flags"):  # NumPy and CuPy
-        return given
-    if not hasattr(given, "__dlpack__"):
-        try:
-            return np.asarray(memoryview(given))
-        except TypeError:
+def _as_array(given: Any, what: str, name: str) -> Any:
+    """Return a zero-copy NumPy or CuPy view of an array of another framework."""
+    if not isinstance(given, np.generic | bytes):
+        if hasattr(given, "dtype") and hasattr(given, "flags"):  # NumPy and CuPy
             return given
-    with _reading(given):
-        return _from_dlpack(given)
+        if hasattr(given, "__dlpack__"):
+            with _reading(given):
+                return _from_dlpack(given)
+        with suppress(TypeError):
+            return np.asarray(memoryview(given))
+    checks.array(given, what, name)  # raises, because it is no array
 
 
 def _from_dlpack(given: Any) -> Any:

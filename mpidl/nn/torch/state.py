@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.torch.device import TorchDevice
+from mpidl.nn.torch.tensors import tensor_to_numpy
 from mpidl.patches import private
 
 BITS = 22  # per part: float32 is exact up to 2^24, which leaves room for sums over a few ranks
@@ -56,8 +56,7 @@ def stored_shape(tensor: Any) -> tuple[int, ...]:
 def stored(tensor: Any) -> NDArray[Any]:
     """Convert a tensor to a NumPy float array, in the layout that `as_real` defines."""
     real = as_real(tensor).cpu()
-    # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
-    return np.from_dlpack(real.float() if real.element_size() < 4 else real)
+    return tensor_to_numpy(real.float() if real.element_size() < 4 else real)
 
 
 class Buffer:

@@ -66,6 +66,11 @@ def flat_bytes(tensor: Any) -> Any:
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
 
+def host_bytes(tensor: Any) -> NDArray[np.uint8]:
+    """Return the bytes of a dense tensor's elements in C order, copying only if necessary."""
+    return _view_on_host(flat_bytes(tensor).cpu(), BYTE, tensor.numel() * tensor.element_size())
+
+
 def tensor_to_numpy(value: Any) -> NDArray[Any]:
     """Return a dense tensor as an array of the same dtype; a tensor on the CPU is not copied."""
     if not isinstance(value, torch.Tensor):

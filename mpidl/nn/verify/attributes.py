@@ -19,6 +19,7 @@ import torch
 from mpidl.nn.torch.batch_norm import local_batch_norm
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.snapshot import walk
+from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import (
@@ -152,9 +153,7 @@ def _hash_array(value: Any) -> Any:
     elif torch.nn.parameter.is_lazy(value) or value.is_meta or value.is_quantized:
         return type(value).__name__
     else:
-        dense = value.detach().to_dense().cpu().resolve_conj().resolve_neg()
-        flat = torch.empty(dense.numel(), dtype=dense.dtype).copy_(dense.reshape(-1))
-        content = flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+        content = host_bytes(value.detach().to_dense()).tobytes()
     return tuple(value.shape), str(value.dtype), hashlib.sha256(content).hexdigest()
 
 

@@ -29,6 +29,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.nn.torch.snapshot import nodes
 from mpidl.nn.torch.snapshot.known import KnownCode, base_of, loaded_class
 from mpidl.nn.torch.snapshot.nodes import Node
+from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import (
@@ -235,10 +236,8 @@ class NodeEncoder:
         order = list(range(value.dim()))
         if not value.is_contiguous():
             order.sort(key=lambda axis: -value.stride(axis))
-        stored = value.detach().resolve_conj().resolve_neg().permute(order).contiguous().cpu()
-        flat = stored.as_strided((stored.numel(),), (1,))
-        # Unlike `Tensor.numpy`, DLPack leaves the tensor resizable.
-        self.arrays.append(np.from_dlpack(flat.view(torch.uint8)).view(np.uint8))
+        stored = value.detach().permute(order)
+        self.arrays.append(host_bytes(stored))
         return nodes.TensorNode(
             len(self.arrays) - 1,
             torch_name(value.dtype),

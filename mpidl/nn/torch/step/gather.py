@@ -11,6 +11,7 @@ import msgspec
 import torch
 
 from mpidl.nn.torch.step.terms import map_leaves, step_error
+from mpidl.nn.torch.tensors import host_bytes
 
 
 class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -24,11 +25,8 @@ class EncodedTensor(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, tensor: Any) -> EncodedTensor:
         """Encode a tensor."""
-        flat = tensor.detach().resolve_conj().cpu().reshape(-1)
-        flat = flat.clone(memory_format=torch.contiguous_format)  # one element may have any stride
-        data = flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b""
         dtype = str(tensor.dtype).removeprefix("torch.")
-        return cls(dtype, tuple(tensor.shape), tensor.requires_grad, data)
+        return cls(dtype, tuple(tensor.shape), tensor.requires_grad, host_bytes(tensor).tobytes())
 
 
 @dataclass(frozen=True)
