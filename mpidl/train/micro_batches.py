@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from mpidl.config import Config
@@ -64,4 +66,5 @@ def _try_training_step(config: Config, model: Model, data: DataSets) -> list[str
     with data.context.fail_together("trying the step"):
         source = BatchSource(config, data.train).first(2 * TRIAL_SAMPLES)
         position = describe_run(config, steps, data.context)
-        return step_layer(model).find_advancing(source.take, len(source), position)
+        take = partial(source.take, seed=config.train.seed + 1)  # draws that training does not use
+        return step_layer(model).find_advancing(take, len(source), position)

@@ -50,7 +50,7 @@ from mpidl.train.observers.events import (
     RunTotals,
     StepRecord,
 )
-from mpidl.train.state.former_release import follow_micro_batches
+from mpidl.train.state.former_release import follow_micro_batches, follow_seeds
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import PendingSteps, take_steps
@@ -196,6 +196,10 @@ class Trainer:
         with self._closing_if_failed():
             self._lock.acquire(self.context)
             if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
+                seeded = follow_seeds(self.config, self.context, resume_from, in_memory=True)
+                if seeded is not self.config:
+                    self.config = seeded
+                    self._reassemble(seeded.train.micro_batches)
                 kept = follow_micro_batches(self._given, self.context, resume_from, in_memory=True)
                 count = kept.train.micro_batches
                 if kept is not self._given and count != self.config.train.micro_batches:

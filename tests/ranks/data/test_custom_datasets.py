@@ -7,7 +7,11 @@ pytest.importorskip("torch")
 
 import mpidl
 from mpidl.comm.context import single_rank
+from mpidl.config import build_config
 from mpidl.errors import DataError
+from mpidl.log import route_messages
+from mpidl.train.feed.custom_data import open_custom_readers
+from tests import seeded_datasets
 from tests.custom_datasets import Images
 from tests.custom_runs import FILE, settings, train
 from tests.raising import raises
@@ -84,3 +88,26 @@ def test_lengths_must_agree(context, folder):
 def test_fit_counts_a_random_dataset_once(context, folder, store):
     run = mpidl.fit(Images(), model="mlp", epochs=1, batch_size=8, store=store, verbose=False)
     assert run.metrics["samples"] == [5]
+
+
+@pytest.mark.ranks(2, 3)
+def test_one_rank_with_other_samples_is_reported(context, folder, monkeypatch):
+    last = context.size - 1
+    monkeypatch.setenv("SCALE", "2" if context.rank == last else "1")
+    tree = settings("run", data={"train": f"{seeded_datasets.__file__}:External"})
+    notes = []
+    with route_messages(notes.append):
+        open_custom_readers(build_config(tree, "test"), context, collates=True)
+    assert [f"rank {last}" in note for note in notes] == [True]
+
+
+@pytest.mark.full
+@pytest.mark.ranks(2, 4)
+@pytest.mark.parametrize("name", ["nested", "curriculum_part", "generate"])
+def test_owned_generators_and_epochs_do_not_depend_on_the_ranks(context, folder, name):
+    file = seeded_datasets.__file__
+    data = {"train": f"{file}:{name}", "validation": f"{file}:generate"}
+    sections = {"data": data, "model": {"name": f"{file}:Regression"}}
+    actual = train(settings("run") | sections, context)
+    expected = train(settings(f"alone{context.rank}") | sections, single_rank())
+    np.testing.assert_equal(actual, expected)
