@@ -39,14 +39,19 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.custom.build import is_custom
-from mpidl.modeling.datasets import DatasetObject, check_supported, open_reader, open_split
+from mpidl.modeling.datasets import (
+    DatasetObject,
+    check_length,
+    check_supported,
+    open_reader,
+    open_split,
+)
 from mpidl.modeling.model_source import is_module
 from mpidl.nn.torch.memory import release_memory
 from mpidl.options import Place
 from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security
 from mpidl.task.spec import CUSTOM
-from mpidl.train.feed.comparison import check_length
 from mpidl.train.feed.custom_data import describe_training
 from mpidl.usercode.code import is_code
 

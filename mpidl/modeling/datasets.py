@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import msgspec
 
+from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.load import guard_code
 from mpidl.data.custom.dataset import Collate, CustomDataset, construct, load_seeded
@@ -114,6 +115,24 @@ def open_split(config: Config, split: str) -> CustomDataset:
         what = f"{dataset.name} must have at most {MAX_SAMPLES:,} samples, but has {len(dataset):,}"
         raise DataError(what, setting=setting, remedy="shorten it, and raise train.epochs")
     return dataset
+
+
+def check_length(dataset: CustomDataset, context: Context) -> None:
+    """Check that a dataset has the same length on all ranks. Collective.
+
+    Raises:
+        DataError: The lengths differ.
+    """
+    length = context.bcast_object(len(dataset), int)
+    with context.fail_together(f"comparing the length of {dataset.name}"):
+        if len(dataset) != length:
+            raise DataError(
+                f"{dataset.name} must have the same length on all ranks, but has {length:,} "
+                f"samples on rank 0 and {len(dataset):,} on rank {context.rank}",
+                setting=dataset.setting,
+                remedy="give every rank the whole dataset, which mpidl partitions; check that all "
+                "nodes see the same files",
+            )
 
 
 def open_reader(config: Config, dataset: CustomDataset, *, collates: bool) -> CustomReader:

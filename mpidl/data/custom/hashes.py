@@ -18,6 +18,7 @@ from mpidl.usercode.inspection import attributes_of
 
 SampleHash = tuple[str, str]  # two samples are equal if they agree in either hash
 TOLERANCE = 1e-4  # relative change of floating-point data that may be due to rounding
+PROJECTED_VALUES = 1 << 20  # about as many evenly spaced values of a larger array are used
 COMPARED_SAMPLES = 16
 END_SAMPLES = 4  # of these, at each end of a dataset
 _FOLDER = re.compile(r"\A[^\n]*/(?=[^\s/]+\Z)")
@@ -98,7 +99,7 @@ def hash_sample(sample: Any) -> SampleHash:
 
 def _project(array: NDArray[Any]) -> float:
     """Return a number that depends on the direction and the order of magnitude of an array."""
-    values = array.ravel()
+    values = array.flat[:: array.size // PROJECTED_VALUES | 1]
     values = np.concatenate([values.real, values.imag]) if array.dtype.kind == "c" else values
     values = np.nan_to_num(values.astype(np.float64), posinf=0.0, neginf=0.0)
     if not (scale := np.abs(values).max(initial=0.0)):

@@ -16,10 +16,10 @@ from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns, make_ids
 from mpidl.log import logger
-from mpidl.modeling.datasets import describe_for, open_reader, open_split
+from mpidl.modeling.datasets import check_length, describe_for, open_reader, open_split
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.task import Task
 
@@ -107,15 +107,9 @@ def open_custom_reader(
         dataset = choice.dataset
         if dataset is None:
             dataset = open_split(config, split)
-        reader = open_reader(config, dataset, collates=collates)
-    if len(lengths := set(context.allgather_object(len(reader), int))) > 1:
-        reader.close()
-        raise DataError(
-            f"{choice.name} must have the same length on all ranks, but has {sorted(lengths)}",
-            remedy="give every rank the whole dataset; mpidl splits it among the ranks",
-            agreed=True,
-        )
-    return reader
+    check_length(dataset, context)
+    with context.fail_together(f"opening {choice.name}"):
+        return open_reader(config, dataset, collates=collates)
 
 
 def _as_split(config: Config, choice: DataChoice, same_name: list[str]) -> tuple[Config, str]:

@@ -22,31 +22,13 @@ from mpidl.data.custom.hashes import (
     spread_indices,
 )
 from mpidl.data.custom.reader import CustomReader
-from mpidl.errors import DataError
 from mpidl.log import logger
+from mpidl.modeling.datasets import check_length
 
 _REMEDY = (
     "Sort lists of files and sets of names, keep no state between reads, and draw random numbers "
     "from a global generator or from an attribute of the dataset, which mpidl seeds"
 )
-
-
-def check_length(dataset: CustomDataset, context: Context) -> None:
-    """Check that a dataset has the same length on all ranks. Collective.
-
-    Raises:
-        DataError: The lengths differ.
-    """
-    length = context.bcast_object(len(dataset), int)
-    with context.fail_together(f"comparing the length of {dataset.name}"):
-        if len(dataset) != length:
-            raise DataError(
-                f"{dataset.name} must have the same length on all ranks, but has {length:,} "
-                f"samples on rank 0 and {len(dataset):,} on rank {context.rank}",
-                setting=dataset.setting,
-                remedy="give every rank the whole dataset, which mpidl partitions; check that all "
-                "nodes see the same files",
-            )
 
 
 def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:

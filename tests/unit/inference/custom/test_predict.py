@@ -32,7 +32,7 @@ def samples(size=22):
     from mpidl.data.custom.dataset import CustomDataset
     from tests.unit.inference.custom.jobs import Clouds
 
-    return CustomDataset(Clouds(size), "").read(range(size))
+    return CustomDataset(Clouds(size), "", "data.test").read(range(size))
 
 
 def assert_plain_outputs(energy, forces):
