@@ -179,9 +179,10 @@ def test_fsdp2(monkeypatch):
     from torch.distributed.device_mesh import init_device_mesh
 
     model, mesh = network(), init_device_mesh("cpu", (c10d.get_world_size(),))
-    if not torch_at_least("2.6"):  # its FSDP2 uses CUDA streams even on CPUs
+    if not torch_at_least("2.7"):  # its FSDP2 needs the streams of a GPU
+        module = torch.cpu if torch_at_least("2.6") else torch.cuda
         for name in ("Stream", "Event", "stream", "current_stream", "is_available"):
-            monkeypatch.setattr(torch.cuda, name, MagicMock())
+            monkeypatch.setattr(module, name, MagicMock())
     fully_shard(model[0], mesh=mesh)
     train(fully_shard(model, mesh=mesh), c10d.get_rank(), 3)
     torch.testing.assert_close(weights(model), trained_alone(3))

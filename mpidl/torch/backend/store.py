@@ -100,6 +100,6 @@ def _serve(interface: str) -> Any:
     listener = socket.create_server((interface, 0))
     port = listener.getsockname()[1]
     options = {"master_listen_fd": listener.detach()}
-    if not torch_at_least("2.5"):  # its libuv server cannot take over a socket
+    if not torch_at_least("2.8"):  # its libuv server cannot take over a socket
         options["use_libuv"] = False
     return c10d.TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, **options)
