@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -136,7 +135,7 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
     trainer, context = trial.trainer, trials.context
     parts, step = trainer.parts, trainer.at.step
     is_split = parts.step.division is not None
-    with parts.ema.applied() if parts.ema else nullcontext():
+    with parts.evaluation_weights():
         parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
         probe = None if is_split else _probe(trial)
 

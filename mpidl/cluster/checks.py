@@ -32,6 +32,7 @@ from mpidl.storage import site_security
 from mpidl.task import regrid
 from mpidl.task.spec import CUSTOM
 from mpidl.train.rehearsal import plan_mesh, rehearse
+from mpidl.train.step.full_memory import is_out_of_memory
 
 FLOAT = 4  # bytes: parameters and optimizer state stay float32
 MIB = 1 << 20
@@ -75,7 +76,7 @@ def check_run(
                         _read_ends(reader, has_step=parts.task.spec.task == CUSTOM)
                 count = parts.model.parameters.whole.count
     except (MpidlError, MemoryError) as error:
-        if _is_out_of_memory(error):
+        if is_out_of_memory(error):
             logger.info("the run is not fully checked: this node lacks the memory for its model")
             return 0
         custom = [f"data.{split}" for split in data.custom_splits]
@@ -87,12 +88,6 @@ def check_run(
             raise error.replace(remedy=remedy) from error
         raise
     return FLOAT * count * (1 + config.optim.buffer_count)
-
-
-def _is_out_of_memory(error: BaseException | None) -> bool:
-    while error is not None and not isinstance(error, MemoryError):
-        error = error.__cause__ or error.__context__
-    return error is not None
 
 
 def _check_from_manifests(

@@ -392,6 +392,8 @@ class CheckpointConfig(Section, frozen=True):
         keep_every: Also keep checkpoints whose step is a multiple of this number. 0 disables it.
         failure_hours: Mean time between job failures, in hours. If set, the run reports the
             checkpoint interval that loses the least time.
+        accept_changes: Resume although the code of the model or the loss has changed, for example
+            after a bug fix. The run keeps both versions (docs/how-to/resuming.md).
     """
 
     every_steps: NotNegative = 0
@@ -402,6 +404,7 @@ class CheckpointConfig(Section, frozen=True):
     keep: Positive = 2
     keep_every: NotNegative = 0
     failure_hours: NotNegativeNumber = 0.0
+    accept_changes: bool = False
 
     @property
     def is_within_epochs(self) -> bool:

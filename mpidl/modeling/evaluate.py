@@ -158,6 +158,8 @@ def evaluate(
     data: Reader | CheckedSamples,
     context: Context,
     through: Forward | None = None,
+    *,
+    only: int | None = None,
 ) -> Evaluation:
     """Evaluate `model` on all samples, which are partitioned over the ranks. Collective.
 
@@ -166,6 +168,7 @@ def evaluate(
         data: A dataset that each rank reads independently, or another source of samples.
         context: The ranks over which the dataset is partitioned.
         through: The model-parallel forward pass, if `model` is only this rank's part.
+        only: For a trial, the index of the one batch that every rank runs. Its metrics are omitted.
     """
     task, rows = inputs.task, inputs.rows
     through = through or task.through_samples(model)
@@ -185,6 +188,8 @@ def evaluate(
     serving = model.parameters.storage.serving("evaluating")
     with context.fail_together("evaluating"), serving, _preserving_key(model.runtime, loss):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
+        if only is not None:
+            pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
         for piece in pieces:
             model.runtime.key = 0, EVALUATION, piece[0]
             arrays = samples.read(*piece)
@@ -197,6 +202,8 @@ def evaluate(
             most = math.ceil(every / context.size)
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))
+    if only is not None:
+        return Evaluation(math.nan, 0, {}, math.nan)
     if rows is not None:
         sums[-1] /= rows.group.size if loss.has_weights else 1  # as `join` divides the loss
         rows.join(sums)

@@ -129,6 +129,15 @@ def load_python_state(model: Model, state: RunState) -> None:
         module.import_state(b"" if saved is None else saved.tobytes())
 
 
+def changed_attributes(state: RunState, layer: str) -> set[str]:
+    """Return the names of the attributes of a layer's module that a checkpoint restores."""
+    from mpidl.nn.torch.tracking.attributes import decode_state, display_name
+
+    saved = state.shared.get(f"{SECTION}.{PREFIX}{layer}")
+    changes = () if saved is None else decode_state(saved.tobytes(), layer).changes
+    return {display_name(change.path) for change in changes}
+
+
 def load_loss_state(loss: Any, state: RunState) -> None:
     """Restore the attributes and trained parameters of a custom loss from a checkpoint."""
     if not hasattr(loss, "load_parameters"):

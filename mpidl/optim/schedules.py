@@ -218,7 +218,7 @@ class Plateau(Schedule):
 
     def load_state(self, state: RunState) -> None:
         """Restore the state returned by `state`."""
-        self.scale = state.take_number("scale", 1.0)
+        self.scale = max(state.take_number("scale", 1.0), self.options.floor)
         self._best = state.take_number("best", math.nan)
         self._worse = int(state.take_number("worse", 0))
         self._resting = int(state.take_number("resting", 0))

@@ -87,3 +87,4 @@ NUMPY_OPEN = AttributePatch("numpy.lib._datasource.open", _FILES)  # used by `lo
 INIT_PROCESS_GROUP = AttributePatch("torch.distributed.init_process_group", "keep the MPI ranks")
 SPLIT_GROUP = AttributePatch("torch.distributed.split_group", "explain that it is unsupported")
 SHRINK_GROUP = AttributePatch("torch.distributed.shrink_group", "explain that it is unsupported")
+MODULE_TRAIN = AttributePatch("torch.nn.Module.train", "notice a callback's change of a mode")

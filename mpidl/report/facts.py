@@ -106,7 +106,9 @@ def choose_best(
     if not usable:
         return "loss", None
     metric, sign = _selection_metric(settings, usable[0])
-    candidates = (record for record in usable if metric in record)
+    candidates = [record for record in usable if metric in record]
+    if not candidates:  # a LightningModule without a validation loss
+        return metric, None
     ties = 1 if settings.get("data.validation") else 0  # the lower loss wins, as for best.h5
     return metric, max(
         candidates, key=lambda record: (sign * record[metric], -ties * record.get("loss", 0))

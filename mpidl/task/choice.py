@@ -48,8 +48,8 @@ class TaskConfig(Choice, frozen=True):
             as another. With a custom step, any named value that `validation_step` returns is
             allowed.
         maximize: Metrics of a custom step or callback for which larger is better, when used in
-            `task.best` or `optim.plateau.metric`. By default, standard names such as "accuracy" and
-            "r2" are maximized.
+            `task.best` or `optim.plateau.metric`. By default, names such as "val_accuracy", "dice"
+            and "auc" are maximized, and all others are minimized.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS

@@ -7,6 +7,7 @@ computed from the totals, never as a mean of means.
 from __future__ import annotations
 
 import math
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -22,6 +23,16 @@ from mpidl.nn import LossResult
 Sums = NDArray[np.float64]
 LISTED = 32  # maximum number of channels for per-channel metrics
 SHARES = {"accuracy", "top_k", "pixel_accuracy", "mean_iou", "exact_match"}  # shown in percent
+# Words in the names of metrics. "dice_loss" has one of each kind, and is minimized.
+_LARGER = (
+    "acc|accuracy|top|f1|f_?score|fbeta|dice|dsc|m?iou|jaccard|auc|auroc|auprc|aupr|m?ap|"
+    "precision|recall|sensitivity|specificity|psnr|snr|ssim|r2|bleu|rougel?|meteor|mcc|kappa|"
+    "corr|correlation|pearsonr?|spearmanr?|reward|ndcg|mrr|exact_match"
+)
+_SMALLER = (
+    "loss|errors?|err|n?r?mse|rmsd|mae|s?mape|l1|l2|nll|entropy|kl|perplexity|ppl|bits|fid|lpips|"
+    "wer|cer|crps|brier|distance|hausdorff|residual|gap"
+)
 
 # Descriptions for docs/reference/models.md. `name[...]` is the metric of one channel or frame.
 MEANINGS = {
@@ -113,9 +124,21 @@ def is_share(name: str) -> bool:
     return name in SHARES or name.startswith("top_")
 
 
+def _mentions(name: str, words: str) -> bool:
+    """Return whether one of `words` is a word of a metric's name, such as "acc" of "val/Acc1"."""
+    name = name.partition("[")[0]
+    spellings = f"{name} {re.sub(r'(?<=[a-z])(?=[A-Z])', ' ', name)}".lower()  # mIoU, valAccuracy
+    return re.search(rf"(?<![a-z])({words})(?![a-z])", spellings) is not None
+
+
 def is_larger_better(name: str) -> bool:
-    """Return whether larger values of a metric are better."""
-    return is_share(name) or name.endswith("_f1") or name.startswith("r2")
+    """Return whether the name of a metric says that larger values are better."""
+    return not _mentions(name, _SMALLER) and (is_share(name) or _mentions(name, _LARGER))
+
+
+def has_known_direction(name: str) -> bool:
+    """Return whether the name of a metric says if larger or smaller values are better."""
+    return _mentions(name, _SMALLER) or is_larger_better(name)
 
 
 class Metric(ABC):

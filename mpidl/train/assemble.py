@@ -115,6 +115,15 @@ class Parts:
         """Number of steps per epoch."""
         return self.feed.loader.steps
 
+    def evaluation_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which the model has the weights to evaluate. Collective.
+
+        These are the EMA, or else the averaged weights of a schedule-free optimizer.
+        """
+        if self.ema is not None:
+            return self.ema.applied()
+        return nullcontext() if isinstance(self.rate, Rates) else self.rate.applied()
+
 
 def assemble(config: Config, context: Context, observers: Observers) -> Parts:
     """Open the datasets and build all components of a run. Collective.

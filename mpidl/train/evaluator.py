@@ -10,14 +10,18 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict
 
 from mpidl.comm.context import Context
+from mpidl.comm.objects import smallest
 from mpidl.config import ModelConfig
+from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ShapeError
-from mpidl.modeling.evaluate import evaluate
+from mpidl.log import logger
+from mpidl.modeling.evaluate import evaluate, pass_size
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
 from mpidl.task import Evaluation, Task, regrid
+from mpidl.task.metrics import has_known_direction
 from mpidl.train.feed.data_sets import DataSets
 
 if TYPE_CHECKING:
@@ -76,6 +80,17 @@ class Evaluator:
         model, inputs = self.inputs.model, self.inputs
         return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
 
+    def has_untried_last_batch(self) -> bool:
+        """Return whether the last batch is incomplete and `try_out` omits it. Collective."""
+        model = self.inputs.model
+        size = smallest(self._ranks.comm, pass_size(model, self.inputs.task.through_samples(model)))
+        batches = contiguous_batches(len(self.reader), 0, 1, size)
+        return len({stop - start for start, stop in batches}) > 1
+
+    def try_batch(self, index: int) -> None:
+        """Run one batch on every rank, without restoring any state. Collective."""
+        evaluate(self.inputs.model, self._loss, self.inputs, self.reader, self._ranks, only=index)
+
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
         """Return the names of the loss and of the metrics, without changing any state. Collective.
 
@@ -87,6 +102,18 @@ class Evaluator:
 
     def try_out(self, step: int) -> None:
         """Check before training that a module's `validation_step` works."""
+
+
+def log_direction(task: Task, metric: str) -> None:
+    """Log whether a user's metric is maximized or minimized, with a warning if that is unknown."""
+    if task.maximized is None and not has_known_direction(metric):
+        logger.status(
+            f"warning: {metric!r} is minimized, because its name does not say which direction is "
+            f'better; set task.maximize = ["{metric}"] if larger is better, or else []'
+        )
+    else:
+        direction = "larger" if task.is_larger_better(metric) else "smaller"
+        logger.info(f"a {direction} {metric!r} counts as better (see task.maximize)")
 
 
 def open_evaluator(

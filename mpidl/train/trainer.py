@@ -55,6 +55,7 @@ from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import PendingSteps, take_steps
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
+from mpidl.train.trial_batches import fits_memory, try_last_batches
 
 if TYPE_CHECKING:
     from mpidl.train.callbacks.runner import CallbackRunner
@@ -153,7 +154,7 @@ class Trainer:
     def _reassemble(self, micro_batches: int) -> None:
         """Replace the components with new ones for another number of micro-batches. Collective."""
         self.parts.feed.loader.close()
-        self.parts.data.close()
+        self._release_parts()
         del self.parts, self.saver, self._guard, self._average
         gc.collect()  # free the old model before the new one is allocated
         self._assemble(with_micro_batches(self.config, micro_batches))
@@ -205,20 +206,34 @@ class Trainer:
                 if kept is not self._given and count != self.config.train.micro_batches:
                     logger.info(f"train.micro_batches = {count}, as in the run to resume")
                     self._reassemble(count)
-                self.at, state = self.saver.restore(resume_from)
+                with self.saver.refusing():
+                    self.at, state = self.saver.restore(resume_from)
                 self.saver.check_protection()
             else:
-                self.parts.strategy.initialize(self.config.train.seed)
-                weights, gate = self.config.model.weights, self.parts.data.gate
-                fill_model(self.parts.model, weights, gate, self.context)
+                self._initialize()
                 self.saver.check_protection()
                 self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
-        self.start(state)
-        with self._closing_if_failed():
+            with self.saver.refusing():
+                self.start(state)
             if self.parts.evaluator is not None:
                 self.parts.evaluator.try_out(self.at.step)
             if self.parts.step.probe is not None and not self.at.step:
                 self.parts.step.probe(self.context)
+
+    def _initialize(self) -> None:
+        """Set the initial weights, and try the largest and the smallest batches. Collective."""
+        self.parts.strategy.initialize(self.config.train.seed)
+        fill_model(self.parts.model, self.config.model.weights, self.parts.data.gate, self.context)
+        if self.parts.unsplit_reason and not fits_memory(self.parts):
+            count = self._given.train.micro_batches
+            logger.status(
+                f"warning: one micro-batch does not fit into memory, so train.micro_batches is "
+                f"{count}, although {self.parts.unsplit_reason}; set it to avoid this warning"
+            )
+            self._reassemble(count)
+            self._initialize()
+        else:
+            try_last_batches(self.parts, self.planned_steps)
 
     def start(self, state: RunState | None) -> None:
         """Start gradient synchronization at step `self.at`, once the weights are set. Collective.
@@ -257,6 +272,9 @@ class Trainer:
     def close(self) -> None:
         """Release the lock, remove hooks and patches, and close the datasets. Collective."""
         self._lock.release()
+        self._release_parts()
+
+    def _release_parts(self) -> None:
         for binding in self.parts.strategy.parameters.bindings.values():
             binding.release()
         self.parts.data.close()
@@ -314,7 +332,7 @@ class Trainer:
         if self.at.step and (self._is_due() or self._is_unsaved()):
             state = self._state_of_replicas()
             if self._is_due():
-                self._evaluate()
+                self._evaluate(state)
             self._save(state)
         stopped = False
         while self.at.step < self._total and not (stopped or callbacks.has_failed):
@@ -325,7 +343,7 @@ class Trainer:
             state = self._state_of_replicas()
             stopped = bool(self._synchronize().stop) or stopped
             if self._is_due() and not (stopped or callbacks.has_failed):
-                self._evaluate()
+                self._evaluate(state)
             if not self.saver.is_current(self.at):
                 self._save(state)
         if callbacks.has_stopped and self.at.step < self.planned_steps:
@@ -475,14 +493,16 @@ class Trainer:
         due = self.at.step % self._steps == 0 or self.at.step == self._total
         return due and not self.saver.is_current(self.at)
 
-    def _evaluate(self) -> None:
+    def _evaluate(self, state: RunState | None = None) -> None:
+        """Evaluate the model. `state` is the run state from before the ranks synchronized."""
         parts, step = self.parts, self.at.step
         phases.enter("evaluate")
         self._synchronize()
         if parts.evaluator is None:
             self.callbacks.end_epoch(step, self._average.seen)
             return
-        measured = parts.evaluator.run(step)
+        with self.saver.saving_if_failed(self.at, lambda: self._save(state)):
+            measured = parts.evaluator.run(step)
         if (result := self.callbacks.extend(measured, step)) is None:
             return
         self.at.add(result, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)

@@ -32,6 +32,14 @@ def write_copies(code: Code, folder: Path) -> None:
     write_file(folder / code.path.name, code.content)
 
 
+def keep_earlier_copy(name: str, sha256: str, folder: Path) -> None:
+    """Keep the copy of a file under a name with its checksum, before it is replaced."""
+    path = folder / name
+    kept = path.with_stem(f"{path.stem}-{sha256[:16] if sha256.isalnum() else ''}")
+    if is_readable_copy(path) and not kept.exists():
+        write_file(kept, path.read_bytes())
+
+
 def is_readable_copy(path: Path) -> bool:
     """Return whether a path is a regular file that is small enough to be source code."""
     return path.is_file() and path.stat().st_size <= LARGEST_COPY

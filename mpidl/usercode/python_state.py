@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from mpidl.errors import ConfigError
 
@@ -62,6 +63,10 @@ class PythonState(ABC):
         Raises:
             CheckpointError: The data is malformed or belongs to other code.
         """
+
+    def begin_trial(self) -> Callable[[], None]:
+        """Prepare for test passes, and return a function that restores the Python attributes."""
+        return partial(self.import_state, self.export_state().data)
 
     def select_seed(self, seed: int) -> None:
         """Recreate the random constants of the module's constructor with this seed."""

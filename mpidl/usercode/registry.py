@@ -108,6 +108,12 @@ class OpenChoice(Choice, frozen=True):
             return registry.adapt(code)
         return registry[getattr(self, self.KEY)]
 
+    def has_other_code(self, before: Mapping[str, Any]) -> bool:
+        """Return whether the custom code differs from that of this section in a checkpoint."""
+        known, code = before.get("code", ""), self.found()
+        # The checksums of mpidl 0.3 and earlier do not cover imported files.
+        return bool(known) and code is not None and known not in (self.code, code.file_sha256)
+
     def check_same(self, before: Mapping[str, Any], where: str) -> None:
         """Reject resuming a run whose custom code has changed.
 
@@ -117,19 +123,16 @@ class OpenChoice(Choice, frozen=True):
         Raises:
             ConfigError: The file has changed; on all ranks.
         """
-        known = before.get("code", "")
-        if known and self.code and known != self.code:
+        if self.has_other_code(before):
             code = self.found()
-            if code is not None and code.file_sha256 == known:
-                return  # the checksums of mpidl 0.3 and earlier do not cover imported files
             imports = " or one of its imports" if code is not None and code.imports else ""
             raise ConfigError(
                 f"{getattr(self, self.KEY)}{imports} has changed since this checkpoint was written",
                 where=where,
                 setting=f"{self.SECTION}.{self.KEY}",
                 file=where,
-                remedy="put back the file (the run has a copy in its folder 'code'), or "
-                "start a new run: model.weights takes the parameters of this run (mpidl export)",
+                remedy="to resume with the new code, set checkpoint.accept_changes = true; or put "
+                "back the file (the run has a copy in its folder 'code')",
                 agreed=True,
             )
 

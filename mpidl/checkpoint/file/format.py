@@ -37,6 +37,8 @@ META = "meta"
 SHARED, OWN = "shared.", "own."
 TORCH = "torch"  # of the run state: what `mpidl.torch.State` has saved
 AVERAGE = f"optimizer.{EMA}"  # the moving average of "parameters"
+# Run state: "rate.eval.BUFFER:START" is a parameter after a schedule-free optimizer's `eval`.
+EVALUATION_WEIGHTS = "eval"
 Buffers = dict[str, NDArray[Any]]
 
 

@@ -19,6 +19,7 @@ from mpidl.checkpoint.file.format import (
     AVERAGE,
     BEST,
     COMPATIBLE_VERSIONS,
+    EVALUATION_WEIGHTS,
     META,
     OWN,
     SHARED,
@@ -66,7 +67,8 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
 
     Args:
         inference: Also accept a quantized model.
-        ema: Return the moving average of the weights as the parameters, if the run has kept it.
+        ema: Return the moving average of the weights as the parameters, if the run has kept it;
+            otherwise the evaluation weights of a schedule-free optimizer, if the run has one.
 
     Raises:
         DamagedCheckpoint: The file is corrupt.
@@ -92,6 +94,8 @@ def read_checkpoint(path: Path, *, inference: bool = False, ema: bool = False) -
     try:
         if ema and AVERAGE in buffers:
             _use_average(buffers, state)
+        elif ema:
+            _use_evaluation_weights(buffers, state)
         saved = thaw(Checkpoint(path, meta, buffers, state))
         return _separate_loss(saved) if inference or ema else saved
     except (KeyError, ValueError) as error:
@@ -185,6 +189,13 @@ def _use_average(buffers: Buffers, state: RunState) -> None:
         key, _, start = name.partition(":")
         if key == f"dynamic.unfrozen.{EMA}":
             buffers["state"][int(start) : int(start) + average.size] = average
+
+
+def _use_evaluation_weights(buffers: Buffers, state: RunState) -> None:
+    """Replace the weights with those that a schedule-free optimizer uses for evaluation."""
+    for name, weights in state.take_section(f"rate.{EVALUATION_WEIGHTS}").shared.items():
+        buffer, _, start = name.partition(":")
+        buffers[buffer][int(start) : int(start) + weights.size] = weights.reshape(-1)
 
 
 def read_step(path: Path) -> int:

@@ -72,7 +72,7 @@ def evaluate_steps(
     """Run `validation_step` on all samples, and combine the metrics it returns. Collective.
 
     Args:
-        is_trial: Run only the first micro-batch of each rank.
+        is_trial: Run only the first and the smallest micro-batch of each rank.
 
     Raises:
         MpidlError: The step fails, or a term is malformed or not finite; on all ranks.
@@ -81,13 +81,15 @@ def evaluate_steps(
     batches = range(-(-samples // plan.global_batch))
     pieces = [(batch, piece) for batch in batches for piece in plan.cut(batch, samples)]
     low, high = (rank * len(pieces) // context.size for rank in (context.rank, context.rank + 1))
-    local = pieces[low:high][: 1 if is_trial else None]
+    local = pieces[low:high]
+    if is_trial and local:
+        local = list(dict.fromkeys([local[0], min(local, key=lambda piece: len(piece[1]))]))
     source.prefetch([piece for _, piece in local])
     run = _LocalEvaluation(layer, source, plan, context.size)
     with context.fail_together("evaluating"), model.parameters.storage.serving("evaluating"):
         partials = list(run.evaluate(local))
         if run.is_lockstep:
-            for _ in range(len(local), 1 if is_trial else -(-len(pieces) // context.size)):
+            for _ in range(len(local), 2 if is_trial else -(-len(pieces) // context.size)):
                 list(run.evaluate(pieces[:1]))
     every = [part for rank in context.allgather_object(partials, list[_Partial]) for part in rank]
     with context.fail_together("evaluating"):
@@ -96,7 +98,8 @@ def evaluate_steps(
     for values in reversed(context.allgather_object(deferred, dict[str, float])):
         metrics |= values
     if is_trial:  # a metric of the whole dataset may be undefined on a few samples
-        metrics |= {name: math.nan for part in every for name in part.deferred}
+        metrics |= {name: 0.0 for part in every for name in part.deferred}
+    loss = metrics.pop(LOSS, loss)
     metrics = dict(sorted(metrics.items()))
     return Evaluation(loss, samples, metrics, task.score(loss, metrics))
 

@@ -341,6 +341,22 @@ class TorchModule(Layer, PythonState):
         if seed != self._blueprint.seed:
             self._attach(self._construct(seed), seed)
 
+    def begin_trial(self) -> Callable[[], None]:
+        """Run uncompiled until the returned function replaces the module with a new instance.
+
+        A compiled module would specialize on the shapes of the test passes. A new instance also
+        resets the state that cannot be saved, such as iterators and hooks.
+        """
+        saved, compiles, seed = self.export_state().data, self._compile, self._blueprint.seed
+        self._run, self._compile = self.module, False
+
+        def restore() -> None:
+            self._compile, self.has_trained = compiles, False
+            self._attach(self._construct(seed), seed)
+            self.import_state(saved)
+
+        return restore
+
     def export_state(self, source: Any = None) -> Export:
         """Serialize the Python attributes of the module, or of `source`, another instance of it."""
         with self._device.working():

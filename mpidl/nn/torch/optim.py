@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,7 +14,18 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 
 from mpidl.backend import Array
 from mpidl.errors import CheckpointError, ConfigError, MpidlError, nearest
+from mpidl.log import logger
 from mpidl.nn.torch.device import device_of
+from mpidl.nn.torch.hyperparameters import (
+    LEARNING_RATES,
+    Values,
+    cannot_change,
+    changed_keys,
+    describe_changes,
+    merge_changes,
+    plain_values,
+    scheduled_keys,
+)
 from mpidl.nn.torch.module import TorchModule
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import undo_casts
@@ -55,6 +67,27 @@ class SchedulerConfig:
     def is_suspicious(self) -> bool:
         """Whether a `OneCycleLR`, which should step after each batch, is set to step per epoch."""
         return isinstance(self.scheduler, OneCycleLR) and self.interval == "epoch"
+
+    def is_due(self, step: int, epoch_steps: int) -> bool:
+        """Return whether the scheduler steps after the zero-based training step `step`."""
+        epoch, index = divmod(step, epoch_steps)
+        if self.interval == "step":
+            return (index + 1) % self.frequency == 0
+        return index + 1 == epoch_steps and (epoch + 1) % self.frequency == 0
+
+
+@dataclass(frozen=True)
+class ChangedRun:
+    """Describes a run that resumes with another length, other model options or other code.
+
+    Attributes:
+        steps: Number of finished steps, up to the new length of the run.
+        has_new_model: More than the length has changed.
+    """
+
+    steps: int
+    epoch_steps: int
+    has_new_model: bool
 
 
 def optimizer_error(what: str, remedy: str) -> ConfigError:
@@ -155,6 +188,11 @@ def _is_builtin(optimizer: Any) -> bool:
     return type(optimizer).__module__.startswith("torch.optim.")
 
 
+def _is_schedule_free(optimizer: Any) -> bool:
+    """Return whether an optimizer has separate weights for training and for evaluation."""
+    return all(callable(getattr(optimizer, mode, None)) for mode in ("train", "eval"))
+
+
 class BoundOptimizers:
     """The optimizers and schedulers from a module's `configure_optimizers`.
 
@@ -190,6 +228,10 @@ class BoundOptimizers:
             self.tensors(phase)
         for item in (*self.optimizers, *(config.scheduler for config in self.schedulers)):
             SAVED_BY_RUN[id(item)] = item
+        with self.running("the optimizer's train", 0):
+            for optimizer in filter(_is_schedule_free, self.optimizers):
+                optimizer.train()
+        self._initial: dict[str, Values] = plain_values(self._hyperparameters(self._state()))
         self._known = KnownCode(self._state())
         codec.encode_parts(self._state(), "configure_optimizers", self._known)  # fail early
 
@@ -299,6 +341,31 @@ class BoundOptimizers:
                     tensor.data = view
         parameters.bindings[self._layer.name].accept_update()
 
+    def evaluation_weights(self) -> dict[str, Array]:
+        """Return the parameters that `eval()` of a schedule-free optimizer changes, by name.
+
+        `train()` undoes the change only up to rounding, so the training weights are copied back.
+        """
+        weights: dict[str, Array] = {}
+        for phase, optimizer in enumerate(self.optimizers):
+            if not _is_schedule_free(optimizer):
+                continue
+            tensors, value = self.tensors(phase), self._layer.parameters.value
+            with self.running(f"{type(optimizer).__name__}.eval", 0, phase):
+                self._layer.refresh()
+                trained = {name: value(name).copy() for name in tensors}
+                groups = [dict(group) for group in optimizer.param_groups]
+                optimizer.eval()
+                self._release(tensors)
+                weights |= {n: value(n).copy() for n in tensors if (value(n) != trained[n]).any()}
+                optimizer.train()
+                self._release(tensors)
+                for group, before in zip(optimizer.param_groups, groups, strict=True):
+                    group.update(before)
+                for name, array in trained.items():
+                    value(name)[...] = array
+        return weights
+
     # --- checkpoints ---
     def _state(self) -> dict[str, list[Any]]:
         return {
@@ -314,13 +381,18 @@ class BoundOptimizers:
     def save(self, extra: Any) -> codec.Bytes:
         """Serialize the state of the optimizers and schedulers, together with `extra`, to bytes."""
         with self._device.working():
-            return codec.encode((self._state(), extra), "configure_optimizers", self._known)
+            state = self._state() | {"initial": self._initial}
+            return codec.encode((state, extra), "configure_optimizers", self._known)
 
-    def load(self, raw: codec.Bytes) -> Any:
+    def load(self, raw: codec.Bytes, change: ChangedRun | None = None) -> Any:
         """Restore the state from the bytes of `save`, and return the `extra` value saved with it.
+
+        Args:
+            change: If given, the current hyperparameters and schedules replace the saved ones.
 
         Raises:
             CheckpointError: The saved state belongs to other optimizers, schedulers or parameters.
+            ConfigError: A changed hyperparameter cannot be applied.
         """
         with self.running("restoring the optimizers", 0):
             saved, extra = codec.decode(raw, "configure_optimizers", self._known, self._device.kind)
@@ -329,6 +401,18 @@ class BoundOptimizers:
                     "the run to resume has other optimizers, schedulers or optimized parameters",
                     where="configure_optimizers",
                     remedy="restore them, or start a new run with this checkpoint as model.weights",
+                )
+            if change is not None:
+                original = plain_values(self._hyperparameters(saved))
+                for phase in range(len(self.optimizers)):
+                    self._apply_changes(saved, phase, change)
+                if changes := describe_changes(original, self._hyperparameters(saved)):
+                    logger.status(f"configure_optimizers has changed: {changes}")
+            elif changes := describe_changes(saved.get("initial", {}), self._initial):
+                logger.status(
+                    f"warning: configure_optimizers has changed ({changes}), but the settings and "
+                    "the code have not, so the run keeps the checkpoint's values; set "
+                    "checkpoint.accept_changes = true to apply the new ones"
                 )
             for config, state in zip(self.schedulers, saved["schedulers"], strict=True):
                 config.scheduler.load_state_dict(state)
@@ -339,3 +423,75 @@ class BoundOptimizers:
                     for index, tensor in enumerate(self.tensors(phase).values()):
                         undo_casts(optimizer.state.get(tensor, {}), state["state"].get(index))
         return extra
+
+    def _hyperparameters(self, state: Mapping[str, Any], phase: int = -1) -> dict[str, Values]:
+        """Return the parameter groups and scheduler states in `state` by title, without copying.
+
+        Args:
+            phase: Limits the result to one optimizer and its schedulers; -1 selects all.
+        """
+        parts = {
+            f"{type(optimizer).__name__} {index}, group {number}": group
+            for index, optimizer in enumerate(self.optimizers)
+            for number, group in enumerate(state["optimizers"][index].get("param_groups", ()))
+            if phase in (-1, index)
+        }
+        schedulers = zip(self._titled_schedulers.items(), state["schedulers"], strict=True)
+        return parts | {title: part for (title, c), part in schedulers if phase in (-1, c.phase)}
+
+    @property
+    def _titled_schedulers(self) -> dict[str, SchedulerConfig]:
+        return {f"{type(c.scheduler).__name__} {n}": c for n, c in enumerate(self.schedulers)}
+
+    def _apply_changes(self, saved: dict[str, Any], phase: int, change: ChangedRun) -> None:
+        """Give the saved state of one optimizer the current hyperparameters and schedule.
+
+        Schedulers are replayed from the first step, as if the run had always had its new settings.
+        That is impossible if one of them monitors a metric, so their saved states are kept then.
+        """
+        configs = {title: c for title, c in self._titled_schedulers.items() if c.phase == phase}
+        parts = self._hyperparameters(saved, phase)
+        initial = saved.get("initial") or self._estimate_initial(parts, phase, change)
+        is_replayed = bool(configs) and not any(config.monitor for config in configs.values())
+        if is_replayed:
+            self._replay(configs, parts, change)
+        for title, now in self._hyperparameters(self._state(), phase).items():
+            part, before = parts.get(title, {}), initial.get(title, {})
+            if is_replayed:
+                keys = (
+                    {*now} if title in configs else scheduled_keys(part, self._initial[title], now)
+                )
+                part.update({key: now.pop(key) for key in keys})
+            elif title in configs and not configs[title].monitor:
+                for key in sorted({*changed_keys(before, now)} - {*LEARNING_RATES}):
+                    raise cannot_change(title, key, "another scheduler monitors a metric")
+            merge_changes(part, before, now, title)
+
+    def _estimate_initial(
+        self, parts: dict[str, Values], phase: int, change: ChangedRun
+    ) -> dict[str, Values]:
+        """Return the initial hyperparameters of a checkpoint of mpidl 0.4, which lacks them."""
+        optimizer = self.optimizers[phase]
+        monitors = {bool(config.monitor) for config in self.schedulers if config.phase == phase}
+        if change.has_new_model and _is_builtin(optimizer) and True not in monitors:
+            return dict(plain_values(parts))  # training advances only the scheduled values
+        if change.has_new_model or len(monitors) == 2:
+            logger.status(
+                f"warning: {type(optimizer).__name__} may keep the learning rate and other "
+                "hyperparameters of this checkpoint of mpidl 0.4, which lacks their initial "
+                "values; later checkpoints can be resumed with other values"
+            )
+        return self._initial
+
+    def _replay(
+        self, configs: dict[str, SchedulerConfig], saved: dict[str, Values], change: ChangedRun
+    ) -> None:
+        """Advance new schedulers to the step at which the run resumes."""
+        may_skip = len(self.optimizers) > 1  # a skipped optimizer skips its scheduler too
+        with warnings.catch_warnings(action="ignore"):  # PyTorch expects optimizer steps
+            for step in range(change.steps):
+                for title, config in configs.items():
+                    count = saved[title].get("last_epoch") if may_skip else None
+                    is_done = count is not None and config.scheduler.last_epoch >= count
+                    if config.is_due(step, change.epoch_steps) and not is_done:
+                        config.scheduler.step()

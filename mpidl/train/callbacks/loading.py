@@ -8,13 +8,17 @@ import inspect
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl.config.callbacks import CALLBACKS, callback_code
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.models.weights.module import find_converted, find_module_source
 from mpidl.nn import Model
+from mpidl.usercode.python_state import list_names
+
+if TYPE_CHECKING:
+    from mpidl.train.callbacks.watch import ChangeWatch
 
 
 class ModuleCopy:
@@ -24,8 +28,8 @@ class ModuleCopy:
         self._model = model
         self._module: Any = None
         self._attributes: Any = None
-        self._versions: list[int] | None = None  # of the parameters; None: they are out of date
-        self._has_warned = False
+        self._watch: ChangeWatch | None = None  # None: the copy is out of date
+        self._reported: set[str] = set()
 
     def get(self) -> Any:
         """Return the copy of the module, with the current weights and in evaluation mode.
@@ -39,15 +43,17 @@ class ModuleCopy:
         if self._model.parameters.gathers_in_passes:
             what = "no rank has the whole module with ZeRO stage 3"
             raise ConfigError(what, setting="sync.stage", remedy="load run.checkpoint instead")
-        if self._versions is None:
+        if self._watch is None:
+            from mpidl.train.callbacks.watch import ChangeWatch
+
             if find_converted(self._model) is None:
                 self._copy_layer(source)
             else:
                 if self._module is None:
                     self._module = copy.deepcopy(source.module)
                 self._module.load_state_dict(source.state_dict(self._model))
-            self._versions = self._read_versions()
-        return self._module.eval()
+            self._watch = ChangeWatch(self._module)
+        return self._watch.in_eval_mode()
 
     def _copy_layer(self, layer: Any) -> None:
         import torch
@@ -69,18 +75,24 @@ class ModuleCopy:
             for name, tensor in named_tensors(self._module).items():
                 tensor.data = current.get(name, tensor).detach().to("cpu", copy=True)
                 tensor.grad = None
-
-    def _read_versions(self) -> list[int]:
-        from mpidl.patches.private import tensor_version
-
-        return list(map(tensor_version, self._module.parameters()))
+                if isinstance(tensor, torch.nn.Parameter):
+                    tensor.requires_grad_(current.get(name, tensor).requires_grad)
 
     def expire(self) -> None:
-        """Mark the copy as out of date, and warn once if a callback has changed its weights."""
-        versions, self._versions = self._versions, None
-        if versions is not None and not self._has_warned and versions != self._read_versions():
-            self._has_warned = True
-            logger.warning("run.module is a copy: changing it does not affect the training")
+        """Mark the copy as out of date, and warn once about each change that a callback made."""
+        watch, self._watch = self._watch, None
+        names = [] if watch is None else watch.finish()
+        if not names:
+            return
+        # Caches change in any pass, but batch norm statistics do not change in evaluation mode.
+        harmless = getattr(find_module_source(self._model), "harmless", ())
+        ignored = self._reported | ({*harmless} - dict(self._module.named_buffers()).keys())
+        if names := [name for name in names if name not in ignored]:
+            self._reported.update(names)
+            logger.warning(
+                f"run.module is a copy: changing {list_names(names)} does not affect the "
+                "training; make the change in the module's own code, using mpidl.step.current()"
+            )
 
 
 HOOKS = (

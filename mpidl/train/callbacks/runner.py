@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -313,7 +313,7 @@ class CallbackRunner(Observer):
     ) -> dict[str, float]:
         self._encode_states()
         added: dict[str, float] = {}
-        with self._evaluated_weights():
+        with self._trainer.parts.evaluation_weights():
             for hook in hooks:
                 added |= self._call(hook, step, {"loss": result.loss, **result.metrics, **added})
         if self._context.is_root and "on_epoch_end" in hooks:
@@ -323,10 +323,6 @@ class CallbackRunner(Observer):
         if "on_epoch_end" in hooks and not self.has_failed:
             self._ended_epoch = step
         return self._context.bcast_object(added, dict[str, float])
-
-    def _evaluated_weights(self) -> AbstractContextManager[None]:
-        ema = self._trainer.parts.ema
-        return nullcontext() if ema is None else ema.applied()
 
     def _check_best(self, names: list[str]) -> None:
         best, known = self._trainer.config.task.best, ["loss", *names]
@@ -349,7 +345,7 @@ class CallbackRunner(Observer):
         if result.test is not None:
             test = {"loss": result.test.quality.loss, **result.test.quality.metrics}
             metrics |= {f"test/{name}": value for name, value in test.items()}
-        with self._evaluated_weights():
+        with self._trainer.parts.evaluation_weights():
             self._notify("on_train_end", result.steps, metrics, interrupted=result.stopped)
         self.raise_failure()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
@@ -55,6 +56,7 @@ class Rates:
         self._optimizer = optimizer
         self._metric = optim.plateau.metric
         self._maximize = task.is_larger_better(self._metric)
+        self._has_new_metric = False
         known = ("loss", *task.metric_names)
         if optim.schedule == "plateau" and task.declares_metrics and self._metric not in known:
             raise ConfigError(
@@ -77,10 +79,22 @@ class Rates:
             value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
             self.schedule.observe(value, maximize=self._maximize)
 
+    def note_changes(self, changed: Collection[str], step: int) -> None:
+        """Make the next `load_state` discard the best value if the monitored metric has changed.
+
+        Args:
+            changed: The settings that differ from the checkpoint's.
+            step: The step of the checkpoint.
+        """
+        self._has_new_metric = "optim.plateau.metric" in changed or "task.maximize" in changed
+
     def state(self) -> RunState:
         return self.schedule.state()
 
     def load_state(self, state: RunState) -> None:
+        if self._has_new_metric:
+            self._has_new_metric = False
+            state.take_number("best", 0)
         self.schedule.load_state(state)
 
 
@@ -147,6 +161,8 @@ def build_rates_and_ema(
     engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
     position = describe_run(config, steps, engine.context)
     engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator)
+    while evaluator is not None and ema is None:
+        evaluator.weights, evaluator = engine.rates.applied, evaluator.final_test
     return engine.rates, ema
 
 

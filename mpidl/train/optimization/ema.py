@@ -60,14 +60,15 @@ class WeightAverage:
         try:
             for optimizer in optimizers:
                 optimizer.parameters.values[...] = optimizer.state[EMA]
-            self._share()
+            self.share()
             yield
         finally:
             for optimizer, values in zip(optimizers, originals, strict=True):
                 optimizer.parameters.values[...] = values
-        self._share()  # not after an error, which other ranks may not have
+        self.share()  # not after an error, which other ranks may not have
 
-    def _share(self) -> None:
+    def share(self) -> None:
+        """Give all ranks the current values of sharded parameters. Collective."""
         engine = self._engine
         engine.strategy.share_values()
         if isinstance(engine, DividedStep):

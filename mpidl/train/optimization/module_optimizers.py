@@ -5,12 +5,13 @@ A step has one phase for each optimizer, all on the same batch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, StepRate
+from mpidl.checkpoint.file.format import EVALUATION_WEIGHTS
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, nearest
@@ -24,7 +25,10 @@ from mpidl.train.step.engine import MicroBatch, StepBatch, TrainingStep
 from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.optim import BoundOptimizers, Evaluated, SchedulerConfig
+    from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, Evaluated, SchedulerConfig
+
+_CONFIGURING = ("model.", "checkpoint.accept_changes")  # may change `configure_optimizers`
+_LENGTH = {"train.epochs", "data.epoch_samples", "data.weights", "data.balance"}
 
 
 class GradientRecorder(Optimizer):
@@ -70,6 +74,8 @@ class ModuleOptimizers:
         self._bound: BoundOptimizers | None = None
         self._metrics: dict[str, dict[str, float]] = {"val": {}, "train": {}}  # the latest values
         self._evaluator = evaluator
+        self._change: ChangedRun | None = None
+        self._loaded_weights: dict[str, Array] | None = None
 
     @property
     def bound(self) -> BoundOptimizers:
@@ -127,17 +133,12 @@ class ModuleOptimizers:
             updated: The indices of the optimizers that were not skipped in this step.
             terms: The (sum, count) of the loss and of each other metric of the step, by name.
         """
-        epoch, index = divmod(step, self._steps)
-        self._record(terms, is_first=index == 0)
+        self._record(terms, is_first=step % self._steps == 0)
         due = []
         for config in self.bound.schedulers:
             waits = bool(config.monitor) and self._evaluator is not None
-            if config.interval == "step":
-                is_due = config.phase in updated and (index + 1) % config.frequency == 0
-            else:
-                is_due = index + 1 == self._steps and (epoch + 1) % config.frequency == 0
-                is_due &= not waits
-            due += [config] if is_due else []
+            is_ready = config.phase in updated if config.interval == "step" else not waits
+            due += [config] if is_ready and config.is_due(step, self._steps) else []
         self._advance(due, step)
 
     def _record(self, terms: Mapping[str, tuple[float, float]], *, is_first: bool) -> None:
@@ -191,17 +192,73 @@ class ModuleOptimizers:
         for config in self.bound.schedulers:
             _check_monitor(config, known)
 
+    # --- schedule-free optimizers ---
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Give the model the weights of the optimizers' `eval()` in a `with` block. Collective."""
+        weights, value = self._loaded_weights, self._layer.parameters.value
+        if weights is None:
+            with self._context.fail_together("switching the optimizers to evaluation mode"):
+                weights = self._bound.evaluation_weights() if self._bound else {}
+        originals = {name: value(name).copy() for name in weights}
+        try:
+            self._assign(weights)
+            yield
+        finally:
+            self._assign(originals)
+
+    def _assign(self, weights: Mapping[str, Array]) -> None:
+        for name, array in weights.items():
+            self._layer.parameters.value(name)[...] = array
+
+    def _weight_keys(self) -> dict[str, str]:
+        """Return the key of each parameter's evaluation weights in the run state."""
+        parameters = self._layer.parameters
+        buffers = {"parameters": parameters.slots, "state": parameters.state_slots}
+        return {
+            name: f"{EVALUATION_WEIGHTS}.{buffer}:{slot.start}"
+            for buffer, slots in buffers.items()
+            for name, slot in slots.items()
+            if slot.start < slot.stop
+        }
+
+    def load_weights(self, state: RunState) -> None:
+        """Make `applied` use the evaluation weights of a checkpoint, after training has ended."""
+        to_device = self._layer.ops.to_device
+        saved = {name: state.take(key) for name, key in self._weight_keys().items()}
+        self._loaded_weights = {n: to_device(a) for n, a in saved.items() if a is not None}
+
     # --- checkpoints ---
     def state(self) -> RunState:
         """Return the state of the optimizers and schedulers, which is the same on all ranks."""
-        return RunState({"torch": self._bound.save(self._metrics)} if self._bound else {})
+        if self._bound is None:
+            return RunState()
+        weights, keys = self._bound.evaluation_weights(), self._weight_keys()
+        arrays = {keys[name]: self._layer.ops.to_host(array) for name, array in weights.items()}
+        return RunState({"torch": self._bound.save(self._metrics), **arrays})
+
+    def note_changes(self, changed: Collection[str], step: int) -> None:
+        """Make the next `load_state` apply the changes of `configure_optimizers`.
+
+        Args:
+            changed: The settings that differ from the checkpoint's.
+            step: The step of the checkpoint.
+        """
+        from mpidl.nn.torch.optim import ChangedRun
+
+        has_new_model = any(name.startswith(_CONFIGURING) for name in changed)
+        if has_new_model or not _LENGTH.isdisjoint(changed):
+            steps = min(step, self._position.total_steps)
+            self._change = ChangedRun(steps, self._steps, has_new_model)
 
     def load_state(self, state: RunState) -> None:
         """Resume from what `state` returned. Collective."""
+        change, self._change = self._change, None
+        state.take_section(EVALUATION_WEIGHTS)
         if (raw := state.take("torch")) is not None:
             bound = self.bound
             with self._context.fail_together("restoring the optimizers"):
-                self._metrics = bound.load(raw)
+                self._metrics = bound.load(raw, change)
 
 
 def _with_prefixes(metrics: Mapping[str, Mapping[str, float]]) -> dict[str, float]:

@@ -12,6 +12,7 @@ from mpidl.errors import ConfigError, DataError, nearest
 from mpidl.log import logger
 from mpidl.task import AUTO, Evaluation
 from mpidl.train.assemble import Parts
+from mpidl.train.evaluator import log_direction
 
 RARE = "macro_f1"  # weights all classes equally
 
@@ -98,9 +99,8 @@ def choose_best_metric(
             evaluator.needed.pop("task.best", None)
         for variant in (task, parts.feed.inputs.task):  # the second may have sample patches only
             variant.choose_best(wanted)
-        if task.declares_metrics and wanted not in known and task.maximized is None:
-            direction = "larger" if task.maximize else "smaller"
-            logger.info(f"a {direction} {wanted!r} counts as better (see task.maximize)")
+        if task.declares_metrics and wanted not in known:
+            log_direction(task, wanted)
     elif evaluator is not None and task.best == "accuracy" and RARE in known:
         label = task.spec.target.names
         reader, split = evaluator.reader, parts.data.config.selection_split

@@ -24,6 +24,7 @@ from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
+from mpidl.train.state.changes import changed_settings, check_initial_values, check_same_weights
 from mpidl.train.state.position import Position
 
 
@@ -44,6 +45,7 @@ class Restorer:
         self.gate = parts.data.gate
         self.teacher = None if parts.teacher is None else parts.teacher.digest
         self.private = parts.private
+        self.rate = parts.rate
         self.validation = parts.data.held_out.get("validation")
         self.training = parts.data.train
         self.sample_hashes = parts.data.sample_hashes
@@ -130,7 +132,11 @@ class Restorer:
         """
         meta = snapshots[0].meta
         state = self.arrays.fill(snapshots)
-        origin = file or "memory"
+        origin, changed = file or "memory", changed_settings(meta.config, self.config)
+        if any(name.startswith(("model.", "loss.")) for name in changed):
+            run = meta.config, self.config, self.task, self.arrays.model, state, str(origin)
+            self.context.on_root(partial(check_initial_values, *run), "comparing the options")
+        self.rate.note_changes(changed, meta.step)
         logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
         self._log_reordering(meta)
         compare_model_files(self.config, meta, self.context)
@@ -139,12 +145,15 @@ class Restorer:
 
             compare_with_checkpoint(self.sample_hashes, meta.sample_hashes)
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
-        best = self.context.on_root(find_best, "reading best.h5", float | None)
+        best, is_rescored = self.context.on_root(
+            find_best, "reading best.h5", tuple[float | None, bool]
+        )
         at = Position(meta.step, best, highest=best)
         if "samples" in meta.metrics:
             metrics = dict(meta.metrics)
             at.evaluated = int(metrics.pop("step", meta.step))
-            at.stalled = int(metrics.pop("stalled", 0))
+            stalled = int(metrics.pop("stalled", 0))
+            at.stalled = 0 if is_rescored else stalled
             loss, samples = metrics.pop("loss", math.nan), int(metrics.pop("samples"))
             score = self.task.score(loss, metrics)
             at.last = Evaluation(loss, samples, metrics, score)
@@ -174,16 +183,16 @@ class Restorer:
 
         return self.context.on_root(differs, "comparing the validation set", bool)
 
-    def _best_score(self, known: float | None, *, in_memory: bool) -> float | None:
-        """Return the best validation score so far, by the metric that `task.best` now selects.
+    def _best_score(self, known: float | None, *, in_memory: bool) -> tuple[float | None, bool]:
+        """Return the best score so far by the current `task.best`, and if its definition changed.
 
         The score of best.h5 is considered too, because an in-memory snapshot can be older than it.
         """
         before, now = (ckpt.read_best_score(self.folder, how) for how in (None, self.task.score))
         if before != now:
-            return now
+            return now, known == before
         scores = (known, now if in_memory else None)
-        return max((score for score in scores if score is not None), default=None)
+        return max((score for score in scores if score is not None), default=None), False
 
     def _log_reordering(self, meta: ckpt.Meta) -> None:
         before, now = meta.config.get("data", {}), msgspec.to_builtins(self.config.data)
@@ -224,8 +233,12 @@ class Restorer:
                     f'with model.weights = "{self.config.train.output}"'
                 )
             raise CheckpointError(what, file=where, remedy=remedy, agreed=True)
-        for section in (self.config.model, self.config.loss):
-            section.check_same(meta.config.get(section.SECTION, {}), where)
+        if not self.config.checkpoint.accept_changes:
+            for section in (self.config.model, self.config.loss):
+                section.check_same(meta.config.get(section.SECTION, {}), where)
+        self.context.on_root(
+            partial(check_same_weights, meta.config, self.config, where), "resuming"
+        )
         self._check_training(meta, datasets, where)
 
     def _check_dataset(self, meta: ckpt.Meta, where: str) -> None:

@@ -30,12 +30,11 @@ from mpidl.config.load import WRITER
 from mpidl.data.loading.label_mix import warn_if_sorted
 from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
-from mpidl.errors import ConfigError, MpidlError, PlatformError, UnreadableError
+from mpidl.errors import ConfigError, MpidlError, NumericsError, PlatformError, UnreadableError
 from mpidl.files import write_file
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName
 from mpidl.modeling.python_state import SECTION, is_python_state, load_python_state
-from mpidl.models.defaults import shorten
 from mpidl.optim import RunState, Stateful
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
@@ -43,11 +42,13 @@ from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
+from mpidl.train.optimization.build import Rates
+from mpidl.train.state.changes import settings_to_store
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
 from mpidl.usercode.code import is_code
-from mpidl.usercode.copies import write_copies
+from mpidl.usercode.copies import keep_earlier_copy, write_copies
 
 
 def prepare_folder(output: Path, overwrite: bool) -> None:
@@ -136,6 +137,7 @@ class Saver:
         self._set_window(self._given_data)
         self._origins: tuple[JobOrigin, ...] = ()  # of the jobs before
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
+        self._new_code: dict[str, str] = {}  # for `origin`
         self._is_proven = False
         self._opened_files: dict[str, str] = {}
         if is_code(config.model.name):
@@ -296,13 +298,41 @@ class Saver:
         self.restorer.config = self.config
         at, state = self.restorer.fill(snapshots, file)
         self._origins = snapshots[0].meta.origins
+        self._record_new_code(snapshots[0].meta)
         self._constants.start(again=True)
         self.files.frozen.resume(snapshots[0].meta)
         return at, state
 
+    def _record_new_code(self, meta: ckpt.Meta) -> None:
+        """If the user's code has changed, keep the earlier copy and record both checksums."""
+        for section in (self.config.model, self.config.loss):
+            before, code = meta.config.get(section.SECTION, {}), section.found()
+            if code is None or not section.has_other_code(before):
+                continue
+            old, name = str(before["code"]), f"{section.SECTION}.code"
+            keep = partial(keep_earlier_copy, code.path.name, old, self.output / "code")
+            self.context.on_root(keep, f"preparing {self.output}")
+            self._new_code[name] = f"{code.sha256} from step {meta.step}, before that {old}"
+            logger.status(
+                f"warning: {section.name} has changed; the run continues with the new code, and "
+                "with the checkpoint's parameters, buffers and optimizer state"
+            )
+
+    @contextmanager
+    def refusing(self) -> Iterator[None]:
+        """Do not count a resume as a failed restart if the `with` block rejects its settings."""
+        try:
+            yield
+        except ConfigError:
+            self.proven()
+            raise
+
     def load_weights(self, snapshots: Sequence[ckpt.Snapshot]) -> None:
         """Fill the model and the optimizer from snapshots, to evaluate them."""
-        load_python_state(self.model, self.arrays.fill(snapshots))
+        state = self.arrays.fill(snapshots)
+        load_python_state(self.model, state)
+        if not isinstance(self._parts.rate, Rates):
+            self._parts.rate.load_weights(state.take_section("rate"))
 
     # --- saving ---
     def state(self) -> RunState:
@@ -429,6 +459,29 @@ class Saver:
         self.proven()
         self._reset_crash_count()
 
+    @contextmanager
+    def saving_if_failed(self, position: Position, save: Callable[[], None]) -> Iterator[None]:
+        """If the evaluation in a `with` block fails, undo its changes and call `save`.
+
+        A resume from that checkpoint repeats the evaluation.
+        """
+        shared, ema = self._parts.step.shared, self._parts.ema
+        before = shared.state() if shared.python.is_active else None
+        try:
+            yield
+        except MpidlError as error:
+            if error.agreed and not self.is_current(position):
+                with suppress(MpidlError):  # the first error is the cause
+                    if ema is not None:
+                        ema.share()
+                    if before is not None:
+                        shared.load_state(before)
+                    save()
+                    logger.status(f"saving step {position.step}; a resume repeats the evaluation")
+            if not isinstance(error, NumericsError):
+                self.proven()  # it is not the checkpoint that is bad
+            raise
+
     def _reset_crash_count(self) -> None:
         """Reset the crash counter, because this job did not crash."""
         if self.context.is_root and not has_lost_lock(self.output):
@@ -445,7 +498,7 @@ class Saver:
         if position.last is not None:
             metrics = position.last.record() | {"step": position.evaluated}
             metrics |= {"stalled": position.stalled} if position.stalled else {}
-        config = _stored_settings(self.config)
+        config = settings_to_store(self.config)
         return self.arrays.describe(
             config,
             position.step,
@@ -467,18 +520,7 @@ class Saver:
         """The code, data and environment of this job."""
         data = self._parts.data
         origin = JobOrigin.of(data.readers, self.model.ops, self.context)
+        origin = replace_fields(origin, environment=origin.environment | self._new_code)
         if self.spec.task == CUSTOM or "train" in data.config.custom_splits:
             return replace_fields(origin, samples=len(data.train))
         return origin
-
-
-def _stored_settings(config: Config) -> dict[str, Any]:
-    """Return the settings to store. New ones are omitted at their defaults, for older readers."""
-    tree = config.to_tree()
-    tree["model"] = shorten(tree["model"])
-    tree["train"].pop("callbacks", None)
-    if not config.backend.tf32:
-        del tree["backend"]["tf32"]
-    if config.task.best == "auto":
-        del tree["task"]["best"]
-    return tree

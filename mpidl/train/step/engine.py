@@ -185,6 +185,7 @@ class TrainingStep:
         observers: Notified before and after the forward and backward passes of each step.
 
     Attributes:
+        through: The model, or the wrapper that training passes call instead of it.
         scaler: The loss scaler, for float16.
         shared: Batch norm statistics and other layer state that is synchronized across ranks.
         dynamic: Handles the parameters that PyTorch modules leave unused, unfreeze or modify.
@@ -234,6 +235,7 @@ class TrainingStep:
             noise=private.noise if private else None,
             dynamic=self.dynamic if self.dynamic.active else None,
         )
+        self.through = options.through or model
         self._passes = self._make_passes(options)
         # Some strategies (ZeRO-2 and ZeRO-3) reduce every micro-batch, so nothing accumulates here.
         leaves = 1 if strategy.reduces_micro_batches else options.micro_batches

@@ -24,15 +24,26 @@ def fitting_samples(model: Model, states: int, memory: int) -> int:
     return max(0, int((USABLE * memory - fixed) / max(sample, 1)))
 
 
+def _is_memory_error(error: BaseException | None) -> bool:
+    """Recognize the errors of NumPy and CuPy, and those of PyTorch on GPUs and on CPUs."""
+    is_torch = isinstance(error, RuntimeError) and "DefaultCPUAllocator" in str(error)
+    return isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError" or is_torch
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether `error` is an out-of-memory error, or was caused by one."""
+    while error is not None and not _is_memory_error(error):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def explain_memory(error: Exception | None, model: Model, states: int) -> Exception | None:
     """Return an error with advice if `error` is an out-of-memory error, else `error` itself.
 
     Args:
         states: Number of optimizer state buffers.
     """
-    # PyTorch has an error of its own
-    full = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
-    if not full:
+    if not _is_memory_error(error):
         return error
     if not model.ops.memory:
         parameters = model.parameters

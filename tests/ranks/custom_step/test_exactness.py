@@ -98,7 +98,7 @@ def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, fol
 
 @full
 def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
-    sections = {"train": {"global_batch": 18, "epochs": 3}}
+    sections = {"train": {"global_batch": 18, "epochs": 3, "micro_batches": 4}}
     run = train("Stateful", data={"validation": None}, **sections)
     assert run.layer.module.calls == 3 * (1 if 4 % context.size else 4 // context.size)
     sections["train"]["epochs"] = 1

@@ -1,4 +1,4 @@
-"""The choice of `train.micro_batches` at the start of a run."""
+"""The choice of `train.micro_batches`, the trial of last batches, and failing evaluations."""
 
 import json
 
@@ -9,8 +9,10 @@ pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
+from mpidl.errors import MpidlError
+from tests.raising import raises
 from tests.ranks.optimization import fragile
-from tests.ranks.optimization.runs import Job
+from tests.ranks.optimization.runs import STEPS, Job
 
 pytestmark = pytest.mark.mpi
 
@@ -21,7 +23,7 @@ def make_job(context, folder, module, micro_batches=None, **options):
     job.tree["train"] = {"epochs": 2, "global_batch": 8}
     if micro_batches:
         job.tree["train"]["micro_batches"] = micro_batches
-    if module == "Step":
+    if module != "Net":
         job.tree["data"] = {key: job.tree["data"][key] for key in ("train", "validation")}
         del job.tree["task"]
     return job
@@ -62,3 +64,56 @@ def test_resumed_run_keeps_its_value(context, shared_path):
     unset = make_job(context, shared_path, "Net", kind="counter")
     assert_same_bits(unset.train(resume=True), expected)
     assert unset.trainer.config.train.micro_batches == 4
+
+
+@pytest.mark.quick("Step")
+@pytest.mark.parametrize("module", ["Net", "Step"])
+def test_falls_back_to_four_without_memory(context, shared_path, module):
+    job = make_job(context, shared_path, module, kind="large")
+    last = job.train(steps=3)
+    assert job.trainer.config.train.micro_batches == 4
+    assert_same_bits(
+        last, make_job(context, shared_path, module, 4, kind="large").train("4", steps=3)
+    )
+
+
+@pytest.mark.quick("norm-5-Step")
+@pytest.mark.ranks(1, 2)
+@pytest.mark.parametrize("module", ["Net", "Step"])
+@pytest.mark.parametrize(("kind", "batch"), [("norm", 5), ("squeeze", 5)])
+def test_last_batch_of_one_sample_fails_before_training(
+    context, shared_path, monkeypatch, module, kind, batch
+):
+    monkeypatch.setattr("mpidl.data.loading.sampler.SMALLEST_BATCH", batch)
+    job = make_job(context, shared_path, module, 1, kind=kind)
+    job.tree["train"]["global_batch"] = batch
+    with raises(MpidlError) as failure:
+        job.train()
+    assert not job.history.steps
+    assert ("data.drop_last" in failure.value.remedy) == (kind == "norm")
+
+
+@pytest.mark.full
+@pytest.mark.ranks(1, 2)
+@pytest.mark.parametrize("sync", [{}, {"strategy": "zero"}], ids=["allreduce", "zero"])
+@pytest.mark.parametrize("module", ["Net", "Step"])
+def test_trials_leave_no_trace(context, shared_path, monkeypatch, module, sync):
+    job = make_job(context, shared_path, module, kind="restless")
+    job.tree["sync"] = sync
+    tried = job.train()
+    monkeypatch.setattr("mpidl.train.trial_batches._can_try", lambda parts: False)
+    assert_same_bits(tried, job.train("untried"))
+
+
+@pytest.mark.quick("zero")
+@pytest.mark.parametrize("sync", [{}, {"strategy": "zero"}], ids=["allreduce", "zero"])
+def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
+    jobs = [make_job(context, shared_path, "Validated", 4, fails=f) for f in (True, False, False)]
+    for job in jobs:
+        job.tree |= {"sync": sync, "optim": {"ema": 0.5}}
+    failing, resumed, unbroken = jobs
+    with raises(MpidlError, match="late"):
+        failing.train()
+    assert_same_bits(resumed.train(resume=True), unbroken.train("unbroken"))
+    assert len(failing.history.steps) == 2 * STEPS and not resumed.history.steps
+    assert resumed.history.evaluations == unbroken.history.evaluations[1:]

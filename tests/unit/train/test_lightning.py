@@ -216,3 +216,32 @@ def test_stubs_and_disabled_hooks_do_not_count() -> None:
     result = train(model={"name": "job.py:Quiet"}, optim={"name": "adam", "lr": 0.1})
     first = read_metrics(Path("run/metrics.jsonl"))[0]
     assert first["lr"] == pytest.approx(0.1) and 0 < result.quality.loss < first["loss"]
+
+
+@pytest.mark.parametrize(
+    "body", ["pass", "def validation_step(self, batch): self.log('size', batch['x'].mean())"]
+)
+def test_training_step_never_sees_validation_data(body: str, capsys: Any) -> None:
+    guard = "def more(self, batch): assert len(batch['x']) > 1"
+    Path("job.py").write_text(PLAIN.format(f"{body}\n    {guard}"))
+    np.savez("b.npz", x=np.ones((1, 3), "f4"), y=[0])
+    assert main(["shard", "b.npz", "--out", "one"]) == 0
+    Path("run.toml").write_text(
+        'data = {train = "data", validation = "one"}\nmodel.name = "job.py:Job"\n'
+        'train = {global_batch = 8, micro_batches = 1, output = "run"}'
+    )
+    assert main(["train", "run.toml"]) == 0
+    assert "no validation loss" in capsys.readouterr().err
+    assert mpidl.load("run").module.net.in_features == 3
+    with raises(ConfigError, setting="task.best"):
+        data = {"train": "data", "validation": "one"}
+        train(model={"name": "job.py:Job"}, data=data, train={"patience": 1}, output="other")
+
+
+def test_validation_loss_may_be_a_metric_object() -> None:
+    body = "def validation_step(self, batch): self.error(*batch['x'].T[:2]); "
+    Path("job.py").write_text(PLAIN.format(body + "self.log('val_loss', self.error)"))
+    x = np.load("a.npz")["x"]
+    result = train(model={"name": "job.py:Job"}, data={"train": "data", "validation": "data"})
+    expected = np.square(x[:, 0] - x[:, 1]).mean()
+    assert result.quality.loss == result.quality.metrics["val_loss"] == pytest.approx(expected)

@@ -209,14 +209,16 @@ def call_lightning(module: Any, method: str, batch: Any, lookup: Lookup) -> Any:
     if method == _TRAINING:
         return _train(module, call)
     candidates = (_TEST, _VALIDATION) if step.current().split == "test" else (_VALIDATION,)
-    name = next((name for name in candidates if defines(module, name)), _TRAINING)
-    with torch.set_grad_enabled(name == _TRAINING):
+    name = next((name for name in candidates if defines(module, name)), None)
+    if name is None:
+        return {}
+    with torch.no_grad():
         loss, terms = _collect(call, name)
-    losses = [key for key in terms if _LOSS_NAME.fullmatch(key) and type(terms[key]) is tuple]
-    if name != _TRAINING and len(losses) == 1:
+    losses = [key for key in terms if _LOSS_NAME.fullmatch(key)]
+    if len(losses) == 1:
         loss = terms[losses[0]]
-    elif name != _TRAINING and not (isinstance(loss, torch.Tensor) and loss.dim() == 0):
-        loss, _ = _collect(call, _TRAINING)
+    elif not (isinstance(loss, torch.Tensor) and loss.dim() == 0):
+        loss = None
     return {LOSS: loss, **terms}
 
 

@@ -243,7 +243,7 @@ def parse_result(result: Any, samples: Sequence[int], where: str) -> Terms:
             )
         if value is None:
             continue
-        if name == LOSS:
+        if name == LOSS and not isinstance(value, DatasetTerm):
             parts = value if isinstance(value, list) else [value]
             terms.loss = [_parse_term(name, part, samples, where) for part in parts]
         elif isinstance(value, DatasetTerm):

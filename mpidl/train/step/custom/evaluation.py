@@ -15,9 +15,10 @@ from mpidl.modeling.custom.batches import BatchSource, select_fields
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.evaluate import EvaluationPlan, evaluate_steps
 from mpidl.modeling.inputs import Inputs
+from mpidl.nn.torch.lightning.classes import is_lightning
 from mpidl.step import StepContext
 from mpidl.task import AUTO, Evaluation
-from mpidl.train.evaluator import Evaluator
+from mpidl.train.evaluator import Evaluator, log_direction
 from mpidl.train.feed.data_sets import DataSets
 
 
@@ -29,7 +30,12 @@ class StepEvaluator(Evaluator):
         source: Collates the batches of the dataset.
         needed: The metrics that `validation_step` must produce, keyed by the setting that requires
             each metric.
+
+    Attributes:
+        may_lack_loss: Whether a missing validation loss gives a warning instead of an error.
     """
+
+    may_lack_loss = False
 
     def __init__(
         self,
@@ -57,6 +63,14 @@ class StepEvaluator(Evaluator):
             inputs.model, inputs.task, self.source, self._ranks, plan, is_trial=is_trial
         )
 
+    def has_untried_last_batch(self) -> bool:
+        """Return False, because `try_out` runs the smallest micro-batch."""
+        return False
+
+    def try_batch(self, index: int) -> None:
+        """Run the first and the smallest micro-batch, without restoring any state. Collective."""
+        self._evaluate(0, is_trial=True)
+
     def list_metrics(self, step: int, suffices: Callable[[list[str]], bool]) -> list[str]:
         """Return the metric names. Evaluates a few samples, and all only if names are missing."""
         with self._ranks.fail_together("saving the state of the module"):
@@ -76,12 +90,16 @@ class StepEvaluator(Evaluator):
                 ranks.
         """
         names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
+        if self.may_lack_loss and "loss" not in names and self.needed.pop("task.best", None):
+            logger.status(
+                "warning: the LightningModule has no validation loss, so no checkpoint is selected "
+                "as best.h5; log val_loss in validation_step, or set task.best"
+            )
         for setting, name in self.needed.items():
             if name not in names:
                 remedy = f"return the value under the key {name!r}, or set {setting}"
                 raise ConfigError(
-                    f"{setting} needs the term {name!r}, but the validation step "
-                    "(validation_step, or else training_step) returns "
+                    f"{setting} needs the term {name!r}, but the validation step returns "
                     f"{', '.join(names) or 'no term'}",
                     setting=setting,
                     remedy=f"{remedy}; {nearest(name, names)}" if names else remedy,
@@ -110,8 +128,7 @@ def open_step_evaluator(
     if config.optim.schedule == "plateau":
         needed["optim.plateau.metric"] = config.optim.plateau.metric
     for name in sorted({*needed.values()} - {"loss"}):
-        direction = "larger" if inputs.task.is_larger_better(name) else "smaller"
-        logger.info(f"a {direction} {name!r} counts as better (see task.maximize)")
+        log_direction(inputs.task, name)
     position, train = describe_run(config, epoch_steps, data.context), config.train
     evaluators: list[Evaluator] = []
     for split, where in config.data.held_out.items():
@@ -124,7 +141,10 @@ def open_step_evaluator(
             train.global_batch, train.micro_batches, replace(position, split=role)
         )
         terms = {} if evaluators else needed
-        evaluators.append(StepEvaluator(inputs, reader, source, data.context, plan, terms))
+        evaluator = StepEvaluator(inputs, reader, source, data.context, plan, terms)
+        if is_lightning(step_layer(inputs.model).module):  # Lightning does not require one either
+            evaluator.may_lack_loss = config.task.best == AUTO and not train.patience
+        evaluators.append(evaluator)
     if len(evaluators) == 2:
         evaluators[0].final_test = evaluators[1]
     return evaluators[0] if evaluators else None

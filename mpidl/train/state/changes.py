@@ -1,0 +1,155 @@
+"""Finds the settings that differ from a checkpoint's, and rejects those that would be ignored."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.config import Config
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.log import logger
+from mpidl.modeling.build import build_for_data
+from mpidl.modeling.python_state import changed_attributes, modules_of
+from mpidl.models.defaults import shorten
+from mpidl.nn import Model
+from mpidl.optim import RunState
+from mpidl.options import Place, full_names
+from mpidl.task import Task
+from mpidl.task.spec import CUSTOM
+from mpidl.usercode.code import is_code
+from mpidl.usercode.python_state import list_names
+
+ACCEPT = "checkpoint.accept_changes"
+MAX_COMPARED = 1 << 28  # values; two more copies of a larger model may not fit into memory
+_NOT_OPTIONS = ("name", "code", "weights", "frozen")
+
+
+def settings_to_store(config: Config) -> dict[str, Any]:
+    """Return the settings to store. New ones are omitted at their defaults, for older readers."""
+    tree = config.to_tree()
+    tree["model"] = shorten(tree["model"])
+    tree["train"].pop("callbacks", None)
+    del tree["checkpoint"]["accept_changes"]
+    if not config.backend.tf32:
+        del tree["backend"]["tf32"]
+    if config.task.best == "auto":
+        del tree["task"]["best"]
+    return tree
+
+
+def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:
+    """Return the dotted names of the settings that differ from those in a checkpoint."""
+    trees = (
+        msgspec.json.decode(msgspec.json.encode(t)) for t in (stored, settings_to_store(config))
+    )
+    before, now = (dict(full_names(tree)) for tree in trees)
+    changed = {name for name in before | now if before.get(name) != now.get(name)}
+    accepted = {ACCEPT} if config.checkpoint.accept_changes else set()
+    return changed - {"model.weights"} | accepted
+
+
+def check_same_weights(stored: Mapping[str, Any], config: Config, where: str) -> None:
+    """Reject another `model.weights`, which only a new run reads. The file may have moved."""
+    before, now = stored.get("model", {}).get("weights"), config.model.weights
+    if not now or now == before:
+        return
+    if before and not (Path(before).exists() and Path(now).exists()):
+        logger.info("model.weights is not read: the run continues with the checkpoint's weights")
+    elif not (before and Path(before).samefile(now)):
+        what = f"model.weights is {now!r}, but the run to resume has {before or 'none'}"
+        _reject(config, what, "model.weights", where)
+
+
+def check_initial_values(
+    stored: Mapping[str, Any], config: Config, task: Task, model: Model, state: RunState, where: str
+) -> None:
+    """Reject changed options of the user's code that set values which the checkpoint replaces.
+
+    The model is constructed with the old and with the new options, and the results are compared.
+
+    Args:
+        model: This rank's part of the model.
+        state: The run state of the checkpoint.
+    """
+    sections = {name for name in ("model", "loss") if is_code(getattr(config, name).name)}
+    options = sorted(
+        name
+        for name in changed_settings(stored, config)
+        if name.split(".")[0] in sections and name.split(".")[1] not in _NOT_OPTIONS
+    )
+    if not options:
+        return
+    whole, replaced = model.parameters.whole, None
+    if whole.length + whole.state_length <= MAX_COMPARED:
+        replaced = _find_replaced(stored, config, task, state)
+    if replaced is None:
+        logger.status(
+            f"warning: {list_names(options)} changed, but parameters, buffers and attributes that "
+            "training has changed keep the checkpoint's values"
+        )
+    elif replaced:
+        what = f"changing {list_names(options)} gives {list_names(sorted(replaced))} other values"
+        _reject(config, what, options[0], where)
+
+
+def _find_replaced(
+    stored: Mapping[str, Any], config: Config, task: Task, state: RunState
+) -> set[str] | None:
+    """Return the saved values that depend on the changed options; None if that is unknown."""
+    try:
+        earlier = config
+        for name in ("model", "loss"):
+            section = getattr(config, name)
+            if is_code(section.name):
+                tree = {**stored.get(name, {}), "name": section.name, "code": section.code}
+                earlier = replace(earlier, **{name: type(section).read(tree, Place((name,)))})
+        now = _construct(config, task)
+        differing = _compare(now, _construct(earlier, task), state)
+        # Without what differs between any two constructions
+        return differing and differing - _compare(now, _construct(config, task), state)
+    except (MpidlError, MemoryError):
+        return None
+
+
+def _construct(config: Config, task: Task) -> Model:
+    if task.spec.task == CUSTOM:
+        from mpidl.modeling.custom.build import build_step_model
+
+        model = build_step_model(config.model, NumpyOps())
+    else:
+        model = build_for_data(config.model, copy.copy(task), NumpyOps(), loss=config.loss)
+    model.parameters.initialize(config.train.seed)
+    return model
+
+
+def _compare(first: Model, second: Model, state: RunState) -> set[str]:
+    """Return the names of the saved values whose initial values differ between two models."""
+    ours, theirs = first.parameters, second.parameters
+    names: Collection[str] = {*ours.slots, *ours.state_slots} & {*theirs.slots, *theirs.state_slots}
+    differing = {
+        name.partition(".")[2]
+        for name in names
+        if not np.array_equal(ours.value(name), theirs.value(name), equal_nan=True)
+    }
+    others: dict[str, Any] = modules_of(second)
+    for name, layer in modules_of(first).items():
+        if name in others and hasattr(layer, "module"):
+            attributes = layer.export_state(others[name].module).values  # type: ignore[call-arg]
+            differing |= attributes.keys() & changed_attributes(state, name)
+    return differing
+
+
+def _reject(config: Config, what: str, setting: str, where: str) -> None:
+    what += ", and a resumed run keeps the checkpoint's values"
+    if config.checkpoint.accept_changes:
+        logger.status(f"warning: {what}")
+        return
+    remedy = f"restore {setting}, start a new run, or set {ACCEPT} = true to resume anyway"
+    raise ConfigError(what, where=where, setting=setting, file=where, remedy=remedy)

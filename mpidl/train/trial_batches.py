@@ -1,0 +1,155 @@
+"""Tries a new run's largest and smallest batches before its first step.
+
+The passes run on each rank without collectives, so a failure cannot block other ranks. Afterwards
+the weights are copied back and PyTorch modules are constructed again, so the run is not affected.
+Runs with model parallelism, ZeRO stage 3 or differential privacy are not tried.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from mpidl.errors import MpidlError, NumericsError
+from mpidl.modeling.python_state import modules_of
+from mpidl.task.spec import CUSTOM
+from mpidl.train.assemble import Parts
+from mpidl.train.step.full_memory import is_out_of_memory
+from mpidl.usercode.python_state import PythonState
+
+Attempt = Callable[[int], object]  # runs the first (0) or the last (-1) batch; collective
+
+
+def fits_memory(parts: Parts) -> bool:
+    """Return whether a full training batch and validation batch fit into memory. Collective."""
+    if not _can_try(parts):
+        return True
+    with _leaving_no_trace(parts):
+        attempts = [partial(_train, parts, with_backward=not parts.strategy.reduces_micro_batches)]
+        if parts.evaluator is not None and parts.task.spec.task == CUSTOM:
+            attempts.append(parts.evaluator.try_batch)
+        failures = [is_out_of_memory(_find_error(attempt, 0)) for attempt in attempts]
+    return not any(parts.data.context.allgather_object(any(failures), bool))
+
+
+def try_last_batches(parts: Parts, planned_steps: int) -> None:
+    """Run the user's code on the incomplete batch at the end of each dataset. Collective.
+
+    An error is ignored if the first batch fails too. It may then be caused by the trial, and
+    otherwise the run reports it.
+
+    Raises:
+        MpidlError: Only the last batch fails; on all ranks.
+    """
+    if not (_can_try(parts) and parts.step.shared.python.is_active):
+        return
+    attempts: dict[str, tuple[Attempt, str]] = {}
+    sampler, evaluator = parts.feed.sampler, parts.evaluator
+    samples = sampler.count(parts.steps - 1)
+    if samples < sampler.count(0) and parts.steps <= planned_steps:
+        remedy = "set data.drop_last = true, choose another train.global_batch, or "
+        attempts[f"each epoch, with {samples} sample(s),"] = partial(_train, parts), remedy
+    while evaluator is not None:
+        if evaluator.has_untried_last_batch():
+            attempts[f"the dataset {evaluator.reader.place}"] = evaluator.try_batch, ""
+        evaluator = evaluator.final_test
+    with _leaving_no_trace(parts) if attempts else ExitStack():
+        for name, (attempt, remedy) in attempts.items():
+            if (error := _find_error(attempt, -1)) and not _find_error(attempt, 0):
+                what = f"the last batch of {name} fails: {error.what}"
+                raise error.replace(what=what, remedy=remedy + error.remedy) from error
+
+
+def _can_try(parts: Parts) -> bool:
+    is_sharded = parts.step.division is not None or parts.model.parameters.gathers_in_passes
+    return not is_sharded and parts.private is None
+
+
+def _find_error(attempt: Attempt, index: int) -> MpidlError | None:
+    try:
+        attempt(index)
+    except MpidlError as error:
+        if not error.agreed:
+            raise
+        return error
+    return None
+
+
+@contextmanager
+def _leaving_no_trace(parts: Parts) -> Iterator[None]:
+    """Undo what the passes in a `with` block do to the model and the loss. Collective."""
+    model, loss = parts.model, parts.step.loss
+    modules, runtime = modules_of(model).values(), model.runtime
+    arrays = [model.parameters.statistics, *([model.parameters.values] if modules else [])]
+    with parts.data.context.fail_together("saving the state of the model"):
+        copies = [model.ops.to_host(array).copy() for array in arrays]
+        holders = [*modules, *([loss] if isinstance(loss, PythonState) else [])]
+        restores = [holder.begin_trial() for holder in holders]
+    reduce, weight = runtime.reduce, runtime.sample_weight
+    yield
+    runtime.reduce, runtime.sample_weight = reduce, weight
+    with parts.data.context.fail_together("restoring the state of the model"):
+        parts.step.dynamic.end_step()
+        for array, copy in zip(arrays, copies, strict=True):
+            array[...] = model.ops.to_device(copy)
+        for restore in restores:
+            restore()
+
+
+def _train(parts: Parts, index: int, *, with_backward: bool = False) -> None:
+    """Run the micro-batches of the first (0) or the last (-1) step of an epoch. Collective."""
+    context, model, activity = parts.data.context, parts.model, "trying a training batch"
+    run = _run_custom if parts.task.spec.task == CUSTOM else _run_standard
+    with closing(parts.feed.epoch(0, index % parts.steps)) as batches:
+        with context.fail_together(activity):
+            micro_batches = iter(next(batches).micro_batches)
+        for _ in range(parts.step.micro_batches):
+            with context.fail_together(activity):
+                pair = next(micro_batches)
+            size = 0 if pair is None else len(pair[1])
+            sizes = context.allgather_object(size, int)
+            is_shared = model.needs_collective and sum(sizes) > size > 0
+            # Synchronized batch norm gets the sums of as many samples as all ranks have.
+            model.runtime.reduce = partial(_scale, sum(sizes) / size) if is_shared else None
+            # These statistics have too little variance, which may make the loss NaN.
+            ignored = (NumericsError,) if is_shared else ()
+            with context.fail_together(activity), suppress(*ignored):
+                if size:
+                    run(parts.step, pair, with_backward)
+
+
+def _scale(factor: float, sums: Any) -> None:
+    sums *= factor
+
+
+def _run_standard(step: Any, pair: Any, with_backward: bool) -> None:
+    inputs, targets = pair
+    outputs, backward = step.through.forward(inputs, train=True)
+    result = step.loss(outputs, targets, len(targets))
+    if not math.isfinite(result.total):
+        remedy = f"make the loss finite for a micro-batch of {len(targets)} sample(s)"
+        raise NumericsError("the loss is not finite", remedy=remedy)
+    if with_backward:
+        backward(result.gradient, None)
+
+
+def _run_custom(step: Any, pair: Any, with_backward: bool) -> None:
+    from mpidl.data.custom.dropping import unmarked
+    from mpidl.modeling.custom.forward import GatherPending
+    from mpidl.nn.torch.step.layer import TRAINING
+    from mpidl.nn.torch.step.terms import parse_result
+
+    def abandon(tensors: Any) -> Any:
+        raise GatherPending([])
+
+    with suppress(GatherPending):
+        context = replace(step.position, samples=pair[1])
+        this = step.layer.run(TRAINING, unmarked(pair[0]), context, abandon)
+        terms = parse_result(this.result, pair[1], this.where).loss
+        roots = [term.value for term in terms if getattr(term.value, "requires_grad", False)]
+        if with_backward:
+            step.layer.backward(this, roots, [root.new_ones(root.shape) for root in roots], None)
