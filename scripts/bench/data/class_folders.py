@@ -31,7 +31,7 @@ from PIL import Image
 from mpidl.data import Reader
 from mpidl.observe.table import markdown_table
 
-IMAGES, SEEDS, TOLERANCE = 10_000, (0, 1, 2), 1.5
+IMAGES, TOLERANCE = 10_000, 1.5
 REFERENCES = ("PyTorch", "random order")
 RANKS = {"1 rank": 1, "2 ranks": 2, "4 ranks": 4, "random order": 1}
 
@@ -82,7 +82,7 @@ def train_mpidl(folder: Path, name: str, seed: int, epochs: int) -> float:
     settings = [f"train.seed={seed}", f"train.epochs={epochs}", f"train.output={run}"]
     settings += ["data.train=shuffled/train"] if name == "random order" else []
     options = [word for setting in settings for word in ("--set", setting)]
-    if seed == SEEDS[0]:
+    if seed == 0:
         mpidl(folder, ranks, "check", "run.toml", *options)
     mpidl(folder, ranks, "train", "run.toml", "--auto-resume", *options)
     mpidl(folder, ranks, "predict", run, "test", "--out", f"{run}/test.npz", "--overwrite")
@@ -186,18 +186,19 @@ def main() -> None:
     )
     parser.add_argument("folder", type=Path)
     parser.add_argument("--epochs", type=int, help="default: as mpidl init chooses")
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     args = parser.parse_args()
     if not (args.folder / "run.toml").exists():
         prepare(args.folder)
     epochs = args.epochs or tomllib.loads((args.folder / "run.toml").read_text())["train"]["epochs"]
     results: dict[str, list[float]] = {name: [] for name in ("PyTorch", *RANKS)}
-    for seed in SEEDS:
+    for seed in range(args.seeds):
         for name, values in results.items():
             values.append(measure(args.folder, name, seed, epochs))
     means = {name: statistics.mean(values) for name, values in results.items()}
     rows = [
         {"run": name, "epochs": epochs, "mean accuracy (%)": f"{means[name]:.2f}"}
-        | {f"seed {seed}": f"{value:.2f}" for seed, value in zip(SEEDS, values, strict=True)}
+        | {f"seed {seed}": f"{value:.2f}" for seed, value in enumerate(values)}
         for name, values in results.items()
     ]
     print(markdown_table(rows))
