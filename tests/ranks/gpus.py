@@ -20,11 +20,11 @@ def fresh_gpus(settings=""):
     fake_cupy.install()
     import cupy
 
-    from mpidl.backend.cuda.checks import ways
+    from mpidl.backend.cuda.checks import fast_paths
 
     with configured(settings), pytest.MonkeyPatch.context() as patch:
         patch.setattr(nccl, "_communicators", {})
-        patch.setattr(ways, "_taken", {})
+        patch.setattr(fast_paths, "_enabled", {})
         try:
             yield cupy
         finally:

@@ -1,4 +1,4 @@
-"""All ranks know which of them have no GPU; those that have one compute by the same ways."""
+"""All ranks know which of them have no GPU; those that have one use the same fast paths."""
 
 from __future__ import annotations
 
