@@ -267,9 +267,10 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
         if len(field.shape) == len(field.missing) == 1 and field.shape[0] > 1:
             what = f"the mean of all {field.shape[0]:,} columns is imputed, not that of each column"
-        subject = _name_gaps(name, field, elements < total / np.size(elements))
-        count = f"{lacking:,}" if field.columns else f"{lacking:,} of {total:,}"
-        logger.info(f"{subject} {count} values: {what}")
+        gaps = f"{name!r} lacks {lacking:,} of {total:,} values"
+        if len(field.columns) == np.size(elements):
+            gaps = _describe_gaps(field.columns, total // np.size(elements) - elements)
+        logger.info(f"{gaps}: {what}")
     if statistics.std == 0:
         shown = field.columns[0] if len(field.columns) == 1 else name
         logger.info(
@@ -280,14 +281,13 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
     return field
 
 
-def _name_gaps(name: str, field: Field, has_gaps: Any) -> str:
-    """Return "'x' lacks" for a field, or the same for the table columns that `has_gaps` selects."""
-    if len(field.columns) != np.size(has_gaps):
-        return f"{name!r} lacks"
-    gaps = (column for column, lacks in zip(field.columns, has_gaps, strict=True) if lacks)
-    columns = [*dict.fromkeys(repr(column.partition("=")[0]) for column in gaps)]
-    more = f" and {len(columns) - 10} more" if len(columns) > 10 else ""
-    return ", ".join(columns[:10]) + more + (" lacks" if len(columns) == 1 else " lack")
+def _describe_gaps(features: Sequence[str], counts: Any) -> str:
+    """Return which table columns lack values, given the count for each of the `features`."""
+    pairs = zip(features, counts, strict=True)
+    gaps = {repr(feature.partition("=")[0]): int(count) for feature, count in pairs if count}
+    more = f" and {len(gaps) - 10} more" if len(gaps) > 10 else ""
+    verb = "lacks" if len(gaps) == 1 else "lack"
+    return f"{', '.join([*gaps][:10])}{more} {verb} {sum(gaps.values()):,} value(s)"
 
 
 def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
@@ -389,14 +389,14 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
         logger.info(f"{len(empty)} of the {classes} classes in {name!r} {have} no sample: {shown}")
     if scalar and samples >= 20 and 2 * len(values) > samples:
         number = f"{'' if counted else 'at least '}{len(values):,}"
+        remedy = MessageText(
+            "; for a continuous target, ",
+            Phrase("shard", "shard"),
+            " with ",
+            Option("--real-labels"),
+        )
         logger.info(
-            MessageText(
-                f"{name!r} has {number} different values in {samples:,} samples: with "
-                "one or two samples per class nothing can be learned; for a "
-                "continuous target, ",
-                Phrase("shard", "shard"),
-                " with ",
-                Option("--real-labels"),
-            )
+            f"{name!r} has {number} different values in {samples:,} samples: with one or two "
+            "samples per class nothing can be learned" + ("" if field.class_names else remedy)
         )
     return classes

@@ -22,7 +22,13 @@ from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
-from mpidl.data.tables.columns.counters import is_counter, is_grouped, is_row_number, why_identifier
+from mpidl.data.tables.columns.counters import (
+    is_counter,
+    is_grouped,
+    is_row_names,
+    is_row_number,
+    why_identifier,
+)
 from mpidl.data.tables.columns.dates import (
     dates_to_seconds,
     form_of,
@@ -130,7 +136,7 @@ def _without_counters(
     row numbers of a table that is sorted by class, and so gives away the label.
     """
     slots, labels = layout.fields.slots, layout.fields.labels
-    names = [slot.name for slot in slots if _is_guessed_integer(slot.name, planner)]
+    names = [slot.name for slot in slots if _may_identify(slot.name, planner)]
     values = columns(names, 0, min(rows, SHOWN)) if names else {}
     counters = [name for name in names if is_counter(name, values[name])]
     numbers = [name for name in names if is_row_number(values[name])]
@@ -149,12 +155,13 @@ def _without_counters(
     return layout._replace(notes=(*layout.notes, *group_notes(notes)))
 
 
-def _is_guessed_integer(name: str, planner: Planner) -> bool:
-    """Return whether a feature holds integers, and nobody has specified its type or its role."""
+def _may_identify(name: str, planner: Planner) -> bool:
+    """Return whether a feature holds integers or row names, and has no specified type or role."""
     profile, choice = planner.profiles[name], planner.choice
     is_open = not (choice.features or choice.of(name).kind or name in choice.series)
     is_integer = profile.whole and profile.plain == profile.cells
-    return is_open and is_integer and profile.extent[1] - profile.extent[0] > 1
+    is_candidate = is_integer and profile.extent[1] - profile.extent[0] > 1
+    return is_open and (is_candidate or (is_row_names(name) and profile.plain == profile.cells))
 
 
 def _reject_subtotals(table: Table, layout: TableLayout, name: str, columns: Columns) -> None:

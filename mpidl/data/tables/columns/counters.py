@@ -20,11 +20,16 @@ _IDENTIFIER = re.compile(
 
 
 def is_counter(name: str, values: NDArray[Any]) -> bool:
-    """Return whether the name of an integer column suggests a row counter, and its values agree."""
-    if len(values) < FEWEST or not _COUNTER.fullmatch(name):
+    """Return whether the name of a column suggests a row counter, and its values agree."""
+    if not _COUNTER.fullmatch(name) or not 1 < len(values) == len(np.unique(values)):
         return False
     is_dense = np.ptp(values) < 2 * len(values) or _counts_up(values)
-    return bool(is_dense and len(np.unique(values)) == len(values))
+    return is_row_names(name) or bool(is_dense and len(values) >= FEWEST)
+
+
+def is_row_names(name: str) -> bool:
+    """Return whether a column has the name under which R writes row names, such as 7 or 7.1."""
+    return name.lower() in ("rownames", "row.names", "row_names")
 
 
 def is_row_number(values: NDArray[Any]) -> bool:
@@ -40,7 +45,7 @@ def is_grouped(values: NDArray[Any]) -> bool:
 def why_identifier(name: str, values: NDArray[Any]) -> str:
     """Return the reason that an integer column may hold ids or row numbers, or ""."""
     distinct = len(np.unique(values))
-    if distinct < FEWEST:
+    if distinct < FEWEST and not is_row_names(name):
         return ""
     if _counts_up(values):
         return "its values mostly rise by 1 from row to row"
@@ -55,4 +60,4 @@ def why_identifier(name: str, values: NDArray[Any]) -> str:
 
 
 def _counts_up(values: NDArray[Any]) -> bool:
-    return bool(np.mean(np.diff(values) == 1) >= 0.8)
+    return bool(len(values) > 1 and np.mean(np.diff(values) == 1) >= 0.8)

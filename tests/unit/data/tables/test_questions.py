@@ -107,6 +107,7 @@ SHUFFLED = Random(0).sample(range(1, ROWS + 1), ROWS)
     ("name", "cells", "labels", "is_feature", "note"),
     [
         ("rownames", range(1, 61), MIXED, False, "--read rownames=number"),
+        ("rownames", REALS, MIXED, False, "--read rownames=number"),
         ("Obs", SHUFFLED, MIXED, False, "--read Obs=number"),
         ("lfd", range(60), SORTED, False, "--read lfd=number"),
         ("day", range(1, 61), MIXED, True, "--read day=drop"),
@@ -149,3 +150,15 @@ def test_a_finer_date_part_is_no_series_key(capsys, parts, window):
     assert shard(capsys, "--frames", "2", "--ahead", "1")[0] == 0
     first = Reader("data").read([(0, 1)])
     assert [*first["features"][0, :, -1], first["label"][0]] == [n + 0.5 for n in window]
+
+
+def test_notes_name_the_columns(capsys):
+    write({"x": REALS, "soil": ["clay", "sand", ""], "y": REALS})
+    message = shard(capsys, "--missing", "mean")[1]
+    assert "'soil' lacks 20 value(s)" in message and "the label 'y'" in message
+
+
+def test_the_overall_mean_of_a_wide_array_is_noted(capsys):
+    np.savez("a.npz", x=np.where(np.eye(3, 5000), np.nan, np.arange(5000.0)), y=[0, 1, 0])
+    assert main(["shard", "a.npz", "--missing", "mean", "--out", "data"]) == 0
+    assert "the mean of all 5,000 columns" in capsys.readouterr().err

@@ -117,7 +117,7 @@ def test_rounded_coordinates_are_said(tmp_path: Path, context: Any, dtype: str) 
         note=notes.append,
     )
     assert len(notes) == (dtype == "float32")
-    assert all(re.search("'northing'.*'x'.*54000", note) for note in notes)
+    assert all(re.search("'northing'.*54000", note) for note in notes)
 
 
 def test_values_whose_deviation_is_beyond_float64(tmp_path: Path, context: Any) -> None:
