@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.check.findings import Difference
-from mpidl.check.steps import StepInput, TakenStep, Tensors, l2_norm
+from mpidl.check.steps import RecordedStep, StepInput, Tensors, l2_norm
 
 FLOAT32_EPSILON = 2.0**-23
 NOISE_FACTOR = 4.0  # a difference may be this multiple of the measured rounding error
@@ -33,7 +33,7 @@ Key = tuple[int, str, str]  # step, quantity, tensor
 class Reference(Protocol):
     """Another implementation of a job's training steps."""
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[RecordedStep]:
         """Rerun the job's first steps from fresh state, starting each from the given parameters."""
 
 
@@ -95,7 +95,7 @@ class _Deviation:
 
 
 def compare_with_reference(
-    run: Sequence[TakenStep], reference: Reference, rounding: Rounding
+    run: Sequence[RecordedStep], reference: Reference, rounding: Rounding
 ) -> Comparison:
     """Repeat a run's steps with a reference implementation; find the first real difference."""
     inputs = [step.input for step in run]
@@ -119,7 +119,9 @@ def compare_with_reference(
     return Comparison(first, max(errors, default=0.0), len(errors))
 
 
-def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Difference | None:
+def compare_exactly(
+    run: Sequence[RecordedStep], other: Sequence[RecordedStep]
+) -> Difference | None:
     """Return the first tensor that is not bitwise identical in two runs, or None."""
     for number, (step, repeated) in enumerate(zip(run, other, strict=True), 1):
         quantities = {
@@ -136,7 +138,7 @@ def compare_exactly(run: Sequence[TakenStep], other: Sequence[TakenStep]) -> Dif
     return None
 
 
-def compare_averages(run: Sequence[TakenStep], decay: float) -> Difference | None:
+def compare_averages(run: Sequence[RecordedStep], decay: float) -> Difference | None:
     """Check a run's weight EMA against an EMA recomputed from its weights in float64."""
     averages: Tensors = {}
     largest: dict[str, float] = {}  # an average that passes through 0 keeps its rounding error
@@ -171,7 +173,7 @@ def _perturb(start: StepInput, size: float, seed: int) -> StepInput:
 
 
 def _measure(
-    run: Sequence[TakenStep], expected: Sequence[TakenStep], tolerance: float
+    run: Sequence[RecordedStep], expected: Sequence[RecordedStep], tolerance: float
 ) -> Iterator[tuple[Key, _Deviation]]:
     """Yield the difference between `run` and `expected` for each step and tensor."""
     agreeing: Tensors = {}
@@ -188,11 +190,11 @@ def _measure(
                 yield (number, quantity, name), deviation
 
 
-def _loss(step: TakenStep) -> Tensors:
+def _loss(step: RecordedStep) -> Tensors:
     return {"": np.array([step.loss])}
 
 
-def _overflowed(step: TakenStep) -> bool:
+def _overflowed(step: RecordedStep) -> bool:
     """Check whether loss scaling has skipped the update."""
     scaled = step.input.loss_scale != 1
     return scaled and not all(np.isfinite(values).all() for values in step.gradients.values())
@@ -223,7 +225,7 @@ def _deviations(
 
 
 def _update_deviations(
-    step: TakenStep, wanted: TakenStep, agreeing: Tensors
+    step: RecordedStep, wanted: RecordedStep, agreeing: Tensors
 ) -> Iterator[tuple[str, _Deviation]]:
     """Compare the parameter updates of a step, at the elements whose gradients agree.
 

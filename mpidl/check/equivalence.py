@@ -20,7 +20,7 @@ from mpidl.check.compare import (
     compare_with_reference,
 )
 from mpidl.check.findings import CheckResult
-from mpidl.check.steps import TakenStep, find_module_layer
+from mpidl.check.steps import RecordedStep, find_module_layer
 from mpidl.check.trials import (
     OneRank,
     Settings,
@@ -195,7 +195,7 @@ class Equivalence:
         )
         return comparison, "same micro-batches and random numbers"
 
-    def _compare(self, steps: Sequence[TakenStep], reference: Reference) -> Comparison:
+    def _compare(self, steps: Sequence[RecordedStep], reference: Reference) -> Comparison:
         comparison = compare_with_reference(steps, reference, self._rounding)
         difference = comparison.difference or compare_averages(steps, self._config.optim.ema)
         return replace(comparison, difference=difference)

@@ -39,7 +39,7 @@ class StepInput:
 
 
 @dataclass(frozen=True)
-class TakenStep:
+class RecordedStep:
     """A finished training step.
 
     Attributes:
@@ -136,14 +136,14 @@ class StepCapture:
             return {}
         return split_flat(model, self._gather(model.parameters.state, of_state=True), slots)
 
-    def finish(self, start: StepInput, loss: float) -> TakenStep:
+    def finish(self, start: StepInput, loss: float) -> RecordedStep:
         """Return the gradients, parameters and buffers of the step that has just finished."""
         strategy, parameters = self._parts.strategy, self.parameters()
         average = self._parts.step.optimizer.state.get(EMA)
         averages = (
             {} if average is None else self._split(self._gather(strategy.gather_full(average)))
         )
-        return TakenStep(
+        return RecordedStep(
             start, loss, self._gradients(parameters), parameters, self.buffers(), averages
         )
 

@@ -14,7 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.check.causes import Randomness
-from mpidl.check.steps import StepCapture, StepInput, TakenStep, Tensors, split_flat
+from mpidl.check.steps import RecordedStep, StepCapture, StepInput, Tensors, split_flat
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.config import Config
@@ -65,7 +65,7 @@ class OneRank:
         self._context = context
         self._fixed = fixed
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[RecordedStep]:
         """Repeat the recorded steps, starting each from its recorded parameters."""
         steps = []
         with open_on_one_rank(self._config, self._context) as parts:
@@ -128,7 +128,7 @@ class _Recorder(Observer):
     """Records the training steps of a trainer on rank 0."""
 
     def __init__(self, trainer: Trainer) -> None:
-        self.steps: list[TakenStep] = []
+        self.steps: list[RecordedStep] = []
         self._trainer = trainer
         self._capture = StepCapture(trainer.parts, trainer.config.optim.clip_norm, trainer.saver)
 
@@ -157,7 +157,7 @@ class Trial:
     """
 
     trainer: Trainer
-    steps: list[TakenStep]
+    steps: list[RecordedStep]
 
 
 class Trials:
@@ -175,7 +175,7 @@ class Trials:
         self.steps = steps
         self._scratch = scratch
         self._runs = 0
-        self._recorded: dict[tuple[str, bool], list[TakenStep]] = {}
+        self._recorded: dict[tuple[str, bool], list[RecordedStep]] = {}
         settings: dict[str, Any] = {
             "checkpoint": {"mode": config.checkpoint.mode},
             "fault": {},
@@ -232,7 +232,7 @@ class Trials:
         self._recorded[repr({}), False] = trial.steps
         self.steps = trial.trainer.at.step
 
-    def record(self, settings: Settings, *, fixed: Randomness | None = None) -> list[TakenStep]:
+    def record(self, settings: Settings, *, fixed: Randomness | None = None) -> list[RecordedStep]:
         """Train the job's first steps with `settings` applied, and return the recorded steps."""
         key = repr(dict(settings)), fixed is not None
         if key in self._recorded:

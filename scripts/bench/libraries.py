@@ -28,7 +28,7 @@ from mpidl.check.findings import format_table
 from mpidl.check.job import check_job
 from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host
-from mpidl.check.steps import StepInput, TakenStep
+from mpidl.check.steps import RecordedStep, StepInput
 from mpidl.comm.context import Context, init
 from mpidl.config import load_on_root
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
@@ -143,11 +143,11 @@ class Loop:
         moved = [tensor.movedim(-1, 1) if tensor.dim() == 4 else tensor for tensor in tensors]
         self.dataset = torch.utils.data.TensorDataset(*moved)
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[RecordedStep]:
         """Train in one process, each step from the given parameters."""
         return self.train(inputs)
 
-    def train(self, inputs: Sequence[StepInput] = ()) -> list[TakenStep]:
+    def train(self, inputs: Sequence[StepInput] = ()) -> list[RecordedStep]:
         """Train on all ranks, unless `inputs` are given."""
         torch.manual_seed(0)
         model = make_model(self.family).train()
@@ -172,7 +172,9 @@ class Loop:
             optimizer.step()
             mean = loss.detach() if inputs else hvd.allreduce(loss.detach())
             parameters = {n: copy_to_host(p) for n, p in named.items()}
-            steps.append(TakenStep(start, mean.item(), gradients, parameters, copy_buffers(model)))
+            steps.append(
+                RecordedStep(start, mean.item(), gradients, parameters, copy_buffers(model))
+            )
         return steps
 
 

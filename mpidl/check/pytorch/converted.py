@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from mpidl.check.compare import Reference
-from mpidl.check.steps import StepInput, TakenStep, Tensors
+from mpidl.check.steps import RecordedStep, StepInput, Tensors
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.nn.torch.convert.weights import WeightOrigin
 
 
-def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> TakenStep:
+def to_module_layout(step: RecordedStep, origins: Mapping[str, WeightOrigin]) -> RecordedStep:
     """Rename and reshape the tensors of a recorded step to match the original PyTorch module."""
 
     def convert(tensors: Tensors) -> Tensors:
@@ -25,7 +25,7 @@ def to_module_layout(step: TakenStep, origins: Mapping[str, WeightOrigin]) -> Ta
 
     start = replace(step.input, parameters=convert(step.input.parameters))
     tensors = map(convert, (step.gradients, step.parameters, step.buffers, step.averages))
-    return TakenStep(start, step.loss, *tensors)
+    return RecordedStep(start, step.loss, *tensors)
 
 
 class SelectedBuffers:
@@ -35,7 +35,7 @@ class SelectedBuffers:
         self._reference = reference
         self._names = names
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[RecordedStep]:
         """Repeat the recorded steps, and keep only the selected buffers in the results."""
         return [
             replace(step, buffers={n: v for n, v in step.buffers.items() if n in self._names})

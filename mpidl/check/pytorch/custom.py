@@ -20,6 +20,7 @@ from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.reference import Objective, PlainTraining, without_batch_statistics
 from mpidl.check.trials import read_batches
 from mpidl.config import Config
+from mpidl.data.custom.dropping import open_batch, unmarked
 from mpidl.data.custom.reader import CustomReader
 from mpidl.modeling.custom.batches import BatchSource, field_collator
 from mpidl.nn.torch.step.graph import count_targets
@@ -57,7 +58,9 @@ class PlainSteps(PlainTraining):
         self._whole: list[list[MicroBatch]] = []
         self._halves: list[list[MicroBatch]] = []
         for number, micro_batches in enumerate(self._batches):
-            read = partial(source.take, seed=config.train.seed, epoch=self.position(number).epoch)
+            read = partial(
+                source.marked_take, seed=config.train.seed, epoch=self.position(number).epoch
+            )
             samples = np.concatenate([samples for _, _, samples in micro_batches])
             self._whole.append([(0, read(samples), samples)])
             halves = np.array_split(samples, min(2, len(samples)))
@@ -97,10 +100,11 @@ class PlainSteps(PlainTraining):
     ) -> list[list[Any]]:
         """Return for each micro-batch the pair (sum, count) of each term of the loss."""
         rows, results = [], self._run(module, micro_batches, position)
-        for result, (_, _, samples) in zip(results, micro_batches, strict=True):
+        for result, (_, batch, samples) in zip(results, micro_batches, strict=True):
             loss = result.get("loss") if isinstance(result, Mapping) else result
             terms = [] if loss is None else loss if isinstance(loss, list) else [loss]
-            rows.append([_as_pair(term, len(samples)) for term in terms])
+            _, kept = open_batch(batch, samples)
+            rows.append([_as_pair(term, len(kept)) for term in terms])
         return rows
 
     def _run(
@@ -119,7 +123,7 @@ class PlainSteps(PlainTraining):
             for index, batch, samples in micro_batches:
                 context = replace(position, micro_batch=index, samples=samples)
                 gather = partial(_gather, iter(gathered)) if len(micro_batches) > 1 else None
-                moved = move_batch(batch, self._device.type, clone=True)
+                moved = move_batch(unmarked(batch), self._device.type, clone=True)
                 try:
                     with (
                         step.activate(context, gather),

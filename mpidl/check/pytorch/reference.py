@@ -21,7 +21,7 @@ from mpidl.check.causes import Randomness
 from mpidl.check.pytorch.counterparts import OPTIMIZERS, make_criterion, make_optimizer
 from mpidl.check.pytorch.randomness import FixedRandomness
 from mpidl.check.pytorch.tensors import copy_buffers, copy_from_host, copy_to_host, widen
-from mpidl.check.steps import StepInput, TakenStep, Tensors, add_phase, find_module_layer
+from mpidl.check.steps import RecordedStep, StepInput, Tensors, add_phase, find_module_layer
 from mpidl.check.trials import is_plain_step, read_batches
 from mpidl.config import Config
 from mpidl.nn.layers.containers import FieldBatch
@@ -96,7 +96,7 @@ class PlainTraining(ABC):
         with activate(self._position), self._seeded(self._config.train.seed, 0, SEED_KEY, 0):
             return _ModuleUpdates(module.configure_optimizers())
 
-    def replay(self, inputs: Sequence[StepInput]) -> list[TakenStep]:
+    def replay(self, inputs: Sequence[StepInput]) -> list[RecordedStep]:
         """Repeat the recorded steps, starting each from its recorded parameters."""
         module = self.new_module()
         objective, named = self.objective(module)
@@ -123,7 +123,7 @@ class PlainTraining(ABC):
             } | gradients
             updated = updated if updates.is_known else {}
             loss = sum(losses.values())
-            steps.append(TakenStep(start, loss, gradients, updated, copy_buffers(module)))
+            steps.append(RecordedStep(start, loss, gradients, updated, copy_buffers(module)))
         return steps
 
 

@@ -111,7 +111,7 @@ class Dropout(ShapePreserving):
 
     In training, y = x / (1 - rate) with probability 1 - rate, else 0; otherwise y = x. Masks are a
     function of (seed, step, micro-batch, layer), recomputed instead of stored, and the same on any
-    number of ranks.
+    number of ranks that divides the number of micro-batches.
 
     Args:
         rate: Probability of dropping an element, in [0, 1).

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from mpidl.check.compare import ROUNDING, compare_tensors, compare_with_reference
-from mpidl.check.steps import StepInput, TakenStep
+from mpidl.check.steps import RecordedStep, StepInput
 
 WEIGHTS = np.linspace(1, 2, 64, dtype=np.float32)
 
@@ -20,7 +20,9 @@ class Amplifying:
 
 
 def step(start, gradient):
-    return TakenStep(start, 1.0, {"w": gradient}, {"w": start.parameters["w"] - 0.1 * gradient}, {})
+    return RecordedStep(
+        start, 1.0, {"w": gradient}, {"w": start.parameters["w"] - 0.1 * gradient}, {}
+    )
 
 
 @pytest.mark.parametrize(

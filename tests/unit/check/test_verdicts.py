@@ -52,6 +52,11 @@ def test_verdict_and_exit_status(command, capsys, loss, failed, inconclusive):
     assert status == bool(failed or inconclusive)
 
 
+def test_collate_function_that_drops_samples_passes(command):
+    settings = f"--set=data.collate={JOBS}:dropping_collate", "--set=train.global_batch=20"
+    assert command("check", "mean", *settings) == 0
+
+
 def test_mask_without_a_sample_axis_is_not_shown_as_passed(command, capsys):
     assert command("check", "masked rows", "--json") == 0
     finding = json.loads(capsys.readouterr().out.splitlines()[-1])["checks"]["batch"]
