@@ -52,13 +52,13 @@ def run_case(recipe, context, folder):
         with redirect_stderr(messages), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # PyTorch's own, which the reference gets too
             results = train(recipe, context, folder, lambda text: print(text, file=messages))
-        error, detail = _largest_error(*results)
+        error, detail = largest_error(*results)
         verdict = "equal" if error <= TOLERANCE else "silently different"
     except MpidlError as failure:
         verdict, detail = "rejected", str(failure)
     except Exception:
         verdict, detail = "crashed", traceback.format_exc(limit=-6)
-    local = verdict, error, detail, _warnings_in(messages.getvalue())
+    local = verdict, error, detail, warnings_in(messages.getvalue())
     reports = context.allgather_object(local, tuple[str, float, str, list[str]])
     verdict, error, detail, _ = max(reports, key=lambda row: (VERDICTS.index(row[0]), row[1]))
     warned = [line for *_, lines in reports for line in lines]
@@ -67,12 +67,12 @@ def run_case(recipe, context, folder):
     return Outcome(recipe, context.size, verdict, error, detail)
 
 
-def _warnings_in(text):
+def warnings_in(text):
     """Return the warnings, and the notes that the number of micro-batches changes the result."""
     return [line for line in text.splitlines() if "warning:" in line or "micro_batches" in line]
 
 
-def _largest_error(actual, expected):
+def largest_error(actual, expected):
     if actual.keys() != expected.keys():
         return 1.0, f"the names differ: {sorted(actual.keys() ^ expected.keys())}"
     errors = [(0.0, "")]

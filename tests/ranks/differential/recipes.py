@@ -13,9 +13,18 @@ SIZES = ((24, 12), (24, 12), (20, 10), (29, 12), (26, 12), (25, 12))
 RANK_DEPENDENT_WEIGHT = 0.15  # relative to any other block
 
 
+class Printed:
+    """A dataclass whose defaults are the plainest choices, and are omitted when it is printed."""
+
+    def __str__(self):
+        values = {field.name: (getattr(self, field.name), field.default) for field in fields(self)}
+        chosen = [f"{name}={value!r}" for name, (value, usual) in values.items() if value != usual]
+        return f"{type(self).__name__}({', '.join(chosen)})"
+
+
 @dataclass(frozen=True)
-class Recipe:
-    """One case. The defaults are the plainest choices, and are omitted when it is printed."""
+class Recipe(Printed):
+    """One case."""
 
     seed: int
     kind: str  # "run" or "loop"
@@ -37,11 +46,6 @@ class Recipe:
     loss: str = "mse"  # runs only; or a name in `losses`
     step: str = "plain"  # loops only
     extras: tuple = ()  # loops only
-
-    def __str__(self):
-        values = {field.name: (getattr(self, field.name), field.default) for field in fields(self)}
-        chosen = [f"{name}={value!r}" for name, (value, usual) in values.items() if value != usual]
-        return f"Recipe({', '.join(chosen)})"
 
     def has(self, blocks):
         return any(name in blocks for name in self.blocks)
@@ -82,7 +86,7 @@ def draw(seed):
             return recipe
 
 
-def _pick(rng, usual, *others, chance=0.5):
+def pick(rng, usual, *others, chance=0.5):
     return rng.choice(others) if rng.random() < chance else usual
 
 
@@ -93,15 +97,15 @@ def _draw_common(rng):
     samples, batch = rng.choice(SIZES)
     return {
         "blocks": blocks,
-        "calls": tuple(_pick(rng, *modules.CALLS, chance=0.35) for _ in blocks),
+        "calls": tuple(pick(rng, *modules.CALLS, chance=0.35) for _ in blocks),
         "samples": samples,
         "batch": batch,
         "double": rng.random() < 0.15,
         "shuffle": rng.random() < 0.5,
-        "optimizer": _pick(rng, "sgd", "adam", "adamw"),
-        "weight_decay": _pick(rng, 0.0, 0.1),
+        "optimizer": pick(rng, "sgd", "adam", "adamw"),
+        "weight_decay": pick(rng, 0.0, 0.1),
         "evaluates": rng.random() < 0.25,
-        "overlap": _pick(rng, "off", "thread", "layers"),
+        "overlap": pick(rng, "off", "thread", "layers"),
     }
 
 
@@ -110,12 +114,12 @@ def _draw_run(rng, blocks):
     is_stateless = all(name in modules.STATELESS for name in blocks)
     return {
         "kind": "run",
-        "gradients": _pick(rng, "untouched", "clip norm", chance=0.3),
-        "freezing": _pick(rng, "none", "always", chance=0.15),
-        "resume_at": _pick(rng, 0, 1, 2, 3, chance=0.4),
-        "zero": _pick(rng, 0, 1, 2, 3),
-        "micro_batches": _pick(rng, 0, 4, 8, chance=0.6 if is_stateless else 0.03),
-        "loss": _pick(rng, "mse", "Masked", "Pair", "Learned", chance=0.3),
+        "gradients": pick(rng, "untouched", "clip norm", chance=0.3),
+        "freezing": pick(rng, "none", "always", chance=0.15),
+        "resume_at": pick(rng, 0, 1, 2, 3, chance=0.4),
+        "zero": pick(rng, 0, 1, 2, 3),
+        "micro_batches": pick(rng, 0, 4, 8, chance=0.6 if is_stateless else 0.03),
+        "loss": pick(rng, "mse", "Masked", "Pair", "Learned", chance=0.3),
     }
 
 
@@ -125,10 +129,10 @@ def _draw_loop(rng):
     extras = "scheduler", "two optimizers", "keep zeros", "step hook", "regularizer", "update_bn"
     return {
         "kind": "loop",
-        "gradients": _pick(rng, "untouched", *edits),
-        "freezing": _pick(rng, "none", "unfreeze", "freeze", "add group", chance=0.4),
-        "resume_at": _pick(rng, 0, 1, 2, chance=0.4),
-        "step": _pick(rng, "plain", *steps, chance=0.7),
+        "gradients": pick(rng, "untouched", *edits),
+        "freezing": pick(rng, "none", "unfreeze", "freeze", "add group", chance=0.4),
+        "resume_at": pick(rng, 0, 1, 2, chance=0.4),
+        "step": pick(rng, "plain", *steps, chance=0.7),
         "extras": tuple(name for name in extras if rng.random() < 0.15),
     }
 

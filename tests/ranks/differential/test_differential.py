@@ -8,6 +8,7 @@ torch = pytest.importorskip("torch")
 
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.comm.context import init  # noqa: E402
+from tests.ranks.differential.jobs import Job, draw_job, run_job  # noqa: E402
 from tests.ranks.differential.outcomes import run_case  # noqa: E402
 from tests.ranks.differential.recipes import Recipe, draw  # noqa: E402
 
@@ -70,3 +71,24 @@ def test_local_batch_statistics_count_as_a_silent_difference(context, folder, mo
     monkeypatch.setattr(torch.nn.BatchNorm1d, "forward", local_norm)
     outcome = run_case(Recipe(1, "loop", ("batch norm",), ONCE), context, folder)
     assert outcome.verdict == "silently different"
+
+
+@pytest.mark.exhaustive("0", "1", "2", "3")
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("index", range(25))
+def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):
+    outcome = run_job(draw_job(100 * context.size + index), context, folder)
+    assert outcome.is_acceptable, str(outcome)
+
+
+@pytest.mark.full
+def test_a_step_that_gathers_is_not_skipped_if_its_last_micro_batch_is_empty(context, folder):
+    job = Job(1001, "Steps", loss="gathered", samples=46, micro_batches=8)
+    outcome = run_job(job, context, folder)
+    assert outcome.verdict == "equal", str(outcome)
+
+
+@pytest.mark.full
+def test_micro_batches_of_one_class_count_as_a_silent_difference(context, folder):
+    outcome = run_job(Job(1000, is_sorted=True, order="lanes"), context, folder)
+    assert outcome.verdict == "silently different" and "class mix" in outcome.detail
