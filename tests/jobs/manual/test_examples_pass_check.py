@@ -1,0 +1,127 @@
+"""The training jobs of the manual and of examples/ pass `mpidl check` on 1, 2 and 3 ranks.
+
+Their settings are as printed. Only the datasets are smaller, and downloads are replaced.
+"""
+
+import re
+from functools import partial
+from importlib.util import find_spec
+
+import numpy as np
+import pytest
+
+from tests.jobs.helpers import mpidl
+from tests.jobs.manual import inputs, test_custom_training, test_first_run, test_pytorch
+from tests.jobs.manual.clone import make_clone, shrink
+from tests.jobs.manual.pages import find_block
+from tests.paths import ROOT
+
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+# The reasons for which a row may be skipped; none of them is a limit of the check
+INAPPLICABLE = ("the job has only one rank", "the job has no held-out data")
+
+
+def run_until_training(terminal, block):
+    """Run the commands of a block that precede its training; return the arguments of that."""
+    before, arguments = re.split(r"^.*mpidl (?:train|check) (.*)$", block.text, flags=re.M)[:2]
+    terminal.run_pooled(before.replace(";\n", "; "))
+    return arguments.partition("#")[0].split()
+
+
+def first_run(excerpt, terminal):
+    terminal.save("data/kjv.txt", inputs.corpus(2500))
+    for name, sizes in test_first_run.SMALLEST[excerpt].items():
+        if name.endswith(".py"):
+            shrink(terminal, name, **sizes)
+    return run_until_training(terminal, find_block(test_first_run.PAGE, excerpt))
+
+
+def fashion_mnist(name, terminal):
+    terminal.run("make data")
+    return [f"examples/fashion-mnist/{name}.toml"]
+
+
+def lora(terminal):
+    pytest.importorskip("peft")
+    from tests.unit.generation.test_pretrained import save_base
+
+    save_base(base := terminal.folder / "base")
+    return [
+        "examples/lora/run.toml",
+        f"--set=model.base={base}",
+        f"--set=data.train_args.base={base}",
+    ]
+
+
+def module(terminal):
+    for name, excerpt in zip(test_pytorch.NAMES, test_pytorch.FILES.values(), strict=True):
+        terminal.save(name, find_block(test_pytorch.PAGE, excerpt))
+    return run_until_training(terminal, find_block(test_pytorch.PAGE, "python data.py"))
+
+
+def custom_step(terminal):
+    for name, excerpt in test_custom_training.FILES.items():
+        terminal.save(name, find_block(test_custom_training.PAGE, excerpt))
+    return ["run.toml"]
+
+
+def readme(terminal):
+    return run_until_training(terminal, find_block("README.md", "mpidl init data/mine"))
+
+
+def readme_module(terminal):
+    np.savez(terminal.folder / "mine.npz", **inputs.images(400))
+    terminal.prepare("shard mine.npz --out data/mine --split 0.8,0.1,0.1")
+    terminal.save("net.py", (ROOT / "tests/ranks/check/models.py").read_text())
+    terminal.save("run.toml", find_block("README.md", "[model]"))
+    return ["run.toml"]
+
+
+def table(terminal):
+    inputs.plants(300).to_csv(terminal.folder / "plants.csv", index=False)
+    return run_until_training(terminal, find_block("docs/start/own-data.md", "look plants.csv"))
+
+
+def photos(terminal):
+    inputs.write_photos(terminal.folder / "photos", 20)
+    terminal.run_pooled(find_block("docs/start/own-data.md", "look photos"))
+    terminal.prepare("init data/photos")
+    return ["run.toml"]
+
+
+def text(terminal):
+    terminal.save("book.txt", inputs.corpus(4000))
+    return run_until_training(terminal, find_block("docs/how-to/prediction.md", "init data/book"))
+
+
+JOBS = {
+    **{name.split(".")[0]: partial(first_run, name) for name in test_first_run.SMALLEST},
+    **{name: partial(fashion_mnist, name) for name in ("cnn", "mlp")},
+    **{
+        name: lambda terminal, name=name: [f"examples/{name}/run.toml"]
+        for name in ("potential", "diffusion", "pinn")
+    },
+    **{
+        job.__name__: job
+        for job in (lora, module, custom_step, readme, readme_module, table, photos, text)
+    },
+}
+
+
+def test_every_file_of_examples_is_listed():
+    files = ROOT.glob("examples/*/*.toml")
+    assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
+
+
+@pytest.mark.exhaustive("pinn", "table")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", JOBS)
+def test_job_passes_on_1_2_and_3_ranks(terminal, monkeypatch, name):
+    make_clone(terminal)
+    monkeypatch.chdir(terminal.folder)
+    arguments = JOBS[name](terminal)
+    for ranks in (1, 2, 3):
+        job = mpidl(ranks, "check", *arguments, "--json")
+        assert job.status == 0, job.out + job.err
+        for finding in job.result["checks"].values():
+            assert finding["status"] == "passed" or finding["detail"] in INAPPLICABLE, finding
