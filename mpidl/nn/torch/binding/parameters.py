@@ -157,12 +157,14 @@ class ParameterBinding:
                 self._changes.scan(self._find_moved())
         self._structure.check()
 
-    def before_backward(self, ready: Ready | None) -> None:
+    def before_backward(self, ready: Ready | None, *, absent: bool = False) -> None:
         """Prepare to collect gradients.
 
         Args:
             ready: Called with each range [start, stop) of the flat gradient buffer that is final.
+            absent: As in `begin_pass` of this pass, which other forward passes may have followed.
         """
+        self._absent = absent
         self._gradients.begin(ready)
         for tensor in self._frozen.values():
             tensor.grad = None
