@@ -83,7 +83,7 @@ def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):
 
 @pytest.mark.full
 def test_a_step_that_gathers_is_not_skipped_if_its_last_micro_batch_is_empty(context, folder):
-    job = Job(1001, "Steps", loss="gathered", samples=46, micro_batches=8)
+    job = Job(1001, "Steps", loss="gathered", samples=46, micro_batches=8, synchronized=True)
     outcome = run_job(job, context, folder)
     assert outcome.verdict == "equal", str(outcome)
 
