@@ -102,6 +102,7 @@ OF_EACH_JOB = (
 )
 # These are compared through the model's inputs and parameters, as the refused rows show.
 OF_THE_MODEL = ("model.size", "data.layout", "data.exact", "data.legacy_inputs", "data.channels")
+OF_THE_MODEL += ("data.standardize_one_hot",)
 OF_USER_CODE = ("model.code", "loss.code")  # see test_changed_code.py
 
 
