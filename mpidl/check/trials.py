@@ -23,6 +23,7 @@ from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
 from mpidl.log import current_writer
 from mpidl.modeling.build import fill_model
+from mpidl.nn.torch.memory import release_memory
 from mpidl.step import StepContext, current
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task.custom import CustomTask
@@ -208,6 +209,7 @@ class Trials:
         Args:
             fixed: The random numbers of a PyTorch module to fix per sample, if any.
         """
+        release_memory()  # of earlier trials
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
         if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
