@@ -157,7 +157,7 @@ class ForwardWatch(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         plain_len = LEN.current()
 
         def tracked_len(value: Any, /) -> int:
-            length = plain_len(value)
+            length: int = plain_len(value)
             if self._depends(value) and isinstance(size := value.shape[0], _BatchSize):
                 self.findings.lengths.append(find_user_line())
                 return size

@@ -190,7 +190,7 @@ class HiddenState:
             name = name_of(place)
             try:
                 holder = scan.find(place[0])
-                present = holder.get(place[1]) if replaced else holder[place[1]]
+                present: Any = holder.get(place[1]) if replaced else holder[place[1]]
                 if replaced:
                     are_tensors = is_a(value, torch.Tensor) and is_a(present, torch.Tensor)
                     holder.assign(place[1], value.to(present.device) if are_tensors else value)
