@@ -52,10 +52,11 @@ def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str)
                 build_sampler(data, strata, ranks=(context.rank, context.size), **options)
                 for strata in (draw.strata(data, context), draw.strata(data))
             )
-            for borders in (None, (*range(context.size), 16)):
-                replace(ours, borders=borders).fetch_members()
-                expected = batches(replace(reference, borders=borders))
-                assert batches(replace(ours, borders=borders)) == expected
+            uneven = (*range(context.size), 16)
+            for borders, kind in (None, "lanes"), (uneven, "blocks"), (None, "uniform"):
+                replace(ours, borders=borders, order=kind).fetch_members()
+                expected = batches(replace(reference, borders=borders, order=kind))
+                assert batches(replace(ours, borders=borders, order=kind)) == expected
         with pytest.raises(DataError, match=r"data\.balance.*'x'"):
             sort_by_class((reader,), "x", context, apart=False)
     context.barrier()
