@@ -28,18 +28,18 @@ def split(columns, name):
     return np.split(columns[name], offsets[1:-1])
 
 
-def samples(size=22):
+def samples(size=22, split="test"):
     from mpidl.data.custom.dataset import CustomDataset
     from tests.unit.inference.custom.jobs import Clouds
 
-    return CustomDataset(Clouds(size), "", "data.test").read(range(size))
+    return CustomDataset(Clouds(size), "", f"data.{split}").read(range(size))
 
 
-def assert_plain_outputs(energy, forces):
+def assert_plain_outputs(energy, forces, split="test"):
     from tests.unit.inference.custom.jobs import collate
 
     module = mpidl.load("run").module
-    for sample, total, rows in zip(samples(), energy, forces, strict=True):
+    for sample, total, rows in zip(samples(split=split), energy, forces, strict=True):
         outputs = module(sample["points"], collate([sample])["points_batch"])
         np.testing.assert_allclose(total, outputs["energy"].item(), atol=1e-6)
         np.testing.assert_allclose(rows, outputs["forces"], atol=1e-6)
@@ -58,7 +58,7 @@ def test_forward_with_concatenated_outputs_and_evaluation_with_an_average(comman
     columns = read("all.h5")
     assert_plain_outputs(columns["energy"], split(columns, "forces"))
     assert_plain_outputs(**run.predict(samples()))
-    assert run.evaluate(samples(9)) == figures
+    assert run.evaluate(samples(9, "validation")) == figures
     assert "--output" in command("predict run data.py:Clouds --out all.csv", fails=True)
     command("predict run data.py:Clouds --output energy --out all.csv")
 
@@ -74,7 +74,7 @@ def test_ragged_stored_dataset(command):
     assert command("evaluate run")["loss"] == mpidl.load("run").metrics["loss"][0]
     command("predict run shards --out all.h5")
     columns = read("all.h5")
-    assert_plain_outputs(columns["energy"], split(columns, "forces"))
+    assert_plain_outputs(columns["energy"], split(columns, "forces"), "train")
     assert not command("check run.toml")["failed"]
 
 
