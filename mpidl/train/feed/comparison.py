@@ -48,11 +48,14 @@ def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
         first = reader.hash_samples(indices[local], seed, in_workers=False)
         second = reader.hash_samples(indices[local][::-2], seed, in_workers=True)
     hashes = context.bcast_object(first if context.is_root else [], list[SampleHash])
-    differs = count_differences(hashes[local], first) > 0
-    if objects.largest(context.comm, count_differences(first[::-2], second)):
+    # The highest rank that differs from rank 0, or the number of ranks if any rank's reads differ
+    fault = context.rank if count_differences(hashes[local], first) else 0
+    fault = context.size if count_differences(first[::-2], second) else fault
+    fault = int(objects.largest(context.comm, fault)) if context.is_connected else fault
+    if fault == context.size:
         problem = "gives other values when a sample is read again or by a worker"
-    elif rank := objects.largest(context.comm, context.rank * differs):
-        problem = f"has other samples on rank {rank:.0f} than on rank 0"
+    elif fault:
+        problem = f"has other samples on rank {fault} than on rank 0"
     else:
         reader.sample_hashes = hashes
         return
