@@ -108,7 +108,7 @@ def is_asynchronous(config: Config) -> bool:
 
 
 def is_plain_step(parts: Parts) -> bool:
-    """Return whether a step is `loss(model(x), y)` or a custom step, unlike a rollout."""
+    """Return whether a step is `loss(model(x), y)` or a custom step, without a rollout."""
     return parts.teacher is None and parts.task.through_steps(parts.model) is parts.model
 
 

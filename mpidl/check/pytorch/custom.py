@@ -146,7 +146,7 @@ class PlainSteps(PlainTraining):
 
     @cached_property
     def randomness(self) -> Randomness:
-        """The random numbers that the step and the collate function draw."""
+        """Return the random numbers that the step and the collate function draw."""
         module = without_batch_statistics(self.new_module())
         positions = self._list_positions(module)
         with FixedRandomness() as draws:

@@ -349,7 +349,7 @@ class PlainPyTorch(PlainTraining):
 
     @cached_property
     def randomness(self) -> Randomness:
-        """The random numbers that the module and the loss draw in the first steps."""
+        """Return the random numbers that the module and the loss draw in the first steps."""
         module = without_batch_statistics(self.new_module())
         criterion = self.new_criterion() if self._is_plain else None
         position = StepContext()

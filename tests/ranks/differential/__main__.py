@@ -32,7 +32,7 @@ def run_seeds(seeds, context, folder, *, jobs):
         faulthandler.cancel_dump_traceback_later()
         if context.is_root and (outcome.verdict != "equal" or not outcome.is_acceptable):
             print("expected:" if outcome.is_acceptable else "FAILED:", outcome, flush=True)
-        if context.is_root and count % 50 == 0:
+        if context.is_root and count % 10 == 0:
             print(f"{count} of {len(seeds)} cases done", flush=True)
         yield outcome
 
