@@ -580,10 +580,11 @@ def why_measured(name: str, profile: Profile, *, in_series: bool) -> str:
     if count <= _EVEN or _CLASSES.search(name):
         return ""
     rows = np.array([*profile.counts.values()] if count <= COUNTED else [profile.cells / count])
-    if 2 * count <= high:
+    is_balanced = 5 * rows.min() >= rows.mean()
+    if 2 * count <= high and not (is_balanced and 2 * low > high):  # else codes such as 301 to 331
         steps = (high - low) / np.gcd.reduce(np.diff(profile.values).astype(np.int64))
         if 2 * count > steps or np.mean(rows < 3) >= 0.25:
             return f"only {count:,} of the integers from 0 to {high:,.0f} occur"
     is_many = count > FEW if in_series else count > MOST and not _TARGET.fullmatch(name)
-    are_indices = low <= 1 and high - low < count and 5 * rows.min() >= rows.mean()
+    are_indices = low <= 1 and high - low < count and is_balanced
     return f"it has {count:,} different integers" if is_many and not are_indices else ""

@@ -130,6 +130,7 @@ def test_counters_are_decided_by_their_values(capsys, name, cells, labels, is_fe
         (range(150), 150, "--real-labels"),
         ([*range(150), *[70] * 750], None, "--read kind=class"),
         (range(10, 95, 5), None, "--read kind=class"),
+        (range(301, 333, 2), 332, "--real-labels"),
         ([10, 20, 30], 31, "--real-labels"),
         ([11, 12, 21, 22, 23, 24, 31, 41, 42, 43, 52, 71, 81, 95], 96, "--real-labels"),
     ],
