@@ -74,6 +74,9 @@ class BlockLayout:
     def gather(self, start: int, stop: int) -> tuple[Indices, Indices]:
         """Return the ascending samples of whole lanes, and the row of each position among them."""
         low, high = np.searchsorted(self._positions, (start, stop))
+        if high - low == len(self._order):  # all blocks, as on a single rank
+            firsts = self._positions[:-1] + self._shifts
+            return np.arange(stop), expand_ranges(firsts, np.diff(self._positions))
         order = self._order[(low <= self._order) & (self._order < high)]
         lengths, rows = np.diff(self._positions), np.empty_like(self._order)
         rows[order] = lengths[order].cumsum() - lengths[order]
