@@ -153,7 +153,7 @@ def test_legacy_seeds_are_those_of_release_0_4():
 @pytest.mark.quick("Trainer")
 @pytest.mark.parametrize("caller", ["Trainer", "command"])
 def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, caller):
-    def without_setting(config, stored=saver._stored_settings):
+    def without_setting(config, stored=saver.settings_to_store):
         tree = stored(config)
         del tree["data"]["legacy_seeds"]
         return tree
@@ -163,7 +163,7 @@ def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, calle
     expected = train(settings("straight", "Simulated", legacy), context)
     assert train(settings("new", "Simulated", data), context)[1] != expected[1]
     with monkeypatch.context() as patch:
-        patch.setattr(saver, "_stored_settings", without_setting)
+        patch.setattr(saver, "settings_to_store", without_setting)
         train(settings("run", "Simulated", legacy, train={"max_steps": 2}), context)
     if caller == "Trainer":
         monkeypatch.setattr(custom_runs, "follow_checkpoint", lambda config, *_, **__: config)
