@@ -87,7 +87,7 @@ def train_mpidl(folder: Path, name: str, seed: int, epochs: int) -> float:
     mpidl(folder, ranks, "train", "run.toml", "--auto-resume", *options)
     mpidl(folder, ranks, "predict", run, "test", "--out", f"{run}/test.npz", "--overwrite")
     with np.load(folder / run / "test.npz") as predicted:
-        return float((predicted["probabilities"].argmax(1) == read(folder / "test")[1]).mean())
+        return float((predicted["label"] == read(folder / "test")[1]).mean())
 
 
 def build_resnet() -> Any:
