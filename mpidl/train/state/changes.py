@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import filecmp
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -56,13 +57,16 @@ def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:
 
 
 def check_same_weights(stored: Mapping[str, Any], config: Config, where: str) -> None:
-    """Reject another `model.weights`, which only a new run reads. The file may have moved."""
+    """Reject another `model.weights`, which only a new run reads. It may be moved or copied."""
     before, now = stored.get("model", {}).get("weights"), config.model.weights
     if not now or now == before:
         return
-    if before and not (Path(before).exists() and Path(now).exists()):
+    old, new = Path(before or ""), Path(now)
+    # A name on the Hugging Face Hub may now stand for a later revision.
+    is_revision = old.parent.parent == new.parent.parent and new.parent.parent.name == "snapshots"
+    if before and (is_revision or not (old.is_file() and new.is_file())):
         logger.info("model.weights is not read: the run continues with the checkpoint's weights")
-    elif not (before and Path(before).samefile(now)):
+    elif not (before and (old.samefile(new) or filecmp.cmp(old, new, shallow=False))):
         what = f"model.weights is {now!r}, but the run to resume has {before or 'none'}"
         _reject(config, what, "model.weights", where)
 

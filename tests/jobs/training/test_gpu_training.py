@@ -34,6 +34,7 @@ lr = 0.01
 [train]
 epochs = 1
 global_batch = 8
+micro_batches = 4
 log_every = 1
 """
 NET = """

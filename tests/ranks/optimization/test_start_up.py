@@ -9,6 +9,8 @@ pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
+from mpidl.data.prepare.writer import WriteOptions, write_dataset
+from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import MpidlError
 from tests.raising import raises
 from tests.ranks.optimization import fragile
@@ -43,6 +45,7 @@ def test_unset_value_reads_as_four_and_stays_unset():
 
 
 @pytest.mark.quick("counter-1-Step")
+@pytest.mark.exhaustive("record-4-Step", "norm-1-Net", "spectral-1-Net")
 @pytest.mark.parametrize("module", ["Net", "Step"])
 @pytest.mark.parametrize(
     ("kind", "count"), [("plain", 4), ("record", 4), ("norm", 1), ("spectral", 1), ("counter", 1)]
@@ -57,6 +60,20 @@ def test_default_equals_the_explicit_value(context, shared_path, module, kind, c
     assert_same_bits(last, explicit.train("explicit", steps=3))
 
 
+@pytest.mark.full
+def test_pipeline_keeps_four(context, shared_path):
+    job = make_job(context, shared_path, "Net")
+    x = np.zeros((8, 8, 8, 1), np.float32)
+    source, data = source_from_arrays({"x": x, "y": np.arange(8) % 2}, "images"), shared_path / "x"
+    write_dataset(source, data, WriteOptions(1), context, lambda count: None)
+    job.tree = {"data": {"train": str(data)}, "model": {"name": "resnet", "size": "tiny"}}
+    for name, stages, count in ("whole", 1, 1), ("pipeline", 2, 4):
+        job.tree |= {"train": {"global_batch": 8}, "parallel": {"pipeline": stages}}
+        job.train(name)
+        assert job.trainer.config.train.micro_batches == count
+
+
+@pytest.mark.full
 def test_resumed_run_keeps_its_value(context, shared_path):
     job = make_job(context, shared_path, "Net", 4, kind="counter")
     expected = job.train("whole")

@@ -17,6 +17,7 @@ from tests.standin.placement import placing_tensors  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(1, 2)]
 GPU = {"backend": {"name": "cupy"}}
+SPLIT = {"train": {"micro_batches": 4}}  # the default differs between CPUs and GPUs
 NOISY = f"{custom_runs.FILE}:Noisy"
 STEPS = {
     "terms": ("Forces", {}),
@@ -49,6 +50,7 @@ def gpus(*, places_tensors=True):
 @pytest.mark.parametrize("case", STEPS)
 def test_custom_step(context, folder, case):
     module, sections = STEPS[case]
+    sections = SPLIT | sections
     runs.write_data(context, folder)
     expected = runs.Run(context, folder, module, "cpu", **sections)
     first = sections | {"train": sections.get("train", {}) | {"max_steps": 2}}
@@ -65,7 +67,7 @@ def test_custom_step(context, folder, case):
 @pytest.mark.parametrize("case", DATASETS)
 def test_custom_dataset(context, folder, case):
     def train(name, **sections):
-        tree = custom_runs.settings(folder / name, **DATASETS[case], **sections)
+        tree = custom_runs.settings(folder / name, **SPLIT | DATASETS[case], **sections)
         loss = custom_runs.train(tree, context)[1]
         return ckpt.list_checkpoints(folder / name / "checkpoints")[0], loss
 
@@ -79,7 +81,7 @@ def test_custom_dataset(context, folder, case):
 @pytest.mark.quick("Forces")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
-    train = {"epochs": 1, "seed": 3} | ({"micro_batches": 1} if name == "Normalized" else {})
+    train = {"epochs": 1, "seed": 3, "micro_batches": 1 if name == "Normalized" else 4}
     cpu = make_job(context, folder, name, train=train)
     expected = cpu.train("cpu")
     # Activation checkpointing calls `torch.cuda` for tensors that report a GPU.
@@ -90,6 +92,18 @@ def test_zero_stage_3(context, folder, name):
     assert_same(expected, actual, 1e-5)
     np.testing.assert_allclose(*(job.history.evaluations[-1].loss for job in (cpu, gpu)), rtol=1e-5)
     assert gpu.trainer.parts.model.parameters.on_demand == (context.size > 1)
+
+
+def test_gpus_use_one_micro_batch_by_default(context, folder):
+    def train(name, **sections):
+        tree = custom_runs.settings(folder / name, **DATASETS["built-in"], **GPU, **sections)
+        custom_runs.train(tree, context)
+        return ckpt.list_checkpoints(folder / name / "checkpoints")[0]
+
+    with gpus():
+        default, explicit = train("default"), train("explicit", train={"micro_batches": 1})
+    assert ckpt.read_checkpoint(default).meta.config["train"]["micro_batches"] == 1
+    assert_same(default, explicit, 0)
 
 
 def test_the_mock_rejects_what_cuda_tensors_do_not_support():

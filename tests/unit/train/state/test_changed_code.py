@@ -93,6 +93,9 @@ def saved_group() -> dict[str, Any]:
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.quick("current-cycle-0.02")
+@pytest.mark.exhaustive(
+    *(f"current-{s}-0.1" for s in ("cosine", "lambda", "sequence")), "0.4-cycle-0.02"
+)
 @pytest.mark.parametrize("lr", [0.1, 0.02])
 @pytest.mark.parametrize("schedule", ["none", "cosine", "cycle", "lambda", "sequence"])
 def test_schedule_continues_as_in_pytorch_with_the_new_settings(

@@ -164,6 +164,7 @@ def test_tables_cover_every_setting() -> None:
 
 
 @pytest.mark.quick("optim.lr=0.01", "train.epochs=5")
+@pytest.mark.exhaustive(*(row for row in APPLIED if not row.startswith("privacy.")))
 @pytest.mark.parametrize("row", APPLIED)
 def test_change_is_applied(row: str, tmp_path: Path) -> None:
     changed, same = resume(row, tmp_path)
@@ -180,10 +181,11 @@ def test_change_is_refused(row: str, tmp_path: Path) -> None:
     assert read_checkpoint(list_checkpoints(tmp_path / "checkpoints")[0]).meta.step == 8
 
 
-def test_model_weights_may_be_removed_or_renamed(tmp_path: Path) -> None:
+def test_model_weights_may_be_removed_moved_or_copied(tmp_path: Path) -> None:
     weights, output = shutil.copy("teacher/checkpoints/best.h5", tmp_path), tmp_path / "run"
     train(f"model.weights={weights} train.output={output}", stop=4)
     moved = Path(weights).rename(tmp_path / "moved.h5")
     train(f"model.weights={moved} train.output={output}", stop=8)
+    train(f"model.weights=teacher/checkpoints/best.h5 train.output={output}", stop=12)
     expected = train(f"model.weights={moved} train.output={tmp_path}/whole")
     assert train(f"train.output={output}") == expected
