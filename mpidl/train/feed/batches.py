@@ -54,7 +54,9 @@ class Feed:
     def stages_empty(self) -> bool:
         """Whether a rank must also run empty micro-batches, because the model uses collectives."""
         model = self.inputs.model
-        return model.needs_collective or model.parameters.gathers_in_passes
+        # On one rank PyTorch's own batch norm runs, and would learn the statistics of placeholders.
+        is_alone = self.sampler.size == 1 and any(layer.kind == "torch" for layer in model.layers)
+        return (model.needs_collective and not is_alone) or model.parameters.gathers_in_passes
 
     @property
     def _counts_passes(self) -> bool:

@@ -83,9 +83,17 @@ def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):
 
 @pytest.mark.full
 def test_a_step_that_gathers_is_not_skipped_if_its_last_micro_batch_is_empty(context, folder):
-    job = Job(1001, "Steps", loss="gathered", samples=46, micro_batches=8, synchronized=True)
+    job = Job(1001, "Steps", loss="gathered", samples=38, micro_batches=8, synchronized=True)
     outcome = run_job(job, context, folder)
     assert outcome.verdict == "equal", str(outcome)
+
+
+@pytest.mark.full
+@pytest.mark.ranks(1)
+def test_empty_micro_batches_leave_batch_statistics_alone(context, folder):
+    job = Job(1002, "Steps", "batch norm", samples=50, micro_batches=4, is_faulty=True)
+    outcome = run_job(job, context, folder)
+    assert "check: batch:" in outcome.detail  # equal to PyTorch on the same micro-batches
 
 
 @pytest.mark.full
