@@ -70,7 +70,7 @@ def project_files(hashes: FileHashes, home: Path, output: Path) -> dict[str, str
         output: The run's own folder, which is omitted.
     """
     roots, output = (home.resolve(), Path.cwd()), output.resolve()
-    files = {}
+    files: dict[str, str] = {}
     for path, digest in hashes.items():
         place = path.parent.resolve() / path.name
         names = [place.relative_to(root) for root in roots if place.is_relative_to(root)]
