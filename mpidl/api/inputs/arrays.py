@@ -47,7 +47,9 @@ def read_frame(
     from mpidl.data.tables.read import read_table
     from mpidl.data.tables.stored import FrameTable
 
-    roles = replace(stored, missing=True, known=known or {}, apart=True)
+    roles = replace(
+        stored, missing=True, defers_gaps=not stored.missing, known=known or {}, apart=True
+    )
     try:
         source = read_table(FrameTable(frame), roles, "x")
     except DataError as error:

@@ -29,7 +29,7 @@ from mpidl.data.formats import open_source
 from mpidl.data.prepare.custom import is_pair
 from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import DataError
 from mpidl.storage import temporary_file
 
@@ -143,7 +143,8 @@ def encode_samples(
     """Convert samples of a dataset object to arrays, encoded like its stored copy."""
     has_labels = is_pair(samples[0])
     x = [_sample(sample[0] if has_labels else sample) for sample in samples]
-    features = with_channels_last(read_features(x, tokens=wish.tokens))
+    stored = Roles(missing=wish.missing)
+    features = with_channels_last(read_features(x, tokens=wish.tokens, stored=stored))
     arrays = {"feature": features.arrays[FEATURES]}
     if has_labels:
         labels = read_labels([_label(sample[1]) for sample in samples])
@@ -208,7 +209,8 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
             return _open_file(Path(pair.x), pair.y, wish)
     with context.fail_together("reading x and y"):
         if pair.x is not None:
-            features = read_features(pair.x, wish.known, tokens=wish.tokens or wish.integers)
+            tokens, stored = wish.tokens or wish.integers, Roles(missing=wish.missing)
+            features = read_features(pair.x, wish.known, tokens=tokens, stored=stored)
             features = with_channels_last(features)
             labels = None if pair.y is None else read_labels(pair.y)
             _check_lengths(features, labels)

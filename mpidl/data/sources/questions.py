@@ -9,17 +9,18 @@ from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option, Phrase, parts_of
 
 IMPUTE = Option("--missing", "mean")
+_ANSWER = "answer"  # a phrase that all front ends print as it is
 
 
 def suggest_option(option: str) -> MessageText:
     """Mark a shell-quoted option in a remedy as the suggested answer to its error."""
-    return MessageText(Phrase("answer", option))
+    return MessageText(Phrase(_ANSWER, option))
 
 
 def suggested_options(error: DataError) -> list[str]:
     """Return the distinct options that an error suggests. `IMPUTE` always counts as suggested."""
     parts = parts_of(error.remedy)
-    marked = (p for p in parts if p == IMPUTE or (isinstance(p, Phrase) and p.name == "answer"))
+    marked = (p for p in parts if p == IMPUTE or (isinstance(p, Phrase) and p.name == _ANSWER))
     return list(dict.fromkeys(map(str, marked)))
 
 

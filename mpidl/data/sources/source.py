@@ -148,6 +148,7 @@ class Roles:
         few: If not 0, the importer may read a subsample of about this many samples.
         training: Shapes and label kind of the training data, if a model is to read the samples.
         unlabeled: Read a missing label as NaN, or as the class -1, instead of rejecting it.
+        defers_gaps: `missing` is set only because the caller rejects missing values itself.
     """
 
     features: tuple[str, ...] = ()
@@ -159,6 +160,7 @@ class Roles:
     few: int = 0
     training: TrainingData = UNTRAINED
     unlabeled: bool = False
+    defers_gaps: bool = False
 
     @property
     def label(self) -> str | None:

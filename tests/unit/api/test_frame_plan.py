@@ -45,6 +45,8 @@ def test_remedy_for_an_ambiguous_frame_works(run):
     with pytest.raises(DataError) as caught:
         fit(frame, "y", **settings)
     assert "Parquet" in caught.value.remedy
+    imputed = fit(frame, "y", missing="mean", **settings | {"output": "imputed"})
+    assert imputed.predict(frame[["pain"]]).shape == (30,)
     frame.to_parquet("a.parquet")
     trained = fit("a.parquet", "y", reading={"read": "pain=class"}, **settings)
     assert len(np.unique(trained.predict_proba(frame[["pain"]]), axis=0)) == 3

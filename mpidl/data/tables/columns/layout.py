@@ -158,7 +158,7 @@ class Planner(NamedTuple):
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
             said = structs.replace(said, kind=said.kind or "date")
-        imputes = self.roles.missing
+        imputes = self.roles.missing and not self.roles.defers_gaps
         try:
             plan = decide(
                 Column(name, profile, said, is_label, named, self.where, self.marks, imputes)
