@@ -86,7 +86,7 @@ def check_evaluation(trial: Trial) -> CheckResult:
         return CheckResult(
             "not checked", "the job has no held-out data", remedy="set data.validation"
         )
-    limit, step = BATCHES * trial.trainer.config.train.global_batch, trial.trainer.at.step
+    limit, step = BATCHES * trial.trainer.config.train.global_batch, trial.trainer.position.step
     phases.enter("evaluate")
     results = []
     for evaluator in filter(None, (validation, validation.final_test)):
@@ -133,7 +133,7 @@ def check_resume(trials: Trials) -> CheckResult:
 def check_reload(trials: Trials, trial: Trial) -> CheckResult:
     """Load the last checkpoint as `mpidl predict` does, and compare the two models. Collective."""
     trainer, context = trial.trainer, trials.context
-    parts, step = trainer.parts, trainer.at.step
+    parts, step = trainer.parts, trainer.position.step
     is_split = parts.step.division is not None
     with parts.evaluation_weights():
         parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
@@ -191,7 +191,7 @@ def _probe_step(trial: Trial) -> tuple[Tensors, Callable[[Predictor], Tensors]]:
     parts, limit = trainer.parts, trainer.config.train.global_batch
 
     def evaluate(model: Any, context: Any, evaluator: Any) -> Evaluation:
-        plan = evaluator.plan_at(trainer.at.step)
+        plan = evaluator.plan_at(trainer.position.step)
         return evaluate_steps(model, parts.task, evaluator.source, context, plan)
 
     def as_tensors(result: Evaluation) -> Tensors:

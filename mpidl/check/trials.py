@@ -43,7 +43,7 @@ def open_on_one_rank(config: Config, context: Context) -> Iterator[Parts]:
     parts = assemble(config, alone, ())
     with closing(parts.data), closing(parts.feed.loader):
         parts.strategy.initialize(config.train.seed)
-        fill_model(parts.model, config.model.weights, parts.data.gate, alone)
+        fill_model(parts.model, config.model.weights, parts.data.access, alone)
         parts.strategy.start()
         yield parts
 
@@ -232,7 +232,7 @@ class Trials:
     def keep(self, trial: Trial) -> None:
         """Cache the steps of a test run with unchanged settings, so that `record` reuses them."""
         self._recorded[repr({}), False] = trial.steps
-        self.steps = trial.trainer.at.step
+        self.steps = trial.trainer.position.step
 
     def record(self, settings: Settings, *, fixed: Randomness | None = None) -> list[RecordedStep]:
         """Train the job's first steps with `settings` applied, and return the recorded steps."""

@@ -11,7 +11,7 @@ from mpidl.checkpoint.file.loader import load_newest, load_snapshot
 from mpidl.checkpoint.retention import retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.log import logger, route_messages
 from mpidl.storage import current_operation
 
@@ -64,7 +64,7 @@ def require_permission(action: str, context: Context) -> None:
 def load_for_loop(source: Path, context: Context, *, is_file: bool) -> tuple[Path, Snapshot]:
     """Load a checkpoint file, or the newest intact one of a directory. Collective."""
     require_permission("resume", context)
-    verify = Admission.of_site().file
+    verify = DataAccess.of_site().file
     with route_messages(logger.notice if context.is_root else None):
         if is_file:
             return source, load_snapshot(source, context, verify)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, NotAdmitted
+from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.file.reader import frozen_files, read_checkpoint, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError
@@ -149,10 +149,12 @@ def newest_intact(folder: Path, paths: Sequence[Path], load: Callable[[Path], T]
             if loaded.meta.step != step_in_name(path):  # a former state under a newer name
                 what = f"it was renamed: it holds step {loaded.meta.step}, not the step in its name"
                 raise DamagedCheckpoint(what, file=path, remedy="restore the original file name")
-        except (DamagedCheckpoint, NotAdmitted) as error:
+        except (DamagedCheckpoint, UntrustedCheckpoint) as error:
             logger.status(f"WARNING: passing over {error.where}: {error.what}")
             newest_damaged = newest_damaged or path
-            if isinstance(error, NotAdmitted):  # it may only lack a new signature after a rewrap
+            if isinstance(
+                error, UntrustedCheckpoint
+            ):  # it may only lack a new signature after a rewrap
                 remedy = error.remedy
             continue
         if newest_damaged:

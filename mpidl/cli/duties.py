@@ -112,17 +112,17 @@ def _check_permissions(duty: Duty, command: Command) -> None:
     """Raise if the policy denies a permission that the command requires. Runs on rank 0."""
     from mpidl.storage import current_operation
 
-    gate = current_operation().access
-    if not gate.asks:
+    access = current_operation().access
+    if not access.asks:
         return
     from mpidl.checkpoint import find
     from mpidl.data.custom.names import names_dataset
 
     needed = not duty.given or bool(_option_values(command, duty.given))
     if duty.right and needed and not (duty.absent and getattr(command, duty.absent)):
-        gate.require(duty.right)
+        access.require(duty.right)
     if duty.model:
-        gate.require_model(find(getattr(command, duty.model)))
+        access.require_model(find(getattr(command, duty.model)))
     for path in _option_values(command, duty.data):
         # The files that a custom dataset opens are unknown, so its source file stands for them
-        gate.require_data(path.rpartition(":")[0] if names_dataset(path) else path)
+        access.require_data(path.rpartition(":")[0] if names_dataset(path) else path)

@@ -124,7 +124,7 @@ def block_ranges(first: int, count: int, blocks: int, length: int) -> list[Range
 def segments(whole: Range, size: int) -> list[Range]:
     """Split the range `whole` into ranges of at most `size` elements; keep an empty range."""
     start, stop = whole
-    return [(at, min(at + size, stop)) for at in range(start, stop, size)] or [whole]
+    return [(offset, min(offset + size, stop)) for offset in range(start, stop, size)] or [whole]
 
 
 def pair_ranges(first: list[Range], second: list[Range]) -> Iterator[tuple[Range, Range]]:

@@ -334,8 +334,8 @@ class SharedNode:
         if any(call[:3] != calls[0][:3] for call in calls):
             raise disagreement(self.ranks, [call[3] for call in calls])
         raw, step = buffer.view(np.uint8), SLOT
-        for at in range(0, raw.size, step):
-            piece = raw[at : at + step]
+        for offset in range(0, raw.size, step):
+            piece = raw[offset : offset + step]
             self._memory[self.rank][LINES : LINES + piece.size] = piece
             self.comm.Barrier()
             parts = [

@@ -302,7 +302,7 @@ class Watchdog(threading.Thread):
         everyone = self.comm.Get_size() == MPI.COMM_WORLD.Get_size()  # others may watch anew
         if not self._stopped.is_set() and self.may_talk and everyone and not MPI.Is_finalized():
             try:
-                mpi.meet_at_end()
+                mpi.barrier_at_exit()
             except MPI.Exception as error:
                 if not losses.is_loss(error):
                     raise

@@ -84,7 +84,7 @@ class _Rendezvous:
         return self.rank == 0 or not self._called[0]
 
 
-def meet(comm: MPITypes.Intracomm, limit: float) -> None:
+def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
     """Block until all ranks of `comm` have called this function.
 
     Args:
@@ -411,7 +411,7 @@ def _make_context(comm: MPITypes.Intracomm | None, timeout: float | None = None)
     launcher.check(MPI.COMM_WORLD.Get_size(), MPI.Get_library_version())
     given = MPI.COMM_WORLD if comm is None else comm
     _check_usable(given)
-    meet(given, limit)
+    barrier_at_start(given, limit)
     job_comm = given.Clone()
     job_comm = watched(job_comm, Activity(job_comm, "job"))
     node_comm = job_comm.Split_type(MPI.COMM_TYPE_SHARED, job_comm.Get_rank())

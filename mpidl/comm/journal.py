@@ -124,7 +124,9 @@ class CollectiveJournal:
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
         self.place = memory[:ENTRY].cast("q")
-        self._entries = [memory[at : at + ENTRY].cast("q") for at in range(ENTRY, SIZE, ENTRY)]
+        self._entries = [
+            memory[offset : offset + ENTRY].cast("q") for offset in range(ENTRY, SIZE, ENTRY)
+        ]
 
     def begin(self, what: str, buffer: Any, op: str, name: str) -> memoryview:
         """Write and return the entry for a new call; see `CollectiveCall`."""
@@ -135,8 +137,8 @@ class CollectiveJournal:
         nbytes = getattr(buffer, "nbytes", 0)
         words = signature(what, op, name)
         now = monotonic_ns()
-        at = (index + 1) * ENTRY
-        _ENTRY.pack_into(self._memory, at, -1, 0, 0, now, 0, nbytes, place[1], place[2], words)
+        offset = (index + 1) * ENTRY
+        _ENTRY.pack_into(self._memory, offset, -1, 0, 0, now, 0, nbytes, place[1], place[2], words)
         return self._entries[index]
 
     def copy(self) -> bytes:
@@ -148,8 +150,8 @@ def read_entries(memory: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield (sequence number, entry) for each collective in a snapshot, oldest first."""
     (count,) = struct.unpack_from("=q", memory)
     for number in range(max(0, count - CALLS), count):
-        at = (number % CALLS + 1) * ENTRY
-        yield number, memory[at : at + ENTRY]
+        offset = (number % CALLS + 1) * ENTRY
+        yield number, memory[offset : offset + ENTRY]
 
 
 class Latest:

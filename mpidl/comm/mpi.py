@@ -296,7 +296,7 @@ def is_ending() -> bool:
     return _ending
 
 
-def meet_at_end(limit: float = math.inf) -> bool:
+def barrier_at_exit(limit: float = math.inf) -> bool:
     """Wait up to `limit` seconds for all ranks to reach their exit; return whether they did."""
     # Polled, so that other threads keep running.
     request = load().COMM_WORLD.Ibarrier()  # encrypted or not: it has no contents to seal
@@ -311,13 +311,13 @@ def meet_at_end(limit: float = math.inf) -> bool:
 def all_end(limit: float) -> bool:
     """Wait up to `limit` seconds for all ranks to reach their exit; return whether they did.
 
-    Unlike `meet_at_end`, return False if ranks have failed or MPI cannot be finalized.
+    Unlike `barrier_at_exit`, return False if ranks have failed or MPI cannot be finalized.
     """
     mpi = load()
     if not _finalizes or mpi.Is_finalized():
         return False
     try:
-        return meet_at_end(limit)
+        return barrier_at_exit(limit)
     except mpi.Exception:
         return False
 

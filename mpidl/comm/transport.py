@@ -150,7 +150,7 @@ def in_chunks(buffer: Any, work: Callable[[NDArray[Any]], None], chunk: int = CH
     settle(buffer)
     stream = array_module(buffer).cuda.Stream(non_blocking=True)
     step = max(1, chunk // buffer.dtype.itemsize)
-    pieces = [buffer[at : at + step] for at in range(0, buffer.size, step)]
+    pieces = [buffer[offset : offset + step] for offset in range(0, buffer.size, step)]
     turns = _pinned_like(buffer[:step]), _pinned_like(buffer[:step])
     hosts = [turn[: piece.size] for turn, piece in zip(cycle(turns), pieces, strict=False)]
     try:

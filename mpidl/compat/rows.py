@@ -73,6 +73,11 @@ def renamed_in_third(**names: str) -> Names:
     return {old: Name(new, since=THIRD) for old, new in names.items()}
 
 
+def renamed_in_fifth(**names: str) -> Names:
+    """Return table rows for the attributes that 0.5.0 renamed, passed as `old_name="new_name"`."""
+    return {old: Variable(new, since=FIFTH) for old, new in names.items()}
+
+
 def find(place: str) -> Any:
     """Import and return the object "module:name"."""
     module, _, name = place.partition(":")

@@ -11,7 +11,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from mpidl.compat.rows import FOURTH, THIRD, Call, Name, Names, Value, Variable, renamed_in_third
+from mpidl.compat.rows import (
+    FOURTH,
+    THIRD,
+    Call,
+    Name,
+    Names,
+    Value,
+    Variable,
+    renamed_in_fifth,
+    renamed_in_third,
+)
 
 _BACKEND = "mpidl.backend.former"
 _HERE = "mpidl.compat.tables"
@@ -137,11 +147,21 @@ NAMES: dict[str, Names] = {
     "mpidl.nn:Conv3D": {"relu_is_masked": "relu_gradient_is_fused"},
     "mpidl.nn:AvgPool2D": {"k": "kernel"},
     "mpidl.nn:MaxPool2D": {"k": "kernel", "masks_relu": "applies_relu_gradient"},
-    "mpidl.nn:FlatParameters": {"initialise": "initialize", "rounded": "copies"},
+    "mpidl.nn:FlatParameters": {
+        "initialise": "initialize",
+        "rounded": "copies",
+        **renamed_in_fifth(lent="tied_copies"),
+    },
     "mpidl.nn:LossResult": {"hits": "correct_mask", "width": "elements_per_sample"},
-    "mpidl.nn:Model": {"synchronises": "needs_collective"},
+    "mpidl.nn:Model": {
+        "synchronises": "needs_collective",
+        **renamed_in_fifth(admit="add_input_shape"),
+    },
     "mpidl.nn:ParameterSpec": {"rounded": "has_copy"},
     "mpidl.nn:Runtime": {"drawn": "rng_key", "part": Variable("micro_batch")},
+    "mpidl.parallel:Division": renamed_in_fifth(lend="copy_tied_parameters", lending="tied_copies"),
+    "mpidl.train:DividedStep": renamed_in_fifth(lending="tied_copies"),
+    "mpidl.train:Trainer": renamed_in_fifth(at="position"),
     "mpidl.optim.algorithms": renamed_in_third(Moments="MomentOptions"),
     "mpidl.optim:Optimizer": {"rebind": "bind"},
     "mpidl.optim:Adam": _MOMENTS,

@@ -19,7 +19,7 @@ from mpidl.files import reading
 from mpidl.storage import Access, SecurityConfig, unseal_bytes
 
 
-class Admission(Access):
+class DataAccess(Access):
     """Extends the access checks of `Access` with the verification of signed datasets."""
 
     def data_set(self, folder: Path | str) -> str:
@@ -70,8 +70,8 @@ class Admission(Access):
             )
 
 
-def admit_data(
-    gate: Admission,
+def verify_datasets(
+    access: DataAccess,
     folders: Sequence[str],
     context: Context,
     *,
@@ -90,10 +90,10 @@ def admit_data(
     """
 
     def check() -> list[str]:
-        gate.check_verifies(verify)
+        access.check_verifies(verify)
         for folder in folders:
-            gate.require_data(folder)
-        return [gate.data_set(folder) for folder in copies or folders]
+            access.require_data(folder)
+        return [access.data_set(folder) for folder in copies or folders]
 
     return context.on_root(check, "verifying signatures", list[str])
 
@@ -124,14 +124,14 @@ def open_signed(
         DataError: On every rank, if the dataset is unusable.
     """
     with context.fail_together("reading security.trusted"):
-        gate = Admission.of_site() if security is None else Admission.of(security)
+        access = DataAccess.of_site() if security is None else DataAccess.of(security)
     verify = options.get("verify", True)
-    signed = admit_data(gate, [str(folder)], context, verify=verify)
+    signed = verify_datasets(access, [str(folder)], context, verify=verify)
     reader = Reader(folder, context=context, **options)
     check_opened(reader, signed, context)
     shards = map(reader.path, range(len(reader.manifest.shards)))
     context.on_root(
-        lambda: gate.check_sealed(reader.folder / NAME, *shards), "looking for plain files"
+        lambda: access.check_sealed(reader.folder / NAME, *shards), "looking for plain files"
     )
     return reader
 

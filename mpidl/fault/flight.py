@@ -403,9 +403,11 @@ def _collectives(
     count = max(0, min(memoryview(data).cast("q")[journal.COUNT], 1 << 62))
     calls = []
     for number in range(max(0, count - journal.CALLS), count):
-        at = (1 + number % journal.CALLS) * journal.ENTRY
-        peer, awaited, turn, begun, ended, nbytes, step, phase = struct.unpack_from("=8q", data, at)
-        what = _text(data[at : at + journal.ENTRY][journal.TEXT])
+        offset = (1 + number % journal.CALLS) * journal.ENTRY
+        peer, awaited, turn, begun, ended, nbytes, step, phase = struct.unpack_from(
+            "=8q", data, offset
+        )
+        what = _text(data[offset : offset + journal.ENTRY][journal.TEXT])
         if not (what and begun > 0 and 0 <= phase < len(PHASES)):
             continue  # the process died while it was written
         calls.append(
@@ -415,7 +417,7 @@ def _collectives(
                 begun=clock(begun / 1e9),
                 ended=clock(abs(ended) / 1e9) if ended else 0.0,
                 nbytes=max(nbytes, 0),
-                algorithm=_text(data[at + 112 : at + journal.ENTRY]),
+                algorithm=_text(data[offset + 112 : offset + journal.ENTRY]),
                 round=max(turn, 0),
                 peer=peer if 0 <= peer < ranks else -1,
                 awaited=max(awaited, 0),

@@ -125,8 +125,8 @@ class Recorder:
     def _add_time(self, now: float) -> None:
         """Add the time elapsed in the most recent phase to that phase's total."""
         if count := self._count[0]:
-            at = AT_RING + (count - 1) % KEPT * LENGTH
-            begun, _, code = flight.PHASE.unpack_from(self._memory, at)
+            offset = AT_RING + (count - 1) % KEPT * LENGTH
+            begun, _, code = flight.PHASE.unpack_from(self._memory, offset)
             self._totals[code] += now - begun
 
     def _heartbeat(self) -> None:

@@ -20,7 +20,7 @@ from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
@@ -56,7 +56,7 @@ class DividedPredictor(Predictor):
 
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
         file = context.on_root(lambda: ckpt.find(path), f"looking for {path}", Path)
-        snapshot = ckpt.load_snapshot(file, context, Admission.of_site().file, PARAMETERS)
+        snapshot = ckpt.load_snapshot(file, context, DataAccess.of_site().file, PARAMETERS)
         self.ops = create_ops_together(backend, context)
         with context.fail_together(f"building the model of {file}"):
             self.config = read_stored_config(snapshot.meta, file)
@@ -80,7 +80,7 @@ class DividedPredictor(Predictor):
             self.through.apart = rows is not None
             self.own_inputs = Inputs(self.task, self.model, rows)
         load_part(self.model, division, snapshot, context)
-        self.through.lending.renew()
+        self.through.tied_copies.renew()
         self.path, self.meta = file, snapshot.meta
 
     @cached_property
@@ -122,11 +122,11 @@ class GroupPart:
         places = {rank: mesh.coordinates(rank) for rank in range(mesh.model)}
         parts = mesh.sequence if self.predictor.through.samples.outputs_apart else 1
         return {
-            rank: at.sequence
-            for rank, at in places.items()
-            if at.pipeline == mesh.pipeline - 1
-            and at.sequence < parts
-            and at.tensor == at.expert == 0
+            rank: coordinates.sequence
+            for rank, coordinates in places.items()
+            if coordinates.pipeline == mesh.pipeline - 1
+            and coordinates.sequence < parts
+            and coordinates.tensor == coordinates.expert == 0
         }
 
     def outputs(self, fields: Fields, arrays: Arrays | None = None) -> Array:
@@ -175,9 +175,9 @@ class GroupPart:
             return local
         parts = np.split(arrays[name], mesh.sequence, axis=1)
         for rank in range(1, replica.size):
-            at = mesh.coordinates(rank)
-            if at.pipeline == 0:
-                part = np.ascontiguousarray(parts[at.sequence])
+            coordinates = mesh.coordinates(rank)
+            if coordinates.pipeline == 0:
+                part = np.ascontiguousarray(parts[coordinates.sequence])
                 send(part.reshape(-1).view(np.uint8), rank, comm=replica)
         local[...] = parts[0]
         return local
@@ -200,7 +200,7 @@ class GroupPart:
 
     def close(self) -> None:
         """Free this model's resources, except the communicators that other models also use."""
-        self.predictor.through.lending.free()
+        self.predictor.through.tied_copies.free()
 
     def make_cache(self, blocks: int, block: int, kind: CacheKind) -> None:
         """Allocate the KV cache for this rank's layers and heads."""

@@ -18,7 +18,7 @@ from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.settings import compare_model_files, read_stored_config
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context, init
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError
@@ -86,8 +86,8 @@ class Predictor:
 
         def find() -> ckpt.Checkpoint:
             file = ckpt.find(Path(path))
-            current_operation().admit_model(file)
-            with Admission.of_site().file(file):
+            current_operation().authorize_model(file)
+            with DataAccess.of_site().file(file):
                 return ckpt.read_checkpoint(file, inference=True, ema=ema)
 
         saved = ckpt.load_for(context, find, f"loading {path}")

@@ -21,7 +21,7 @@ from mpidl.collectives import Group, all_gather
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
@@ -173,7 +173,7 @@ def _parameter_dtype(layers: Sequence[Layer], shape: Shape) -> DTypeLike:
     return np.float32 if choose is None else choose(tuple(shape))
 
 
-def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) -> None:
+def add_patch_shape(model: Model, config: ModelConfig, shape: Shape, fields: int) -> None:
     """Prepare a model for training on patches of its samples.
 
     Args:
@@ -195,7 +195,7 @@ def admit_parts(model: Model, config: ModelConfig, shape: Shape, fields: int) ->
             raise ShapeError(
                 "the model's coordinate inputs would refer to the patch, not to the whole sample"
             )
-        actual = model.admit(layers, shape)
+        actual = model.add_input_shape(layers, shape)
     except (ValueError, ShapeError) as error:
         raise _parts_refused(config.name, shape, str(error)) from error
     if actual != wanted:
@@ -378,7 +378,7 @@ def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
     return tensors
 
 
-def fill_model(model: Model, weights: str | None, gate: Admission, context: Context) -> None:
+def fill_model(model: Model, weights: str | None, access: DataAccess, context: Context) -> None:
     """Load pretrained weights, if any, into an initialized model. Collective.
 
     Args:
@@ -390,7 +390,7 @@ def fill_model(model: Model, weights: str | None, gate: Admission, context: Cont
     align_construction(model, 0 if weights else model.runtime.seed, context)
     if not weights:
         return
-    with context.fail_together("loading weights"), gate.file(Path(weights)):
+    with context.fail_together("loading weights"), access.file(Path(weights)):
         if Path(weights).suffix == ckpt.SUFFIX:
             saved = ckpt.read_checkpoint(Path(weights), ema=True)
             from mpidl.models.weights import load_tensors

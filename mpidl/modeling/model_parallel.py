@@ -199,7 +199,7 @@ class DividedForward(Forward):
             1 if division.stages.size == 1 or is_collective else PIECES * division.stages.size
         )
         self.neighbors = division.neighbors(model.ops)
-        self.lending = division.lend(model)
+        self.tied_copies = division.copy_tied_parameters(model)
         self._space = model.ops.workspace()
         self._interrupted: tuple[Array | None, list[int], list[tuple[int, int]]] | None = None
 
@@ -228,8 +228,8 @@ class DividedForward(Forward):
             outputs: (n, *own_shape), filled on the ranks of the last stage.
         """
         stages, chunks = self.division.stages, len(self.model.chunks)
-        if self.lending.outdated:
-            self.lending.renew()
+        if self.tied_copies.outdated:
+            self.tied_copies.renew()
         edges = self._cut(len(outputs))
         schedule = gpipe(stages.rank, stages.size, len(edges) - 1, chunks)
         steps = [(index, chunk) for what, index, chunk in schedule if what == "forward"]

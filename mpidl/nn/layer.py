@@ -73,7 +73,7 @@ class Activations:
             workspace = self._workspaces[name] = self.ops.workspace()
         return workspace
 
-    def lend(self, output: Array, kind: str, kept: Array) -> Activated:
+    def offer_fusion(self, output: Array, kind: str, kept: Array) -> Activated:
         """Allow the next layer to fuse an activation function's backward; see `Activated`."""
         self.activated = Activated(output, kind, kept)
         return self.activated

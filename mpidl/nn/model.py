@@ -217,7 +217,7 @@ class Model:
         self.needs_collective = any(layer.needs_collective for layer in layers)
         self.always_collective = any(layer.always_collective for layer in layers)
 
-    def admit(self, layers: Sequence[Layer], input_shape: Shape) -> Shape:
+    def add_input_shape(self, layers: Sequence[Layer], input_shape: Shape) -> Shape:
         """Allow a second input shape, such as patches of a sample, with the same parameters.
 
         Args:
@@ -267,9 +267,9 @@ class Model:
         """Compute the output of a batch.
 
         Args:
-            x: The batch, (n, *input_shape), or a shape that was passed to `admit`. Non-contiguous
-                arrays, other floating-point dtypes and host arrays for a GPU are copied. Pass
-                several fields as a `FieldBatch`, or flattened and concatenated into rows.
+            x: The batch, (n, *input_shape), or a shape that was passed to `add_input_shape`. Non-
+                contiguous arrays, other floating-point dtypes and host arrays for a GPU are copied.
+                Pass several fields as a `FieldBatch`, or flattened and concatenated into rows.
             train: Keep the activations until the backward pass has finished; several passes may be
                 in flight. Otherwise the next forward pass may overwrite the output and activations.
             until: Name of the layer whose output is returned. None runs all layers.

@@ -132,13 +132,13 @@ class Ties:
     Attributes:
         shared: For each chunk, the parameters that several of its layers use. Their gradients are
             zeroed before a backward pass, so that each layer can accumulate into them.
-        lent: For each chunk, the tied parameters that it uses but another rank owns. A parameter
+        copied: For each chunk, the tied parameters that it uses but another rank owns. A parameter
             that several chunks use is listed once, under the chunk whose backward pass runs last.
             That is the earliest of these chunks.
     """
 
     shared: tuple[tuple[str, ...], ...] = ()
-    lent: tuple[tuple[ParameterSpec, ...], ...] = ()
+    copied: tuple[tuple[ParameterSpec, ...], ...] = ()
 
     @classmethod
     def of(
@@ -154,7 +154,7 @@ class Ties:
         """
         owned = {spec.name for spec in chain.from_iterable(declared) if not spec.tied}
         shared: list[tuple[str, ...]] = []
-        lent: dict[str, None] = {}
+        copied: dict[str, None] = {}
         borrowed: list[tuple[ParameterSpec, ...]] = []
         for start, stop in chunks:
             specs = list(chain.from_iterable(declared[start:stop]))
@@ -169,8 +169,8 @@ class Ties:
                     "(parallel.cut_at)",
                 )
             shared.append(tuple(name for name in tied if name in here))
-            borrowed.append(tuple(s for name, s in tied.items() if name not in {*here, *lent}))
-            lent |= dict.fromkeys(tied)
+            borrowed.append(tuple(s for name, s in tied.items() if name not in {*here, *copied}))
+            copied |= dict.fromkeys(tied)
         return cls(tuple(shared), tuple(borrowed))
 
 
@@ -276,7 +276,7 @@ class FlatParameters:
         state: The buffer of non-trainable state and frozen parameters.
         copies: (n,) 16-bit copies of the values. Empty without mixed precision.
         frozen_copies: 16-bit copies of `state`, if it contains frozen parameters.
-        lent: Local copies of tied parameters that other pipeline stages own, by name.
+        tied_copies: Local copies of tied parameters that other pipeline stages own, by name.
         slots: Position of each parameter, by name.
         state_slots: Position of each array in `state`, by name.
         length: The buffer length n, a multiple of `ALIGNMENT`.
@@ -324,12 +324,12 @@ class FlatParameters:
         self._copied: dict[str, Array] = {}  # views, by parameter
         self._unused: dict[str, Array] = {}  # scratch gradients of frozen parameters
         self.ties = ties or Ties()
-        self.lent = {
+        self.tied_copies = {
             spec.name: TiedCopy(
                 zeros(spec.shape, self.compute_dtype if spec.has_copy else self.dtype),
                 zeros(spec.shape, self.dtype),
             )
-            for spec in chain.from_iterable(self.ties.lent)
+            for spec in chain.from_iterable(self.ties.copied)
         }
         self.on_demand = bool(self.slots) and all(s.spec.on_demand for s in self.slots.values())
         self.requests: Any = None
@@ -438,12 +438,12 @@ class FlatParameters:
 
     def tied_value(self, name: str) -> Array:
         """Return the `compute_value` of a tied parameter, or of its local copy."""
-        copy = self.lent.get(name)
+        copy = self.tied_copies.get(name)
         return self.compute_value(name) if copy is None else copy.value
 
     def tied_gradient(self, name: str) -> Array:
         """Return the gradient that a tied layer accumulates into."""
-        copy = self.lent.get(name)
+        copy = self.tied_copies.get(name)
         return self.gradient(name) if copy is None else copy.gradient
 
     @cached_property

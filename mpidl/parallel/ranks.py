@@ -14,6 +14,7 @@ from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
+from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.models import Split
 from mpidl.nn import FlatParameters, Layer, Model
@@ -46,6 +47,7 @@ class Replicas(Context):
             raise shared.replace(agreed=False) from shared
 
 
+@with_former_names
 @dataclass
 class Division:
     """The model-parallel state of this rank: its mesh position and its process groups.
@@ -63,7 +65,7 @@ class Division:
         expert: The expert-parallel group.
         tensor_nodes: The largest number of nodes that any tensor-parallel group spans.
         samples: The sequence-parallel layout, set by `divide`.
-        lending: Copies of the parameters that are tied across stages, set by `lend`.
+        tied_copies: The result of `copy_tied_parameters`, once it has been called.
     """
 
     context: Context
@@ -79,7 +81,7 @@ class Division:
     expert: Group
     tensor_nodes: int = 1
     samples: DividedSamples | None = field(default=None, init=False)
-    lending: TiedCopies | None = field(default=None, init=False)
+    tied_copies: TiedCopies | None = field(default=None, init=False)
 
     @classmethod
     def of(cls, config: ParallelConfig, context: Context) -> Division:
@@ -212,11 +214,11 @@ class Division:
         if any(group.size > 1 for group in groups.values()):
             parameters.reduce_parts = _PartSums(parameters, groups)
 
-    def lend(self, model: Model) -> TiedCopies:
+    def copy_tied_parameters(self, model: Model) -> TiedCopies:
         """Return the model's `TiedCopies`, creating it on the first call. Collective."""
-        if self.lending is None or self.lending.parameters is not model.parameters:
-            self.lending = TiedCopies(model.parameters, self.stages)
-        return self.lending
+        if self.tied_copies is None or self.tied_copies.parameters is not model.parameters:
+            self.tied_copies = TiedCopies(model.parameters, self.stages)
+        return self.tied_copies
 
     def sum_gradients(self, parameters: FlatParameters, start: int, stop: int) -> None:
         """All-reduce the gradients [start, stop) over the sequence and expert groups.

@@ -252,7 +252,7 @@ def _stage(
     entry = shapes[local[0]]
     return Stage(
         parameters=sum(spec.size for spec in specs),
-        copies=sum(spec.size for spec in ties.lent[0]),
+        copies=sum(spec.size for spec in ties.copied[0]),
         own_experts=sum(s.size for s in specs if s.slab is not None and s.slab.among == "expert"),
         forward=forward,
         backward=backward,

@@ -78,7 +78,7 @@ def _lines(status: RunStatus, width: int) -> Iterator[str]:
 def spark(values: Sequence[float], width: int) -> str:
     """Return a sparkline of at most `width` characters; non-finite values are blank."""
     size = max(1, -(-len(values) // max(width, 1)))
-    bins = [values[at : at + size] for at in range(0, len(values), size)]
+    bins = [values[offset : offset + size] for offset in range(0, len(values), size)]
     means = [sum(part) / len(part) for part in bins]
     finite = [mean for mean in means if abs(mean) < 1e300]
     if not finite:

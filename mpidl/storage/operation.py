@@ -138,9 +138,9 @@ class Access:
             if self._trusted is None:
                 yield
                 return
-            from mpidl.security.signing.files import admitted
+            from mpidl.security.signing.files import verifying_signature
 
-            with admitted(path, self._trusted):
+            with verifying_signature(path, self._trusted):
                 yield
 
     def signed_statement(self, folder: Path) -> Statement | None:
@@ -232,7 +232,7 @@ class Operation:
         if not self.managed and self.security.enforce_policy:
             self.access.require(right)
 
-    def admit_data(self, *paths: Path) -> None:
+    def authorize_data(self, *paths: Path) -> None:
         """Check the permission to read datasets or data files, and record the access in the audit
         log.
 
@@ -245,7 +245,7 @@ class Operation:
                 self.access.require_data(path)
                 self.record("data.opened", path)
 
-    def admit_model(self, path: Path) -> None:
+    def authorize_model(self, path: Path) -> None:
         """Check the permission to use a model and audit the use, unless the caller does both."""
         if not self.managed and self.security.enforce_policy:
             self.access.require_model(path)

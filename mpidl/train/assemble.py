@@ -14,7 +14,7 @@ from mpidl.collectives.backend import create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, SyncConfig
 from mpidl.data import Loader, Reader
-from mpidl.data.admission import Admission, readers_of
+from mpidl.data.admission import DataAccess, readers_of
 from mpidl.data.loading.training import (
     Draw,
     WindowSize,
@@ -185,7 +185,7 @@ def assemble_on(
     if config.task.distill.run:
         from mpidl.train.feed.teacher import open_teacher
 
-        teacher = open_teacher(config.task.distill, config.train, data.gate, inputs, context)
+        teacher = open_teacher(config.task.distill, config.train, data.access, inputs, context)
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
@@ -342,8 +342,8 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     with context.fail_together("preparing the keys"):
         config.security.apply()
     with context.fail_together("reading security.trusted"):
-        gate = Admission.of(config.security)
-    context.on_root(lambda: gate.require("train"), "asking the policy")
+        access = DataAccess.of(config.security)
+    context.on_root(lambda: access.require("train"), "asking the policy")
     has_step, custom, settings = False, None, config.data
     if is_code(config.model.name) or config.task.name == CUSTOM:
         with shard_modules(config, context), context.fail_together("setting up the model"):
@@ -355,7 +355,7 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 
         custom, settings = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
-    data = DataSets(settings, config.stage, gate, context, custom, verification)
+    data = DataSets(settings, config.stage, access, context, custom, verification)
     if is_code(config.model.name) or has_step:
         data.train.verify_together([0])  # every rank tries the model on the first samples
     return data, has_step

@@ -175,7 +175,7 @@ def _prepare_model(model: Model, config: ModelConfig, task: Task) -> None:
         ShapeError: The model only supports the size of the training samples.
     """
     layers = config.chosen(task.input_shape, model.output_shape[-1], **asdict(config.options))
-    shape = model.admit(layers, task.input_shape)
+    shape = model.add_input_shape(layers, task.input_shape)
     if not task.fits(shape):
         raise ShapeError(
             f"for inputs of shape {task.input_shape}, model {config.name!r} produces outputs of "

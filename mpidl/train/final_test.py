@@ -68,5 +68,5 @@ def _find_best(last: Path, last_step: int) -> tuple[Path, int]:
 
 
 def _load(path: Path, saver: Saver) -> None:
-    admit, streamed = saver.restorer.gate.file, saver.files.streamed
-    saver.load_weights([load_snapshot(path, saver.context, admit, streamed=streamed)])
+    verify_signature, streamed = saver.restorer.access.file, saver.files.streamed
+    saver.load_weights([load_snapshot(path, saver.context, verify_signature, streamed=streamed)])

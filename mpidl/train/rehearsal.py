@@ -69,7 +69,7 @@ class _FirstRank(Context):
 class _PlannedDivision(Division):
     """The model-parallel layout of rank 0, without process groups."""
 
-    def lend(self, model: Model) -> Any:
+    def copy_tied_parameters(self, model: Model) -> Any:
         return None
 
 
@@ -165,10 +165,10 @@ def _check_start(config: Config, parts: Parts, context: Context) -> None:
         except CheckpointError:  # the job skips a damaged checkpoint too
             continue
         arrays = RunArrays(parts.model, parts.step.optimizer, parts.strategy, context)
-        files = FileStore(folder, context, CheckpointConfig(), parts.data.gate, (), False)
+        files = FileStore(folder, context, CheckpointConfig(), parts.data.access, (), False)
         Restorer(config, context, parts, arrays, files).check(meta, datasets, str(path))
         return
     if config.model.weights and parts.model.parameters.count > MAX_WEIGHTS:
         logger.info("model.weights is too large to be loaded and checked on this node")
     elif config.model.weights:
-        fill_model(parts.model, config.model.weights, parts.data.gate, context)
+        fill_model(parts.model, config.model.weights, parts.data.access, context)

@@ -26,7 +26,7 @@ from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm import phases
 from mpidl.comm.context import Context, init
-from mpidl.compat import provide_former_names
+from mpidl.compat import provide_former_names, with_former_names
 from mpidl.config import Config
 from mpidl.fault.limits import start_watchdog
 from mpidl.log import Writer, logger, route_messages
@@ -60,9 +60,10 @@ from mpidl.train.trial_batches import fits_memory, try_last_batches
 if TYPE_CHECKING:
     from mpidl.train.callbacks.runner import CallbackRunner
 
-PROOF = 10  # successful steps after which the checkpoint that the job resumed from is trusted
+TRUSTED_AFTER_STEPS = 10  # successful steps after which the checkpoint of a resume is trusted
 
 
+@with_former_names
 class Trainer:
     """Train a model as described by a configuration.
 
@@ -78,7 +79,7 @@ class Trainer:
     Attributes:
         config: The configuration, with the chosen `train.micro_batches` if that was not set.
         parts: The datasets, model, strategy and other components of the run.
-        at: The current step and the evaluation results so far.
+        position: The current step and the evaluation results so far.
 
     Example:
         >>> import numpy as np, pathlib, mpidl
@@ -132,7 +133,7 @@ class Trainer:
                 self.callbacks = CallbackRunner(self, callbacks)
             self.observers += [self.callbacks, *self.callbacks.trackers]
             self._assemble(config)
-        self.at = Position()
+        self.position = Position()
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
 
@@ -174,8 +175,8 @@ class Trainer:
     @property
     def _total(self) -> int:
         """The step at which the run ends. After early stopping, this is the current step."""
-        ended = self.at.has_stalled(self.config.train.patience) or self.callbacks.has_stopped
-        return self.at.step if ended else self.planned_steps
+        ended = self.position.has_stalled(self.config.train.patience) or self.callbacks.has_stopped
+        return self.position.step if ended else self.planned_steps
 
     # --- start and end ---
     def prepare(
@@ -207,7 +208,7 @@ class Trainer:
                     logger.info(f"train.micro_batches = {count}, as in the run to resume")
                     self._reassemble(count)
                 with self.saver.refusing():
-                    self.at, state = self.saver.restore(resume_from)
+                    self.position, state = self.saver.restore(resume_from)
                 self.saver.check_protection()
             else:
                 self._initialize()
@@ -216,14 +217,16 @@ class Trainer:
             with self.saver.refusing():
                 self.start(state)
             if self.parts.evaluator is not None:
-                self.parts.evaluator.try_out(self.at.step)
-            if self.parts.step.probe is not None and not self.at.step:
+                self.parts.evaluator.try_out(self.position.step)
+            if self.parts.step.probe is not None and not self.position.step:
                 self.parts.step.probe(self.context)
 
     def _initialize(self) -> None:
         """Set the initial weights, and try the largest and the smallest batches. Collective."""
         self.parts.strategy.initialize(self.config.train.seed)
-        fill_model(self.parts.model, self.config.model.weights, self.parts.data.gate, self.context)
+        fill_model(
+            self.parts.model, self.config.model.weights, self.parts.data.access, self.context
+        )
         if self.parts.unsplit_reason and not fits_memory(self.parts):
             count = self._given.train.micro_batches
             logger.status(
@@ -236,21 +239,21 @@ class Trainer:
             try_last_batches(self.parts, self.planned_steps)
 
     def start(self, state: RunState | None) -> None:
-        """Start gradient synchronization at step `self.at`, once the weights are set. Collective.
+        """Start gradient synchronization at `self.position`, once the weights are set. Collective.
 
         Args:
             state: The run state from a checkpoint or snapshot; None for a new run.
         """
-        self.at.warming = self._is_warming(self.at.evaluated)
-        if self._is_warming(self.at.step):  # train.max_steps may have ended the run here
-            self.at.forget_best()
-        self.parts.step.optimizer.count = self.at.step
+        self.position.warming = self._is_warming(self.position.evaluated)
+        if self._is_warming(self.position.step):  # train.max_steps may have ended the run here
+            self.position.forget_best()
+        self.parts.step.optimizer.count = self.position.step
         self.parts.strategy.start()
         if state is not None:
             with route_messages(self._say):
                 self.saver.load_state(state)
                 self.callbacks.load_state(state)
-        if self.parts.ema is not None and not self.at.step:
+        if self.parts.ema is not None and not self.position.step:
             self.parts.ema.update(0)
 
     @contextmanager
@@ -290,7 +293,7 @@ class Trainer:
             return self._run()
 
     def _run(self) -> RunResult:
-        sampler, first = self.parts.feed.sampler, self.at.step
+        sampler, first = self.parts.feed.sampler, self.position.step
         self._first = first
         start = RunStart(
             first,
@@ -313,9 +316,9 @@ class Trainer:
                 self.callbacks.raise_failure()
             phases.enter("finish")
             self._lock.verify()
-            result = self._result(sampler.seen(self.at.step) - sampler.seen(first), stopped)
+            result = self._result(sampler.seen(self.position.step) - sampler.seen(first), stopped)
             if not stopped:
-                test = run_final_test(self.parts.evaluator, self.saver, self.at.step)
+                test = run_final_test(self.parts.evaluator, self.saver, self.position.step)
                 result = dataclasses.replace(result, test=test)
             self.callbacks.finish(result)
             for observer in self.observers:
@@ -329,13 +332,13 @@ class Trainer:
         """Train, evaluate and save epoch by epoch. Return True if a signal stopped the run."""
         callbacks = self.callbacks
         # The previous job may have ended between the last step of an epoch and its evaluation.
-        if self.at.step and (self._is_due() or self._is_unsaved()):
+        if self.position.step and (self._is_due() or self._is_unsaved()):
             state = self._state_of_replicas()
             if self._is_due():
                 self._evaluate(state)
             self._save(state)
         stopped = False
-        while self.at.step < self._total and not (stopped or callbacks.has_failed):
+        while self.position.step < self._total and not (stopped or callbacks.has_failed):
             if isinstance(self.parts.strategy, AsynchronousStrategy):
                 stopped = self._run_asynchronous_epoch(self.parts.strategy)
             else:
@@ -344,45 +347,45 @@ class Trainer:
             stopped = bool(self._synchronize().stop) or stopped
             if self._is_due() and not (stopped or callbacks.has_failed):
                 self._evaluate(state)
-            if not self.saver.is_current(self.at):
+            if not self.saver.is_current(self.position):
                 self._save(state)
-        if callbacks.has_stopped and self.at.step < self.planned_steps:
-            logger.info(f"a callback has ended the run at step {self.at.step}")
+        if callbacks.has_stopped and self.position.step < self.planned_steps:
+            logger.info(f"a callback has ended the run at step {self.position.step}")
         return stopped
 
     def _run_epoch(self) -> bool:
         """Run the remaining steps of the current epoch. Return True if the ranks agreed to stop."""
         parts, every = self.parts, self.config.checkpoint.every_steps
-        epoch, first = divmod(self.at.step, self._steps)
+        epoch, first = divmod(self.position.step, self._steps)
         for observer in self.observers:
             observer.epoch_started()
         batches = (parts.shares or parts.feed).epoch(epoch, first)
         steps = PendingSteps(self._report, parts.step.lag)
         stopped = False
-        for index in range(first, min(self._steps, first + self._total - self.at.step)):
-            step = self.at.step
+        for index in range(first, min(self._steps, first + self._total - self.position.step)):
+            step = self.position.step
             lr = parts.rate.at(step)
             # On a GPU this only enqueues the step. `steps.add` reads the results `lag` steps later,
             # so the flags below may belong to an earlier step.
             result = parts.step.take(batches, lr, step=step, flags=self._flags())
             lr = parts.step.used_rate(lr)
-            self.at.step += 1
+            self.position.step += 1
             if parts.ema is not None:
-                parts.ema.update(self.at.step)
-            flags = steps.add(self.at.step, result, lr, parts.feed.sampler.count(index))
+                parts.ema.update(self.position.step)
+            flags = steps.add(self.position.step, result, lr, parts.feed.sampler.count(index))
             stopped = bool(flags.stop)
             if stopped:
                 for observer in self.observers:
-                    observer.stopping(self.at.step)
+                    observer.stopping(self.position.step)
                 break
-            if self.at.step == self._first + EARLY_STEP:
-                self._guard.check(self.at.step)
+            if self.position.step == self._first + EARLY_STEP:
+                self._guard.check(self.position.step)
             # All ranks have finished their current task of the background checkpoint.
             if flags.written >= self.context.size:
                 self.saver.files.advance()
-            due = flags.due or (every and self.at.step % every == 0)
+            due = flags.due or (every and self.position.step % every == 0)
             # A mid-epoch checkpoint. The one at the end of an epoch follows the evaluation.
-            if due and self.at.step % self._steps:
+            if due and self.position.step % self._steps:
                 steps.read()
                 with self.replicas_kept() as state:
                     self._save(state)
@@ -400,12 +403,12 @@ class Trainer:
         epoch is therefore split into rounds of `fault.copy_steps` steps, each followed by a
         snapshot.
         """
-        fault, first = self.config.fault, self.at.step
+        fault, first = self.config.fault, self.position.step
         end = min(first + self._steps - first % self._steps, self._total)
         most = self._steps if fault.mode == "off" else fault.copy_steps
         stopped = False
-        while self.at.step < end and not (stopped or self.callbacks.is_ending):
-            stopped = self._run_asynchronous_round(strategy, min(most, end - self.at.step))
+        while self.position.step < end and not (stopped or self.callbacks.is_ending):
+            stopped = self._run_asynchronous_round(strategy, min(most, end - self.position.step))
             for observer in self.observers:
                 observer.ranks_met()
         return stopped
@@ -415,7 +418,7 @@ class Trainer:
 
         An error on one rank aborts the job, because no collective could deliver it to the others.
         """
-        first, epochs = self.at.step, self.config.train.epochs
+        first, epochs = self.position.step, self.config.train.epochs
         strategy.begin_epoch(steps * strategy.workers)
         for observer in self.observers:
             observer.epoch_started()
@@ -428,7 +431,7 @@ class Trainer:
         sums.stop = float(self._stop_requested)
         stopped = bool(strategy.meet(sums).stop)
         finished = sum(self.context.allgather_object(done, int)) // strategy.workers
-        self.at.step = first + (min(finished, steps) if stopped else steps)
+        self.position.step = first + (min(finished, steps) if stopped else steps)
         self.callbacks.agree()
         return stopped
 
@@ -471,7 +474,7 @@ class Trainer:
         if step % self._steps == 0 and (means := self._average.epoch_means()):
             for observer in self.observers:
                 observer.metrics_added(step, record.epoch, means)
-        if step >= self._first + PROOF:
+        if step >= self._first + TRUSTED_AFTER_STEPS:
             self.saver.proven()
 
     def _totals(self, step: int) -> RunTotals:
@@ -484,28 +487,30 @@ class Trainer:
     def _is_due(self) -> bool:
         """Return whether an evaluation (without validation data: `on_epoch_end`) is pending."""
         if self.parts.evaluator is None:
-            return self.callbacks.is_epoch_due(self.at.step)
-        due = self.at.step % self._steps == 0 or self.at.step == self._total
-        return due and self.at.evaluated != self.at.step
+            return self.callbacks.is_epoch_due(self.position.step)
+        due = self.position.step % self._steps == 0 or self.position.step == self._total
+        return due and self.position.evaluated != self.position.step
 
     def _is_unsaved(self) -> bool:
         """Return whether this step needs a checkpoint that has not been written."""
-        due = self.at.step % self._steps == 0 or self.at.step == self._total
-        return due and not self.saver.is_current(self.at)
+        due = self.position.step % self._steps == 0 or self.position.step == self._total
+        return due and not self.saver.is_current(self.position)
 
     def _evaluate(self, state: RunState | None = None) -> None:
         """Evaluate the model. `state` is the run state from before the ranks synchronized."""
-        parts, step = self.parts, self.at.step
+        parts, step = self.parts, self.position.step
         phases.enter("evaluate")
         self._synchronize()
         if parts.evaluator is None:
             self.callbacks.end_epoch(step, self._average.seen)
             return
-        with self.saver.saving_if_failed(self.at, lambda: self._save(state)):
+        with self.saver.saving_if_failed(self.position, lambda: self._save(state)):
             measured = parts.evaluator.run(step)
         if (result := self.callbacks.extend(measured, step)) is None:
             return
-        self.at.add(result, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0)
+        self.position.add(
+            result, step, warming=self._is_warming(step), mid_epoch=step % self._steps > 0
+        )
         parts.rate.observe(result, step)
         self._lock.verify()
         epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs
@@ -513,9 +518,9 @@ class Trainer:
         record = EvaluationRecord(step, epoch, epochs, result, self._totals(step), split)
         for observer in self.observers:
             observer.evaluated(record)
-        if self.at.has_stalled(self.config.train.patience):
+        if self.position.has_stalled(self.config.train.patience):
             logger.info(
-                f"early stopping: {parts.task.best} has not improved for {self.at.stalled} "
+                f"early stopping: {parts.task.best} has not improved for {self.position.stalled} "
                 "epochs (train.patience)"
             )
 
@@ -525,7 +530,7 @@ class Trainer:
 
     def _synchronize(self) -> StepScalars:
         """Make parameters and state identical on all ranks before they are used. Collective."""
-        return self.parts.step.synchronize(self.at.step)
+        return self.parts.step.synchronize(self.position.step)
 
     def _state_of_replicas(self) -> RunState | None:
         """Capture each rank's own state for a mid-epoch checkpoint; None at the end of an epoch.
@@ -533,7 +538,7 @@ class Trainer:
         With local SGD or gossip the replicas differ in mid-epoch. A resumed run must continue from
         the individual replicas, so they are captured before `_synchronize` averages them.
         """
-        return self.saver.state() if self.at.step % self._steps else None
+        return self.saver.state() if self.position.step % self._steps else None
 
     def _save(self, state: RunState | None = None) -> None:
         """Write a checkpoint. `state` is the run state from before the ranks synchronized."""
@@ -541,14 +546,14 @@ class Trainer:
         state = state or self.saver.state()
         self.parts.data.wait_checked()  # never save weights that were trained on corrupt data
         self._synchronize()
-        self._guard.check(self.at.step, synchronized=True)
-        self.saver.save(self.at, self._steps, state)
+        self._guard.check(self.position.step, synchronized=True)
+        self.saver.save(self.position, self._steps, state)
 
     def take_snapshot(self) -> Snapshot:
         """Return a host copy of this rank's part of the training state. Collective."""
         with self.replicas_kept() as state:
             self._synchronize()
-            selected = self.saver.select(self.at, self._steps, state)
+            selected = self.saver.select(self.position, self._steps, state)
             return selected.copy(self.parts.model.ops.to_host)
 
     @contextmanager
@@ -568,17 +573,17 @@ class Trainer:
     def _result(self, samples: int, stopped: bool) -> RunResult:
         seconds, private = time.monotonic() - self._started, self.parts.private
         return RunResult(
-            quality=self.at.last or self._average.seen,
+            quality=self.position.last or self._average.seen,
             metric=self.parts.task.best,
-            evaluated_on=self.config.data.selection_split if self.at.last else "training",
-            epochs=math.ceil(self.at.step / self._steps),
-            steps=self.at.step,
+            evaluated_on=self.config.data.selection_split if self.position.last else "training",
+            epochs=math.ceil(self.position.step / self._steps),
+            steps=self.position.step,
             seconds=seconds,
             samples_per_second=samples / seconds if seconds else 0.0,
             ranks=self.context.size,
             checkpoint=str(self.saver.files.saved) if self.saver.files.saved else None,
             stopped=stopped,
-            epsilon=private.epsilon(self.at.step, self.context) if private else None,
+            epsilon=private.epsilon(self.position.step, self.context) if private else None,
             delta=private.mechanism.delta if private else None,
         )
 

@@ -120,7 +120,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
     guard = _guard.get()
     if not sha256:
         code = read_code(name, setting, guard, import_packages=True).with_current_imports()
-        _admit_imports(code, guard)
+        _allow_imports(code, guard)
         _record_consent(code)
         return code
     split_name(name, setting)
@@ -140,7 +140,7 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         return _find_checked(code, sha256, guard)
     if code.content not in listed:
         raise _not_allowed(code, "without a checksum")
-    _admit_imports(code.with_current_imports(), guard)
+    _allow_imports(code.with_current_imports(), guard)
     return code
 
 
@@ -188,12 +188,12 @@ def _matching(code: Code, sha256: str, copies: Iterable[Path], guard: Guard) -> 
     candidates = (with_copied_imports(code, folder, sha256) for folder in tuple(copies))
     for candidate in chain([code.with_current_imports()], candidates):
         if candidate.sha256 == sha256:
-            _admit_imports(candidate, guard)
+            _allow_imports(candidate, guard)
             return candidate
     return None
 
 
-def _admit_imports(code: Code, guard: Guard) -> None:
+def _allow_imports(code: Code, guard: Guard) -> None:
     """Read the imported files again under the guard, which may require their signatures."""
     for file in code.imports:
         if read_file(code.name, file.path, guard).content != file.content:

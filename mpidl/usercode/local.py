@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import sysconfig
 from functools import cache
 from pathlib import Path
@@ -20,10 +19,3 @@ def is_installed(path: Path) -> bool:
 @cache
 def _library_folders() -> tuple[Path, ...]:
     return _MPIDL, Path(sysconfig.get_path("stdlib")).resolve()
-
-
-@cache
-def is_user_class(cls: type) -> bool:
-    """Return whether a class is defined by the program or by one of the user's own files."""
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return cls.__module__ == "__main__" or (file is not None and not is_installed(Path(file)))

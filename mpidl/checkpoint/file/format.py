@@ -195,7 +195,7 @@ class DamagedCheckpoint(CheckpointError):
     """A checkpoint is corrupt, so retrying the read cannot help."""
 
 
-class NotAdmitted(SecurityError):
+class UntrustedCheckpoint(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
 
 

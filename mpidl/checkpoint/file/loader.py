@@ -17,7 +17,13 @@ import msgspec
 import numpy as np
 
 from mpidl.checkpoint.file import frozen
-from mpidl.checkpoint.file.format import META, Meta, NotAdmitted, PartChecksum, compute_digest
+from mpidl.checkpoint.file.format import (
+    META,
+    Meta,
+    PartChecksum,
+    UntrustedCheckpoint,
+    compute_digest,
+)
 from mpidl.checkpoint.file.reader import (
     check_digest,
     check_trainable,
@@ -35,7 +41,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
 from mpidl.storage import is_sealed
 
-Admit = Callable[[Path], AbstractContextManager[Any]]
+SignatureCheck = Callable[[Path], AbstractContextManager[Any]]
 
 
 class _Head(msgspec.Struct, frozen=True):
@@ -46,7 +52,7 @@ class _Head(msgspec.Struct, frozen=True):
 def load_snapshot(
     path: Path,
     context: Context,
-    admit: Admit = nullcontext,
+    verify_signature: SignatureCheck = nullcontext,
     only: Collection[str] | None = None,
     *,
     streamed: bool = False,
@@ -54,24 +60,25 @@ def load_snapshot(
     """Read and verify this rank's share of a checkpoint. Collective; raises on all ranks.
 
     Args:
-        admit: Returns a context manager that checks the file's signature while rank 0 reads it.
+        verify_signature: Returns a context manager that checks the file's signature while rank 0
+            reads it.
         only: Names of the HDF5 datasets to read. If None, all.
         streamed: Verify parameters and optimizer buffers now, but read them again on use, so that
             the snapshot needs no memory for them.
 
     Raises:
         DamagedCheckpoint: The file is corrupt.
-        NotAdmitted: The signature check fails.
+        UntrustedCheckpoint: The signature check fails.
         CheckpointError: The file is currently unreadable, or has an unsupported version.
         SecurityError: The file is encrypted for other recipients.
     """
     activity = f"reading {path}"
-    with ExitStack() as admitted:
+    with ExitStack() as verification:
         head: _Head | None = None
         with context.fail_together(activity):
             if context.is_root:
-                with _admitting():
-                    admitted.enter_context(admit(path))
+                with _reporting_untrusted():
+                    verification.enter_context(verify_signature(path))
                 head = _read_head(path)
         head = context.bcast_object(head, _Head)
         meta, datasets = head.meta, head.datasets
@@ -80,8 +87,8 @@ def load_snapshot(
         readers = _readers(path, context)
         with context.fail_together(activity):
             snapshot = _read_share(path, meta, datasets, readers, context.rank, streamed=streamed)
-        with context.fail_together(activity), _admitting():
-            admitted.close()
+        with context.fail_together(activity), _reporting_untrusted():
+            verification.close()
     return snapshot
 
 
@@ -145,20 +152,26 @@ def _stream(path: Path, parts: Sequence[PartChecksum]) -> list[ArrayPiece]:
 
 
 def load_newest(
-    folder: Path, context: Context, admit: Admit = nullcontext, *, streamed: bool = False
+    folder: Path,
+    context: Context,
+    verify_signature: SignatureCheck = nullcontext,
+    *,
+    streamed: bool = False,
 ) -> tuple[Path, Snapshot]:
     """Load the newest intact checkpoint; see `newest_intact`. Collective."""
     paths = context.on_root(lambda: list_checkpoints(folder), f"looking into {folder}", list[Path])
-    load = partial(load_snapshot, context=context, admit=admit, streamed=streamed)
+    load = partial(
+        load_snapshot, context=context, verify_signature=verify_signature, streamed=streamed
+    )
     return newest_intact(folder, paths, load)
 
 
 @contextmanager
-def _admitting() -> Iterator[None]:
+def _reporting_untrusted() -> Iterator[None]:
     try:
         yield
     except SecurityError as error:
-        raise NotAdmitted(
+        raise UntrustedCheckpoint(
             error.what,
             where=error.location,
             remedy=error.remedy,

@@ -32,7 +32,7 @@ from mpidl.checkpoint.snapshot.pieces import Dataset, Snapshot
 from mpidl.checkpoint.stores.node_memory import local_disk
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.log import current_writer, logger, route_messages
 from mpidl.storage import choose_protection, is_sealed, requiring
 
@@ -139,7 +139,7 @@ class FileStore:
         folder: Path,
         context: Context,
         config: CheckpointConfig,
-        gate: Admission,
+        access: DataAccess,
         seal_for: tuple[str, ...],
         background: bool,
     ) -> None:
@@ -149,7 +149,7 @@ class FileStore:
         self.frozen = FrozenStore(folder, context, seal_for)
         self._context = context
         self._config = config
-        self._gate = gate
+        self._access = access
         self._seal_for = seal_for
         self._background = background
         self._writing: Writing | None = None
@@ -272,12 +272,12 @@ class FileStore:
         with requiring(bool(self._seal_for)):
             if file is not None:
                 self.saved = file
-                return [load_snapshot(file, context, self._gate.file, streamed=self.streamed)]
+                return [load_snapshot(file, context, self._access.file, streamed=self.streamed)]
             give_up = partial(give_up_bad, self.folder)
             context.on_root(give_up, f"looking into {self.folder}")
             with route_messages(current_writer() if context.is_root else None):
                 self.saved, snapshot = load_newest(
-                    self.folder, context, self._gate.file, streamed=self.streamed
+                    self.folder, context, self._access.file, streamed=self.streamed
                 )
             return [snapshot]
 

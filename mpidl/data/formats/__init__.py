@@ -102,7 +102,7 @@ def open_source(
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
     unlabeled, where = options.pop("unlabeled", False), name_files(paths)
     with together(context, f"opening {where}"):
-        current_operation().admit_data(*filter(Path.exists, paths))
+        current_operation().authorize_data(*filter(Path.exists, paths))
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans

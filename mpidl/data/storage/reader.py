@@ -114,7 +114,7 @@ class Reader:
 
     def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original
-            current_operation().admit_data(self.folder)
+            current_operation().authorize_data(self.folder)
         return read_stored_manifest(self.folder)
 
     def _read_for_all(self) -> tuple[str, bytes]:

@@ -57,7 +57,9 @@ class Activation(ShapePreserving):
                 # Only a matmul can produce the mask that a fused ReLU backward needs.
                 rows = x.reshape(-1, x.shape[-1])
                 fused = (
-                    None if self.function == "relu" else activations.lend(y, self.function, rows)
+                    None
+                    if self.function == "relu"
+                    else activations.offer_fusion(y, self.function, rows)
                 )
 
         def backward(dy: Array) -> Array:

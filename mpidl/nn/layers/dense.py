@@ -169,7 +169,9 @@ class Dense(Layer):
         )
         y, kept = self._compute(rows, z, fusable)
         output = y.reshape(*x.shape[:-1], self.units)
-        fused = None if kept is None else self.runtime.activations.lend(output, fusable, kept)
+        fused = (
+            None if kept is None else self.runtime.activations.offer_fusion(output, fusable, kept)
+        )
 
         def backward(dy: Array) -> Array | None:
             dy = dy.reshape(z.shape)

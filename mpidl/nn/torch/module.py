@@ -50,7 +50,7 @@ from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.python_state import Export, PythonState, list_names
 
 PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
-COMPANY = 2  # dummy samples for a rank without data; batch norm needs more than one
+PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
 
 _NOTHING = nullcontext()
 
@@ -526,7 +526,7 @@ class TorchModule(Layer, PythonState):
         """Return dummy samples for a rank without data that must join the collectives."""
         if isinstance(x, FieldBatch):
             return FieldBatch({name: self._dummy_batch(array) for name, array in x.arrays.items()})
-        shape = (COMPANY, *x.shape[1:])
+        shape = (PLACEHOLDER_SAMPLES, *x.shape[1:])
         if x.dtype.kind != "f":
             return self.ops.to_device(np.zeros(shape, x.dtype))
         return self.ops.to_device(np.random.default_rng(0).random(shape).astype(x.dtype))

@@ -39,11 +39,12 @@ class TiedCopies:
         self.outdated = True
         gathered: list[tuple[list[str], list[str]]] = []
         if stages.size > 1:
-            local = list(parameters.lent), list(parameters.slots)
+            local = list(parameters.tied_copies), list(parameters.slots)
             gathered = objects.allgather(stages.comm, local, tuple[list[str], list[str]])
-        self.names = sorted({name for lent, _ in gathered for name in lent})
+        self.names = sorted({name for copied, _ in gathered for name in copied})
         self._users = [
-            [rank for rank, (lent, _) in enumerate(gathered) if name in lent] for name in self.names
+            [rank for rank, (copied, _) in enumerate(gathered) if name in copied]
+            for name in self.names
         ]
         self._owners = [
             next(rank for rank, (_, owned) in enumerate(gathered) if name in owned)
@@ -67,7 +68,8 @@ class TiedCopies:
                 self._send(value, user, VALUES, number)
         for number, name in enumerate(self.names):
             if self.rank in self._users[number]:
-                self._take(self.parameters.lent[name].value, self._owners[number], VALUES, number)
+                copy = self.parameters.tied_copies[name]
+                self._take(copy.value, self._owners[number], VALUES, number)
 
     def give_back(self, chunk: int, finish: Callable[[Array], None]) -> None:
         """Send the gradients of one stage's copies of tied parameters to the owning stages.
@@ -76,8 +78,9 @@ class TiedCopies:
             chunk: Index of the stage among this rank's stages.
             finish: Called with each gradient before it is sent.
         """
-        for spec in self.parameters.ties.lent[chunk] if self.names else ():
-            gradient, number = self.parameters.lent[spec.name].gradient, self.names.index(spec.name)
+        for spec in self.parameters.ties.copied[chunk] if self.names else ():
+            gradient = self.parameters.tied_copies[spec.name].gradient
+            number = self.names.index(spec.name)
             finish(gradient)
             self._send(gradient, self._owners[number], GRADIENTS, number)
             gradient[...] = 0

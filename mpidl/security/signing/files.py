@@ -71,7 +71,7 @@ def verify(path: Path, trusted: TrustedSigners, signature: Path | None = None) -
 
 
 @contextmanager
-def admitted(path: Path, trusted: TrustedSigners) -> Iterator[None]:
+def verifying_signature(path: Path, trusted: TrustedSigners) -> Iterator[None]:
     """Verify a file's signature on entering a `with` block; check on exit that it is unchanged.
 
     Raises:

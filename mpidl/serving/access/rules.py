@@ -150,7 +150,7 @@ class AccessRules(Protocol):
 
     is_open: bool
 
-    def admit(self, peer: Peer) -> Subject | None:
+    def authenticate_peer(self, peer: Peer) -> Subject | None:
         """Authenticate a request and return its subject.
 
         Raises:
@@ -169,7 +169,7 @@ class OpenAccess:
 
     is_open = True
 
-    def admit(self, peer: Peer) -> None:
+    def authenticate_peer(self, peer: Peer) -> None:
         return
 
     def may(self, subject: Subject | None, right: str, name: str = "") -> bool:

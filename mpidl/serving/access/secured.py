@@ -238,7 +238,7 @@ class SecuredAccess:
         return policy
 
     # --- authentication ---
-    def admit(self, peer: Peer) -> Subject:
+    def authenticate_peer(self, peer: Peer) -> Subject:
         now = self._clock()
         if self._lockout.is_locked(peer.address, now):
             raise TooMany("too many failed attempts to authenticate", remedy="wait")

@@ -295,7 +295,7 @@ class Service:
         header = next((value for key, value in metadata if key == "authorization"), None)
         certificate = ssl.PEM_cert_to_DER_cert(shown[0].decode()) if shown else None
         address = context.peer().partition(":")[2].rpartition(":")[0]
-        return self.server.access.admit(
+        return self.server.access.authenticate_peer(
             Peer(address, certificate, header if isinstance(header, str) else None)
         )
 

@@ -24,7 +24,7 @@ from mpidl.serving.endpoints.http_access import (
     Answer,
     AnswerSender,
     Send,
-    admit,
+    authenticate_peer,
     check_host,
     check_origin,
     get_header,
@@ -114,7 +114,7 @@ class Application:
         check_host(access, allowed, scope)
         if method == "GET" and parts[0] in ("", "ui"):  # the web page needs no authentication
             return _page(scope["path"])
-        subject = admit(access, scope, parts)
+        subject = authenticate_peer(access, scope, parts)
         CLIENT.set(str(subject or ""))
         if method == "GET":
             return self._get(parts)

@@ -140,7 +140,9 @@ def get_header(scope: dict[str, Any], name: bytes) -> bytes | None:
     return next((value for key, value in scope["headers"] if key == name), None)
 
 
-def admit(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> Subject | None:
+def authenticate_peer(
+    access: AccessRules, scope: dict[str, Any], parts: list[str]
+) -> Subject | None:
     """Authenticate and authorize a request before reading its body; return its subject.
 
     Args:
@@ -155,7 +157,7 @@ def admit(access: AccessRules, scope: dict[str, Any], parts: list[str]) -> Subje
     header = get_header(scope, b"authorization")
     client = scope.get("client") or ("",)
     certificate = scope.get("state", {}).get(CERTIFICATE)
-    subject = access.admit(
+    subject = access.authenticate_peer(
         Peer(client[0], certificate, None if header is None else header.decode("latin-1"))
     )
     match parts:

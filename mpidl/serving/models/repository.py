@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError, SecurityError, wrap
 from mpidl.generation.text import BYTES, Coder
 from mpidl.hub import MODEL
@@ -262,11 +262,11 @@ class Repository:
         with ExitStack() as undo:
             undo.callback(lambda: self._background(self._close_on(workers, handle)))
             with ExitStack() as stack:  # other nodes may not have the site's settings
-                gate, path = Admission.of_site(), Path(load.path)
-                await asyncio.to_thread(gate.require_model, path)
+                access, path = DataAccess.of_site(), Path(load.path)
+                await asyncio.to_thread(access.require_model, path)
                 if self.writes_files:
                     await asyncio.to_thread(_check_plaintext_allowed, path)
-                await asyncio.to_thread(stack.enter_context, gate.file(path))
+                await asyncio.to_thread(stack.enter_context, access.file(path))
                 about = await self._open_on(workers[0], handle, load)
                 for worker in workers[1:]:
                     if await self._open_on(worker, handle, load) != about:

@@ -386,7 +386,7 @@ class CallbackRunner(Observer):
 
     def load_state(self, state: RunState) -> None:
         """Restore the callbacks from the state of a run."""
-        section, step = state.take_section(CALLBACK_STATE), self._trainer.at.step
+        section, step = state.take_section(CALLBACK_STATE), self._trainer.position.step
         self._root_states = {name: array.tobytes() for name, array in section.shared.items()}
         missing = [name for name in self._root_states if name not in self._callbacks]
         note_missing_callbacks(missing, self._context)

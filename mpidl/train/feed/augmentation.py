@@ -14,7 +14,7 @@ from mpidl.backend.contract.augment import Drawn
 from mpidl.config import ModelConfig
 from mpidl.data import Batch
 from mpidl.errors import ConfigError
-from mpidl.modeling.build import admit_parts
+from mpidl.modeling.build import add_patch_shape
 from mpidl.modeling.inputs import Inputs
 from mpidl.train.feed.teacher import Teacher
 from mpidl.train.step.engine import MicroBatch
@@ -63,9 +63,9 @@ def augment(
     taken = pipeline.samples
     if taken.window:
         fields = len(taken.space) if taken.has_field_targets else 0
-        admit_parts(inputs.model, model, taken.taken_shape, fields)
+        add_patch_shape(inputs.model, model, taken.taken_shape, fields)
         if teacher is not None:
-            admit_parts(teacher.model, teacher.config.model, taken.taken_shape, fields)
+            add_patch_shape(teacher.model, teacher.config.model, taken.taken_shape, fields)
     return AugmentedInputs(inputs, pipeline, seed)
 
 

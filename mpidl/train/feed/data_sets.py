@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.sections import Split
-from mpidl.data.admission import Admission, admit_data, check_opened, readers_of
+from mpidl.data.admission import DataAccess, check_opened, readers_of, verify_datasets
 from mpidl.data.loading.loader import Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import open_training
@@ -34,7 +34,7 @@ class DataSets:
     Args:
         config: The `[data]` settings.
         copies: The `[stage]` settings, for copying datasets to node-local storage.
-        gate: Checks signatures and the access policy.
+        access: Checks signatures and the access policy.
         custom: The open custom datasets, see `open_custom_readers`.
         verification: How the checksums of large datasets are verified; None: all at once.
 
@@ -49,13 +49,13 @@ class DataSets:
         self,
         config: DataConfig,
         copies: StageConfig,
-        gate: Admission,
+        access: DataAccess,
         context: Context,
         custom: Mapping[str, CustomReader] | None = None,
         verification: ChecksumPolicy | None = None,
     ) -> None:
         self.config = config
-        self.gate = gate
+        self.access = access
         self.context = context
         self._custom = custom or {}
         self._verification = verification
@@ -82,7 +82,7 @@ class DataSets:
     def _copy(self, copies: StageConfig) -> Staging:
         with self.context.fail_together("asking the policy"):
             for place in self._places if self.context.is_root else ():
-                self.gate.require_data(place)
+                self.access.require_data(place)
         from mpidl.data.staging.stage import stage
 
         return stage(self._places, copies, self.context, verify=self.config.verify)
@@ -94,7 +94,9 @@ class DataSets:
     def _open_training(self) -> Reader | Mixture:
         data, context = self.config, self.context
         folders = tuple(self._folders()[: len(data.folders)])
-        signed = admit_data(self.gate, data.folders, context, verify=data.verify, copies=folders)
+        signed = verify_datasets(
+            self.access, data.folders, context, verify=data.verify, copies=folders
+        )
         reader = open_training(
             folders,
             context=context,
@@ -140,7 +142,7 @@ class DataSets:
             return custom
         place = data.held_out[split]
         folder = self._folders()[self._places.index(place)]
-        signed = admit_data(self.gate, [place], context, verify=data.verify, copies=[folder])
+        signed = verify_datasets(self.access, [place], context, verify=data.verify, copies=[folder])
         # Every evaluation reads all shards, so nothing is gained by deferring their checksums
         at_once = self._verification and self._verification._replace(on_first_read=False)
         reader = Reader(

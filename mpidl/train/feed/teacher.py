@@ -16,7 +16,7 @@ from mpidl.checkpoint.settings import read_stored_config
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.data import Reader
-from mpidl.data.admission import Admission, manifest_digest
+from mpidl.data.admission import DataAccess, manifest_digest
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
@@ -176,7 +176,7 @@ class TaughtForward:
 
 
 def open_teacher(
-    config: DistillConfig, train: TrainConfig, gate: Admission, inputs: Inputs, context: Context
+    config: DistillConfig, train: TrainConfig, access: DataAccess, inputs: Inputs, context: Context
 ) -> Teacher:
     """Load the teacher that `task.distill` names. Collective.
 
@@ -201,7 +201,7 @@ def open_teacher(
 
     def read() -> ckpt.Checkpoint:
         file = ckpt.find(Path(run))
-        with gate.file(file):
+        with access.file(file):
             return ckpt.read_checkpoint(file, ema=True)
 
     saved = ckpt.load_for(context, read, f"loading the teacher {run}")

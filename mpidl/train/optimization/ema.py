@@ -72,4 +72,4 @@ class WeightAverage:
         engine = self._engine
         engine.strategy.share_values()
         if isinstance(engine, DividedStep):
-            engine.lending.outdated = True
+            engine.tied_copies.outdated = True

@@ -211,8 +211,10 @@ class TrainingJob(Generic[T]):
             trainer.saver.files.abandon()
             if whole:
                 layers.restore()
-                snapshot, state = trainer.saver.select_replica(trainer.at, trainer.parts.steps)
-                self._local_state = trainer.at.step, state
+                snapshot, state = trainer.saver.select_replica(
+                    trainer.position, trainer.parts.steps
+                )
+                self._local_state = trainer.position.step, state
                 store.save_replica(snapshot)
             raise
 
@@ -223,9 +225,9 @@ class TrainingJob(Generic[T]):
         trainer.observers.append(Recovered(trainer, Recovery(str(loss), now - waited)))
         begun = any(context.allgather_object(self._begun, bool))
         if self._rescued:
-            trainer.at, state = trainer.saver.restore_snapshots(self._rescued)
+            trainer.position, state = trainer.saver.restore_snapshots(self._rescued)
             step, local = self._local_state
-            if step == trainer.at.step:
+            if step == trainer.position.step:
                 state.own = dict(local.own)
             trainer.start(state)
             remove = trainer.saver.files.remove_unfinished

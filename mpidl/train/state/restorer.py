@@ -42,7 +42,7 @@ class Restorer:
         self.config = config
         self.context = context
         self.task = parts.task
-        self.gate = parts.data.gate
+        self.access = parts.data.access
         self.teacher = None if parts.teacher is None else parts.teacher.digest
         self.private = parts.private
         self.rate = parts.rate
@@ -85,7 +85,7 @@ class Restorer:
         Returns:
             This rank's snapshots for `fill`, and the checkpoint path (None for node memory).
         """
-        asked = partial(self.gate.require, "resume")
+        asked = partial(self.access.require, "resume")
         self.context.on_root(asked, "asking the policy")
         nodes = self._open_nodes() if file is None else None
         if nodes is not None and (snapshots := self._load_nodes(nodes)):

@@ -152,7 +152,7 @@ class Saver:
             self.output / "checkpoints",
             context,
             config.checkpoint,
-            parts.data.gate,
+            parts.data.access,
             config.security.seal_for,
             self._background,
         )

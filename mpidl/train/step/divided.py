@@ -10,6 +10,7 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
+from mpidl.compat import with_former_names
 from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.modeling.model_parallel import RankSamples
@@ -65,6 +66,7 @@ class _Flight:
     later: list[Callable[[], None]] = field(default_factory=list)
 
 
+@with_former_names
 class DividedStep(TrainingStep):
     """Run training steps on this rank's part of a model-parallel model.
 
@@ -103,7 +105,7 @@ class DividedStep(TrainingStep):
         stages = self.stages = division.stages
         self.samples = samples
         self.neighbors = division.neighbors(model.ops)
-        self.lending = division.lend(model)
+        self.tied_copies = division.copy_tied_parameters(model)
         place = stages.rank, stages.size, self.micro_batches, len(model.chunks)
         self.plan = plan_passes(division.schedule, *place)
         self.apart = any(action.what == "weights" for action in self.plan)
@@ -155,7 +157,7 @@ class DividedStep(TrainingStep):
         self._prepare(next(forwards), staged, samples)
         flights: dict[tuple[int, int], _Flight | None] = {}
         leaves: list[StepScalars] = []
-        self.lending.renew()
+        self.tied_copies.renew()
         for action in self.plan:
             what, index, chunk = action
             if what == "exchange":
@@ -176,8 +178,8 @@ class DividedStep(TrainingStep):
                 del flights[index, chunk]
                 self._add_gradients(flight, chunk)
         self.neighbors.finish()
-        self.lending.finish()
-        self.lending.outdated = True  # once the optimizer has stepped
+        self.tied_copies.finish()
+        self.tied_copies.outdated = True  # once the optimizer has stepped
         return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
 
     def _prepare(
@@ -284,7 +286,7 @@ class DividedStep(TrainingStep):
 
     def _exchange(self, chunk: int) -> None:
         """Start the all-reduce of a stage's gradients, unless its backward pass has done so."""
-        self.lending.give_back(chunk, self.scaler.unscale)
+        self.tied_copies.give_back(chunk, self.scaler.unscale)
         if self._waits:
             accumulator = self._accumulators[chunk]
             self._complete_and_send(accumulator.start, accumulator.stop)
@@ -292,7 +294,7 @@ class DividedStep(TrainingStep):
     def _complete_and_send(self, start: int, stop: int) -> None:
         """Sum the gradients [start, stop) over model-parallel ranks, and start their all-reduce."""
         if self._micro_batch == self.micro_batches - 1:
-            self.lending.collect(start, stop)
+            self.tied_copies.collect(start, stop)
         self.division.sum_gradients(self.model.parameters, start, stop)
         self._send(start, stop)
 

@@ -179,7 +179,7 @@ def bench_memory(context: Context, folder: Path) -> Figures:
     figures: Figures = {
         "part, MiB": 2 * trainer.parts.strategy.shard.values.nbytes / MIB,
         "saving, MiB": peak_over(
-            lambda: trainer.saver.save(trainer.at, trainer.parts.steps, state)
+            lambda: trainer.saver.save(trainer.position, trainer.parts.steps, state)
         ),
     }
     trainer.saver.files.finish()

@@ -47,4 +47,4 @@ def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(
     with raises(DataError, match="bad block") as caught:
         trainer.run()
     trainer.close()
-    assert caught.value.agreed and trainer.at.step == (3 if trainer.parts.step.lag else 1)
+    assert caught.value.agreed and trainer.position.step == (3 if trainer.parts.step.lag else 1)

@@ -126,7 +126,7 @@ def test_a_job_that_was_suspended_writes_no_metrics(run, context, monkeypatch):
         with pytest.raises(RunLockError, match="taken over"):
             trainer.run()
         trainer.close()
-        assert trainer.at.step == 2
+        assert trainer.position.step == 2
         assert (run.path / "metrics.jsonl").read_bytes() == takeover.metrics
 
 

@@ -68,4 +68,4 @@ def test_stages_share_one_parameter(
     found = train(model, CASE, division, batches(whole, CASE, 0, 1), 1, strategy=strategy)
     np.testing.assert_allclose([s.loss for s in found], [s.loss for s in wanted], rtol=1e-5)
     check_equal(model, whole, 1e-5)
-    assert len(model.parameters.lent) == (0 < context.rank == context.size - 1)
+    assert len(model.parameters.tied_copies) == (0 < context.rank == context.size - 1)

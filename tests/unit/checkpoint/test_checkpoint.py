@@ -12,7 +12,7 @@ import pytest
 
 import mpidl
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.file.format import NotAdmitted
+from mpidl.checkpoint.file.format import UntrustedCheckpoint
 from mpidl.checkpoint.retention import newest_intact, set_aside_later
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
@@ -87,7 +87,7 @@ def test_an_unfinished_file_is_not_a_checkpoint(tmp_path: Path, context: Any) ->
 
 def test_a_rejected_signature_is_no_reason_to_start_again(tmp_path: Path) -> None:
     def load(path: Path) -> Any:
-        raise NotAdmitted("has changed", file=path, remedy="mpidl sign")
+        raise UntrustedCheckpoint("has changed", file=path, remedy="mpidl sign")
 
     with pytest.raises(CheckpointError) as caught:
         newest_intact(tmp_path, [tmp_path / "step-00000003.h5"], load)

@@ -15,7 +15,7 @@ from mpidl.cli.main import main
 from mpidl.comm.context import init
 from mpidl.config import Config, load_on_root
 from mpidl.data import Reader
-from mpidl.data.admission import Admission, admit_data, check_opened, open_signed
+from mpidl.data.admission import DataAccess, check_opened, open_signed, verify_datasets
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.options import Place
@@ -88,8 +88,8 @@ def test_replaced_between_verification_and_use(
     data: Path, strict: SecurityConfig, tmp_path: Path
 ) -> None:
     context = init()
-    gate = Admission.of(strict)
-    signed = admit_data(gate, [str(data)], context, verify=True)
+    access = DataAccess.of(strict)
+    signed = verify_datasets(access, [str(data)], context, verify=True)
     good = (data / NAME).read_text()
     (data / NAME).write_text(good.replace('"samples": 30', '"samples":  30'))
     with Reader(data) as reader, pytest.raises(SecurityError, match="was replaced"):
@@ -98,7 +98,7 @@ def test_replaced_between_verification_and_use(
     with Reader(data) as reader:
         check_opened(reader, signed, context)
     with pytest.raises(ConfigError, match=r"data\.verify"):
-        admit_data(gate, [str(data)], context, verify=False)
+        verify_datasets(access, [str(data)], context, verify=False)
 
 
 def test_files_in_place_need_checksums(
@@ -202,14 +202,14 @@ def test_settings_of_a_site_that_are_refused(
 
 
 def test_weights_have_to_be_signed(tmp_path: Path, key: Path, strict: SecurityConfig) -> None:
-    gate = Admission.of(strict)
+    access = DataAccess.of(strict)
     (tmp_path / "w.safetensors").write_bytes(b"1")
-    with pytest.raises(SecurityError, match="not signed"), gate.file(tmp_path / "w.safetensors"):
+    with pytest.raises(SecurityError, match="not signed"), access.file(tmp_path / "w.safetensors"):
         raise AssertionError("used before it was verified")
     sign(tmp_path / "w.safetensors", load_signer(str(key)))
-    with gate.file(tmp_path / "w.safetensors"):
+    with access.file(tmp_path / "w.safetensors"):
         pass
-    with Admission().file(tmp_path / "any"):
+    with DataAccess().file(tmp_path / "any"):
         pass
 
 

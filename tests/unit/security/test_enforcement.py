@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.data.admission import Admission
+from mpidl.data.admission import DataAccess
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.security.audit.folder import read_logs
 from mpidl.security.policy.access import sign_policy
@@ -33,16 +33,16 @@ def set_policy(site: Site, data: Path, version: int = 1) -> None:
     sign_policy(path, site.authority)
 
 
-def gate(site: Site, who: str = "run-7") -> Admission:
+def access(site: Site, who: str = "run-7") -> DataAccess:
     identity = str(site.keys(who))
-    return Admission.of(SecurityConfig(enforce_policy=True, identity=identity))
+    return DataAccess.of(SecurityConfig(enforce_policy=True, identity=identity))
 
 
 def test_a_job_may_do_what_is_granted(own_site: Site, tmp_path: Path) -> None:
     for name in ("project/ct", "other"):
         (tmp_path / name).mkdir(parents=True)
     set_policy(own_site, tmp_path / "project")
-    made = gate(own_site)
+    made = access(own_site)
     for right in ("train", "resume", "export"):
         made.require(right)
     made.require_data(tmp_path / "project" / "ct")
@@ -61,21 +61,21 @@ def test_a_job_may_do_what_is_granted(own_site: Site, tmp_path: Path) -> None:
 def test_others_may_not(own_site: Site, tmp_path: Path) -> None:
     set_policy(own_site, tmp_path)
     with pytest.raises(SecurityError, match="not train"):
-        gate(own_site, "bob").require("train")
+        access(own_site, "bob").require("train")
     own_site.issue("person", "carl", submit=True)
     own_site.job("run-8", by="carl")
     with pytest.raises(SecurityError, match="by ada"):
-        gate(own_site, "run-8").require("train")
+        access(own_site, "run-8").require("train")
     with pytest.raises(MpidlError):
-        gate(own_site, "nobody").require("train")
+        access(own_site, "nobody").require("train")
     serial = own_site.identity("run-7").chain[0].serial_number
     own_site.authority.revoke({serial})
     with pytest.raises(SecurityError, match="revoked"):
-        gate(own_site).require("train")
+        access(own_site).require("train")
 
 
 def test_without_the_setting_nobody_is_asked(tmp_path: Path) -> None:
-    made = Admission.of(SecurityConfig())
+    made = DataAccess.of(SecurityConfig())
     made.require("train")
     made.require_data(tmp_path / "nothing")
 

@@ -68,7 +68,7 @@ def meet(site: Site, act: Callable[[Site], Any], command: str) -> None:
         own, settings = site.identity("portal"), SecuritySettings(identity="portal")
         server = SecuredAccess(own, SiteFiles(), settings, task.tell)
         server._identify = lambda peer: act(site)  # type: ignore[method-assign]
-        server.require(server.admit(Peer("10.0.0.2")), "load", "cnn")
+        server.require(server.authenticate_peer(Peer("10.0.0.2")), "load", "cnn")
 
 
 def row(site: Site, attempt: str, patch: pytest.MonkeyPatch) -> str:

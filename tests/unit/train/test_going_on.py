@@ -64,10 +64,10 @@ def test_what_a_run_resumes_from_is_there_for_the_next_job(
     made = saved.parents[1]
     with opened(made, context) as trainer:
         trainer.prepare(resume_from=saved / source)
-        assert trainer.at.step == 5
+        assert trainer.position.step == 5
     with opened(made, context) as trainer:
         trainer.prepare(auto_resume=True)
-        assert trainer.at.step == 5 and trainer.saver.files.saved == saved / NEWEST
+        assert trainer.position.step == 5 and trainer.saver.files.saved == saved / NEWEST
 
 
 @pytest.mark.parametrize("left", ["best.h5", f"{NEWEST}.bad", f"{NEWEST}.superseded"])
@@ -105,7 +105,7 @@ def test_states_in_memory_are_of_one_course(saved: Path, context: Any) -> None:
 def test_a_state_from_memory_is_not_in_a_file(saved: Path, context: Any) -> None:
     with opened(saved.parents[1], context) as trainer:
         trainer.prepare(resume=True)
-        assert trainer.saver.is_current(trainer.at)
+        assert trainer.saver.is_current(trainer.position)
         held = trainer.take_snapshot()
     with opened(saved.parents[1], context) as trainer:
         at, _ = trainer.saver.restore_snapshots([held])

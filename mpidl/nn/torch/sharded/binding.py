@@ -165,7 +165,7 @@ class ShardedBinding(ParameterBinding):
         return self._gradients.pages.active("running the module")
 
     def before_collective(self) -> None:
-        self._requests.meet()
+        self._requests.barrier()
 
     def keep(self, outputs: Any) -> Any:
         pages = self._gradients.pages

@@ -26,7 +26,7 @@ class ShardRequest(IntEnum):
 
     DONE = 0
     FAILED = 1
-    MEETING = 2  # it is about to call another collective
+    BARRIER = 2  # it is about to call another collective
     PAGE = 3  # gather a tensor of a module that is constructed or tried
     VALUES = 4  # gather a bucket
     GRADIENTS = 5  # reduce-scatter a bucket
@@ -109,7 +109,7 @@ class ShardingProtocol:
         assert self._is_open, "the other ranks serve requests only inside a block"
         self._round(kind, index, size)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait until all ranks have called this method, serving their requests meanwhile.
 
         Raises:
@@ -117,9 +117,9 @@ class ShardingProtocol:
         """
         if not self._is_open:
             return
-        while max(kinds := self._round(ShardRequest.MEETING)) > ShardRequest.MEETING:
+        while max(kinds := self._round(ShardRequest.BARRIER)) > ShardRequest.BARRIER:
             pass
-        if kinds != {ShardRequest.MEETING}:
+        if kinds != {ShardRequest.BARRIER}:
             raise ConfigError(
                 "all ranks must call the same batch norms and gathers, but some have finished the "
                 "pass without this call",
@@ -150,7 +150,7 @@ class ShardingProtocol:
         self._has_diverged |= self.is_strict and len(rows) > 1
         for kind, index, size in rows:
             self._has_failed_peer |= kind == ShardRequest.FAILED
-            if kind > ShardRequest.MEETING:
+            if kind > ShardRequest.BARRIER:
                 self.servers[kind](index, size, (kind, index, size) == local)
         return {row[0] for row in rows}
 

@@ -145,7 +145,7 @@ def test_readers_get_what_they_wait_for_first(
     """The source hands out pieces only while the reader waits for one, and yet it can go on."""
     folder, arrays = make_dataset(100_000, shards=1)
     read = LocalSource.read_into
-    gate, given, begun = threading.Event(), [], threading.Event()
+    access, given, begun = threading.Event(), [], threading.Event()
 
     def somebody_waits() -> bool:
         if not begun.is_set():  # copying goes on before `begin` returns
@@ -155,7 +155,7 @@ def test_readers_get_what_they_wait_for_first(
 
     def slow(self: LocalSource, name: str, offset: int, out: Any) -> None:
         if name.endswith(".h5") and self._folder == folder:
-            while len(given) > 3 and not somebody_waits() and not gate.wait(0.001):
+            while len(given) > 3 and not somebody_waits() and not access.wait(0.001):
                 pass
             given.append(offset)
         read(self, name, offset, out)
@@ -166,7 +166,7 @@ def test_readers_get_what_they_wait_for_first(
     with Reader(staging.folders[0], fields=["x"]) as reader:
         found = reader.read([(99_990, 100_000)])
         early = len(given)
-        gate.set()
+        access.set()
         assert early < 20  # of 22 pieces
         assert (found["x"][:, 0, 0] == np.arange(99_990, 100_000)).all()
     check(staging.folders[0], arrays)

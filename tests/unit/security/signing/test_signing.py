@@ -119,12 +119,18 @@ def test_unsigned_and_replaced(tmp_path: Path, signer: Signer, trusted: TrustedS
     with raises(SecurityError, match=r"step-1\.h5\.sig", file=path):
         signing.verify(path, trusted)
     signing.sign(path, signer)
-    with signing.admitted(path, trusted):
+    with signing.verifying_signature(path, trusted):
         pass
-    with pytest.raises(SecurityError, match="was replaced"), signing.admitted(path, trusted):
+    with (
+        pytest.raises(SecurityError, match="was replaced"),
+        signing.verifying_signature(path, trusted),
+    ):
         path.with_name("new").write_bytes(b"2")
         path.with_name("new").replace(path)
-    with pytest.raises(SecurityError, match="has changed"), signing.admitted(path, trusted):
+    with (
+        pytest.raises(SecurityError, match="has changed"),
+        signing.verifying_signature(path, trusted),
+    ):
         raise AssertionError("used before it was verified")
 
 

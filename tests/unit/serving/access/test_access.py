@@ -94,11 +94,11 @@ def token(site: Site, audience: str = "serve", signer: str = "portal", **options
 
 def test_certificates_and_tokens(site: Site) -> None:
     made = Secured(site)
-    ada = made.access.admit(made.certificate(site, "ada"))
+    ada = made.access.authenticate_peer(made.certificate(site, "ada"))
     assert str(ada) == "person:ada" and made.access.may(ada, "load", "m")
-    bob = made.access.admit(made.certificate(site, "bob"))
+    bob = made.access.authenticate_peer(made.certificate(site, "bob"))
     assert made.access.may(bob, "infer", "m") and not made.access.may(bob, "infer", "n")
-    lab = made.access.admit(token(site))
+    lab = made.access.authenticate_peer(token(site))
     assert made.access.may(lab, "infer", "m") and not made.access.may(lab, "metrics")
     with pytest.raises(ServingError) as caught:
         made.access.require(lab, "load", "m")
@@ -111,7 +111,7 @@ def test_certificates_and_tokens(site: Site) -> None:
 def refused(made: Secured, peer: Peer) -> str:
     """What the record says of a refusal; the client is always told the same."""
     with pytest.raises(ServingError) as caught:
-        made.access.admit(peer)
+        made.access.authenticate_peer(peer)
     assert caught.value.status == 401
     made.responses.add(caught.value.text)
     event, fields = made.records[-1]
@@ -139,10 +139,10 @@ def test_refusals_say_the_same_to_clients_and_the_reason_to_the_record(site: Sit
 def test_what_clients_show_can_be_limited(site: Site) -> None:
     only = Secured(site, clients="certificates", failures=0)
     assert "neither" in refused(only, token(site))
-    only.access.admit(only.certificate(site, "bob"))
+    only.access.authenticate_peer(only.certificate(site, "bob"))
     only = Secured(site, clients="tokens", failures=0)
     assert "neither" in refused(only, only.certificate(site, "bob"))
-    only.access.admit(token(site))
+    only.access.authenticate_peer(token(site))
 
 
 def test_who_shows_nothing_locks_nobody(site: Site) -> None:
@@ -150,14 +150,14 @@ def test_who_shows_nothing_locks_nobody(site: Site) -> None:
     made = Secured(site, failures=2)
     for _ in range(5):
         refused(made, Peer("10.0.0.2"))
-    made.access.admit(token(site))
+    made.access.authenticate_peer(token(site))
 
 
 def test_revocation_and_policy_take_effect_while_it_runs(site: Site) -> None:
     made = Secured(site, failures=0)
     bob, lab = made.certificate(site, "bob"), token(site)
-    made.access.admit(bob)
-    subject = made.access.admit(lab)
+    made.access.authenticate_peer(bob)
+    subject = made.access.authenticate_peer(lab)
     serial = site.identity("bob").tls_chain[0].serial_number
     site.authority.revoke({serial})
     made.clock.now += 2
@@ -165,13 +165,13 @@ def test_revocation_and_policy_take_effect_while_it_runs(site: Site) -> None:
     assert made.access.may(subject, "infer", "m")
     set_policy(site, 2, "other")
     made.clock.now += 2
-    assert not made.access.may(made.access.admit(lab), "infer", "m")
+    assert not made.access.may(made.access.authenticate_peer(lab), "infer", "m")
     # files that are not the site's: nobody comes in, and nobody hears why
     with open(site.folder / "site" / "policy.toml", "a") as file:
         file.write("\n# changed")
     made.clock.now += 2
     with pytest.raises(ServingError) as caught:
-        made.access.admit(lab)
+        made.access.authenticate_peer(lab)
     assert caught.value.status == 503 and "policy" not in caught.value.text
     assert made.records[-1][0] == "access.closed"
 
@@ -180,19 +180,19 @@ def test_limits(site: Site) -> None:
     made = Secured(site, requests_per_second=10.0, burst=3, failures=4, lock_seconds=30.0)
     bob = made.certificate(site, "bob")
     for _ in range(3):
-        made.access.admit(bob)
+        made.access.authenticate_peer(bob)
     with pytest.raises(ServingError) as caught:
-        made.access.admit(bob)
+        made.access.authenticate_peer(bob)
     assert caught.value.status == 429
     made.clock.now += 0.11
-    made.access.admit(bob)
+    made.access.authenticate_peer(bob)
     for _ in range(3):
         refused(made, Peer("10.0.0.9", None, "Bearer a.b.c"))
     with pytest.raises(ServingError) as caught:
-        made.access.admit(Peer("10.0.0.9", None, "Bearer a.b.c"))
+        made.access.authenticate_peer(Peer("10.0.0.9", None, "Bearer a.b.c"))
     assert caught.value.status == 401 and made.records[-1][0] == "access.locked"
     with pytest.raises(ServingError) as caught:
-        made.access.admit(Peer("10.0.0.9", None, "Bearer a.b.c"))
+        made.access.authenticate_peer(Peer("10.0.0.9", None, "Bearer a.b.c"))
     assert caught.value.status == 429
     made.clock.now += 31
     assert refused(made, Peer("10.0.0.9", None, "Bearer a.b.c"))

@@ -28,7 +28,7 @@ class Refusing(OpenAccess):
 
     is_open = False
 
-    def admit(self, peer: Any) -> None:
+    def authenticate_peer(self, peer: Any) -> None:
         raise Unauthenticated("authentication failed")
 
 

@@ -84,7 +84,7 @@ def test_strangers_are_told_how_to_sign_in_and_cannot_name_another_address(tmp_p
     class Asking(OpenAccess):
         is_open = False
 
-        def admit(self, peer: Peer) -> None:
+        def authenticate_peer(self, peer: Peer) -> None:
             addresses.append(peer.address)
             raise Unauthenticated("authentication failed")
 

@@ -206,7 +206,7 @@ def test_a_surviving_rank_keeps_its_state_before_the_first_checkpoint() -> None:
         trainer = Trainer(build_config(tree, "test"), observers=[], callbacks=[callback])
         trainer.prepare()
         trainer.start(state)
-        _, state = trainer.saver.select_replica(trainer.at, trainer.parts.steps)
+        _, state = trainer.saver.select_replica(trainer.position, trainer.parts.steps)
         trainer.close()
     assert after.events == [1]
 
