@@ -23,7 +23,7 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
-        test-wheels test-versions
+        test-wheels test-versions test-all
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -50,8 +50,12 @@ test: setup-torch ## the quick tier: every feature once, in about 9 minutes (SEE
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
 	@scripts/test.sh --tier rest jobs slurm unit cuda mpi types versions fresh peer arm data docs
 
-test-full: test ## all tests: make test, then make test-rest
+test-full: test ## what CI runs: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
+
+test-all: test-full ## make test-full, then the matrices that CI omits and the other PyTorch versions
+	@scripts/test.sh --tier exhaustive jobs unit mpi
+	@$(MAKE) --no-print-directory test-versions
 
 # With these variables every Python process records its lines, also ranks under mpirun
 TRACED = COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml COVERAGE_FILE=$(CURDIR)/build/coverage/data

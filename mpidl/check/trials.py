@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl import step as user_step
 from mpidl.check.causes import Randomness
 from mpidl.check.steps import RecordedStep, StepCapture, StepInput, Tensors, split_flat
 from mpidl.comm import phases
@@ -24,7 +25,7 @@ from mpidl.errors import MpidlError
 from mpidl.log import current_writer
 from mpidl.modeling.build import fill_model
 from mpidl.nn.torch.memory import release_memory
-from mpidl.step import StepContext, current
+from mpidl.step import StepContext
 from mpidl.sync import AsynchronousStrategy
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts, assemble
@@ -122,7 +123,8 @@ def _fix_random_numbers(fixed: Randomness | None, parts: Parts) -> AbstractConte
         runtime, staged = parts.model.runtime, parts.feed.staged or [()]
         return StepContext(runtime.step, samples=staged[runtime.micro_batch % len(staged)])
 
-    return FixedRandomness(fixed.axes, current if isinstance(parts.task, CustomTask) else locate)
+    is_custom = isinstance(parts.task, CustomTask)
+    return FixedRandomness(fixed.axes, user_step.current if is_custom else locate)
 
 
 class _Recorder(Observer):

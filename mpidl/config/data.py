@@ -127,7 +127,6 @@ class DataConfig(Section, frozen=True):
     validation: str | None = None
     exact: tuple[str, ...] | None = None
     legacy_inputs: bool | None = None
-    standardize_one_hot: bool | None = None
     train_args: dict[str, Any] = field(default_factory=dict)
     validation_args: dict[str, Any] = field(default_factory=dict)
     test_args: dict[str, Any] = field(default_factory=dict)
@@ -144,6 +143,7 @@ class DataConfig(Section, frozen=True):
     start_method: Literal["fork", "spawn"] = "fork"
     generated: tuple[Split, ...] | None = None
     legacy_seeds: bool | None = None
+    standardize_one_hot: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

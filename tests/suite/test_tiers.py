@@ -23,6 +23,14 @@ def test_slow(): pass
 @mark.parametrize("name", "abc")
 def test_matrix(name): pass
 
+@mark.quick("a")
+@mark.exhaustive("b")
+@mark.parametrize("name", "abc")
+def test_large(name): pass
+
+@mark.exhaustive
+def test_long(): pass
+
 @mark.mpi
 def test_default(): pass
 
@@ -54,8 +62,12 @@ def collect(pytester, monkeypatch):
 
 
 def test_unit_tests_are_in_exactly_one_tier(collect):
-    assert collect(1, "--tier=quick", "-m", "not mpi") == {"plain", "matrix[b]"}
-    assert collect(1, "--tier=rest", "-m", "not mpi") == {"slow", "matrix[a]", "matrix[c]"}
+    tiers = {
+        "quick": {"plain", "matrix[b]", "large[a]"},
+        "rest": {"slow", "matrix[a]", "matrix[c]", "large[b]"},
+        "exhaustive": {"large[c]", "long"},
+    }
+    assert {tier: collect(1, f"--tier={tier}", "-m", "not mpi") for tier in tiers} == tiers
 
 
 @pytest.mark.parametrize("order", ["none", "global"])

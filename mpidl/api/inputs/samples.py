@@ -23,10 +23,10 @@ from mpidl.api.inputs.arrays import (
 from mpidl.api.inputs.labels import LABEL, TYPE, Coding, LabelSummary, agree, read_labels
 from mpidl.comm.context import Context
 from mpidl.comm.objects import largest
+from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.formats import open_source
-from mpidl.data.prepare.custom import is_pair
 from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.source import Roles, Source

@@ -78,3 +78,8 @@ def _to_tensor(values: Any) -> Any:
     tensor = torch.empty(array.shape, dtype=getattr(torch, array.dtype.name))
     tensor.numpy()[...] = array
     return tensor
+
+
+def is_pair(sample: Any) -> bool:
+    """Return whether a sample is (x, y)."""
+    return isinstance(sample, tuple | list) and len(sample) == 2

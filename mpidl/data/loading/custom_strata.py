@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from mpidl.comm.context import Context
+from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.dataset import CustomDataset
-from mpidl.data.prepare.custom import is_pair
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
+from mpidl.data.custom.collation import is_pair
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, local_segments
@@ -72,11 +73,6 @@ class PairStacker:
             )
         stacked: NDArray[Any] = to_storable(np.array(arrays))
         return stacked
-
-
-def is_pair(sample: Any) -> bool:
-    """Return whether a sample is (x, y)."""
-    return isinstance(sample, tuple | list) and len(sample) == 2
 
 
 def _to_array(value: Any) -> NDArray[Any]:

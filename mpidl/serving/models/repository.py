@@ -25,7 +25,7 @@ from mpidl.serving.protocol.messages import (
     Kind,
     Load,
     Loaded,
-    pack,
+    pack_message,
     pack_object,
     unpack_object,
 )
@@ -434,7 +434,7 @@ class Repository:
             if worker.alive:
                 with suppress(ServingError):  # the rank is lost, and the model with it
                     await self._dispatcher.call(
-                        worker, lambda number: pack(Head(Kind.UNLOAD, handle, number))
+                        worker, lambda number: pack_message(Head(Kind.UNLOAD, handle, number))
                     )
 
     async def wait_idle(self, versions: list[Version]) -> None:

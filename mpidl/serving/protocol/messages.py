@@ -146,7 +146,7 @@ def describe_error(error: Exception) -> str:
     return str(wrap(error, "serving"))[:10_000]
 
 
-def pack(head: Head, arrays: Sequence[NDArray[Any]] = ()) -> Buffer:
+def pack_message(head: Head, arrays: Sequence[NDArray[Any]] = ()) -> Buffer:
     """Return a message whose body is the concatenated bytes of the arrays."""
     size = sum(array.nbytes for array in arrays)
     message = np.empty(HEAD + size, np.uint8)
@@ -167,17 +167,17 @@ def set_head(message: Buffer, head: Head) -> None:
 def pack_batch(handle: int, number: int, columns: Sequence[Sequence[NDArray[Any]]]) -> Buffer:
     """Return a BATCH message. `columns[i][j]` is the (rows, ...) array of input i of request j."""
     rows = sum(len(array) for array in columns[0])
-    return pack(
+    return pack_message(
         Head(Kind.BATCH, handle, number, rows), [array for column in columns for array in column]
     )
 
 
 def pack_object(head: Head, value: Any) -> Buffer:
     """Return a message whose body is `value` as JSON."""
-    return pack(head, [np.frombuffer(msgspec.json.encode(value), np.uint8)])
+    return pack_message(head, [np.frombuffer(msgspec.json.encode(value), np.uint8)])
 
 
-def unpack(message: Buffer) -> tuple[Head, Buffer]:
+def unpack_message(message: Buffer) -> tuple[Head, Buffer]:
     """Split a message into header and body. Raises MpidlError if it is truncated or invalid."""
     if message.size < HEAD:
         raise MpidlError(f"a message of {message.size} bytes is too short for a header")

@@ -21,7 +21,7 @@ from mpidl.serving.protocol.messages import (
     Kind,
     pack_batch,
     split,
-    unpack,
+    unpack_message,
     unpack_object,
 )
 from mpidl.serving.protocol.tensors import TensorSpec
@@ -183,7 +183,7 @@ class Dispatcher:
     # --- answers ---
     def _on_reply(self, rank: int, message: Buffer) -> None:
         try:
-            head, body = unpack(message)
+            head, body = unpack_message(message)
         except MpidlError as broken:
             logger.error(f"{broken}", rank=rank)
             self.lose(rank)

@@ -24,7 +24,7 @@ import numpy as np
 from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.inference.model_group import ModelGroup
-from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
+from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_message, unpack_message
 from mpidl.serving.workers.worker import WorkerRank
 
 if TYPE_CHECKING:
@@ -241,7 +241,7 @@ class MpiTransport:
         """Stop the workers. Replies to outstanding batches are received and discarded."""
         self._closing = True
         waiting = list(self._connections.values())
-        stop = pack(Head(Kind.STOP, 0, 0, rows=len(self.ranks) - len(waiting)))
+        stop = pack_message(Head(Kind.STOP, 0, 0, rows=len(self.ranks) - len(waiting)))
         for link in waiting:
             self._stop_timer(link)
             self._loop.remove_reader(link)
@@ -273,7 +273,7 @@ class ThreadTransport:
         self.whole = False
 
     def close(self) -> None:
-        self._messages.put(pack(Head(Kind.STOP, 0, 0)))
+        self._messages.put(pack_message(Head(Kind.STOP, 0, 0)))
         if self.whole:
             self._thread.join()
 
@@ -301,5 +301,5 @@ def answer_messages(
         if answer is None:
             while connection.is_sending():
                 time.sleep(TICK)
-            return unpack(message)[0].rows == 0
+            return unpack_message(message)[0].rows == 0
         connection.send(answer)

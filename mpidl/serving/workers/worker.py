@@ -36,11 +36,11 @@ from mpidl.serving.protocol.messages import (
     TextStart,
     TextStep,
     describe_error,
-    pack,
+    pack_message,
     pack_object,
     set_head,
     split,
-    unpack,
+    unpack_message,
     unpack_object,
 )
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec
@@ -302,7 +302,7 @@ class WorkerRank:
 
     def answer(self, message: Buffer) -> Buffer | None:
         """Return the reply to a message, or None for STOP. Errors become FAILED replies."""
-        head, body = unpack(message)
+        head, body = unpack_message(message)
         if head.kind == Kind.STOP:
             if self._group is not None:
                 self._group.end()
@@ -321,7 +321,7 @@ class WorkerRank:
             if served is not None and self._group is not None:
                 self._group.close(served.predictor)
             settle()
-            return pack(done)
+            return pack_message(done)
         except Exception as error:
             return pack_object(done._replace(kind=Kind.FAILED), describe_error(error))
 
@@ -352,6 +352,6 @@ class WorkerRank:
         outputs, nanoseconds = model.run(inputs)
         after = time.perf_counter_ns()
         done = done._replace(input=before - start, infer=nanoseconds)
-        answer = pack(done, outputs)
+        answer = pack_message(done, outputs)
         set_head(answer, done._replace(output=time.perf_counter_ns() - after))
         return answer

@@ -17,10 +17,10 @@ from mpidl.serving.protocol.messages import (
     Head,
     Kind,
     Loaded,
-    pack,
+    pack_message,
     pack_object,
     split,
-    unpack,
+    unpack_message,
 )
 from mpidl.serving.protocol.tensors import TensorSpec
 from mpidl.serving.server import Server
@@ -54,7 +54,7 @@ class FakeTransport:
         self.received, self.lost = received, lost
 
     def send(self, rank: int, message: Buffer) -> None:
-        head, _ = unpack(message)
+        head, _ = unpack_message(message)
         if head.kind == Kind.BATCH:
             self.batches.append(head.rows)
             if self.hold:
@@ -63,16 +63,16 @@ class FakeTransport:
         self.answer(rank, message)
 
     def answer(self, rank: int, message: Buffer) -> None:
-        head, body = unpack(message)
+        head, body = unpack_message(message)
         done = Head(Kind.DONE, head.handle, head.number, head.rows, input=1, infer=10, output=1)
         if head.kind == Kind.LOAD:
             self.received(rank, pack_object(done, ABOUT))
         elif head.kind == Kind.UNLOAD:
             self.unloaded.append(head.handle)
-            self.received(rank, pack(done))
+            self.received(rank, pack_message(done))
         else:
             (x,) = split(body, [INPUT], head.rows)
-            self.received(rank, pack(done, [x.sum(axis=1)]))
+            self.received(rank, pack_message(done, [x.sum(axis=1)]))
 
     def release(self) -> None:
         held, self.held = self.held, []

@@ -25,10 +25,10 @@ from mpidl.serving.protocol.messages import (
     Head,
     Kind,
     Load,
-    pack,
     pack_batch,
+    pack_message,
     split,
-    unpack,
+    unpack_message,
     unpack_object,
 )
 from mpidl.serving.protocol.tensors import (
@@ -274,7 +274,7 @@ def test_batches_between_ranks(rows: list[int]) -> None:
     columns = [
         [rng.integers(0, 9, (n, *spec.shape)).astype(spec.dtype) for n in rows] for spec in specs
     ]
-    head, data = unpack(pack_batch(7, 8, columns))
+    head, data = unpack_message(pack_batch(7, 8, columns))
     assert head[:4] == (Kind.BATCH, 7, 8, sum(rows))
     for column, found in zip(columns, split(data, specs, head.rows), strict=True):
         np.testing.assert_array_equal(np.concatenate(column), found)
@@ -282,9 +282,9 @@ def test_batches_between_ranks(rows: list[int]) -> None:
 
 @given(st.binary(max_size=200))
 def test_any_message_between_ranks_is_read_or_refused(data: bytes) -> None:
-    for message in (np.frombuffer(data, np.uint8), pack(Head(1, 2, 3))[: len(data)]):
+    for message in (np.frombuffer(data, np.uint8), pack_message(Head(1, 2, 3))[: len(data)]):
         with contextlib.suppress(MpidlError):
-            head, rest = unpack(message.copy())
+            head, rest = unpack_message(message.copy())
             assert head.size == rest.size == message.size - HEAD
             unpack_object(rest, Load)
 

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from mpidl.comm.context import init
 from mpidl.serving.protocol.errors import InvalidRequest, Unavailable
-from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
+from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_message, unpack_message
 from mpidl.serving.run import _exit_now
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ServerSettings
@@ -345,8 +345,8 @@ def test_an_answer_of_the_wrong_size_fails_its_requests_only(tmp_path: Path) -> 
         await settle()
         made.transport.hold = False
         rank, message = made.transport.held.pop()
-        head, _ = unpack(message)
-        made.transport.received(rank, pack(Head(Kind.DONE, head.handle, head.number, 9)))
+        head, _ = unpack_message(message)
+        made.transport.received(rank, pack_message(Head(Kind.DONE, head.handle, head.number, 9)))
         assert (await task)[0] == 500
         assert (await made.infer((1, 1)))[0] == 200
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from mpidl.errors import DataError
 from mpidl.serving import run
 from mpidl.serving.models.repository import find_versions
-from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack
+from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack_message
 from mpidl.serving.settings import ModelSettings
 from mpidl.storage.journal import AuditedCommand
 from tests.unit.serving.helpers import Made, settle, with_server
@@ -25,7 +25,7 @@ def test_a_load_that_fails_leaves_nothing_on_the_ranks(tmp_path: Path, fails: st
         answer = made.transport.answer
 
         def refuse(rank: int, message: Buffer) -> None:
-            head, _ = unpack(message)
+            head, _ = unpack_message(message)
             if head.kind == Kind.LOAD and rank == 2:
                 failed = Head(Kind.FAILED, head.handle, head.number)
                 made.transport.received(rank, pack_object(failed, "no memory"))

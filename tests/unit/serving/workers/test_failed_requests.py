@@ -18,7 +18,7 @@ from mpidl.serving.protocol.messages import (
     TextStep,
     pack_object,
     split,
-    unpack,
+    unpack_message,
 )
 from tests.unit.serving.helpers import INPUT, FakeTransport, Made, sums, with_server
 from tests.unit.serving.served import Served, serve
@@ -31,7 +31,7 @@ def rejecting(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = FakeTransport.answer
 
     def reject(self: FakeTransport, rank: int, message: Buffer) -> None:
-        head, body = unpack(message)
+        head, body = unpack_message(message)
         if head.kind == Kind.BATCH and (split(body, [INPUT], head.rows)[0] < 0).any():
             self.received(rank, pack_object(head._replace(kind=Kind.FAILED), "negative"))
         else:

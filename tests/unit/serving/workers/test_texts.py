@@ -30,7 +30,7 @@ from mpidl.serving.protocol.messages import (
     Kind,
     TextStep,
     pack_object,
-    unpack,
+    unpack_message,
     unpack_object,
 )
 from mpidl.serving.server import InferRequest
@@ -60,13 +60,13 @@ class Writers(FakeTransport):
         self.broken = False
 
     def send(self, rank: int, message: Buffer) -> None:
-        if unpack(message)[0].kind == Kind.STEP and self.hold:
+        if unpack_message(message)[0].kind == Kind.STEP and self.hold:
             self.held.append((rank, message))
             return
         super().send(rank, message)
 
     def answer(self, rank: int, message: Buffer) -> None:
-        head, body = unpack(message)
+        head, body = unpack_message(message)
         done = Head(Kind.DONE, head.handle, head.number, head.rows, input=1, infer=10, output=1)
         if head.kind == Kind.LOAD:
             about = msgspec.structs.replace(helpers.ABOUT, vocabulary=256, context=CONTEXT)
