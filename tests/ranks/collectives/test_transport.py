@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.comm.context import Context
-from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack, unpack
+from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_message, unpack_message
 from mpidl.serving.workers.transport import (
     MpiTransport,
     RankConnection,
@@ -27,7 +27,7 @@ async def ask(transport: MpiTransport) -> list[tuple[int, Head]]:
     wanted, done = 3 * len(SIZES) * len(transport.ranks), asyncio.Event()
 
     def received(rank: int, message: Buffer) -> None:
-        answers.append((rank, unpack(message)[0]))
+        answers.append((rank, unpack_message(message)[0]))
         if len(answers) == wanted:
             done.set()
 
@@ -36,7 +36,7 @@ async def ask(transport: MpiTransport) -> list[tuple[int, Head]]:
         for number in range(3 * len(SIZES)):
             body = np.zeros(SIZES[number % len(SIZES)], np.uint8)
             for rank in transport.ranks:
-                transport.send(rank, pack(Head(Kind.BATCH, 1, number), [body]))
+                transport.send(rank, pack_message(Head(Kind.BATCH, 1, number), [body]))
         async with asyncio.timeout(60):
             await done.wait()
     finally:
