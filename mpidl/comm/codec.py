@@ -129,6 +129,11 @@ def _unpack_array(data: memoryview) -> NDArray[Any]:
     return np.frombuffer(bytearray(array.data), dtype).reshape(array.shape)
 
 
+@cache
+def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(kind, dec_hook=_convert, ext_hook=_extension)
+
+
 _EXTENSIONS: dict[int, Callable[[memoryview], Any]] = {
     _TUPLE: lambda data: tuple(_decoder(list).decode(data)),
     _SET: lambda data: set(_decoder(list).decode(data)),
@@ -139,11 +144,6 @@ _EXTENSIONS: dict[int, Callable[[memoryview], Any]] = {
     _ARRAY: _unpack_array,
     _SCALAR: lambda data: _unpack_array(data)[()],
 }
-
-
-@cache
-def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind, dec_hook=_convert, ext_hook=_extension)
 
 
 def _extension(code: int, data: memoryview) -> Any:

@@ -102,7 +102,8 @@ def _children(
             inherited[id(cls)] = {name: item for name, item in members if kind_of(item)}
         is_searched = inspection.size_of(value) <= MAX_ITEMS or _starts_with_owner(value, depth)
         contents = inspection.ObjectView(value) if is_searched else inspection.attributes_of(value)
-        children = {**inherited[id(cls)], **contents}
+        children: dict[Any, Any] = dict(inherited[id(cls)])
+        children.update(contents)
         if is_a(value, loaded("torch.nn", "Module")):
             from mpidl.patches.private import SUBMODULES_KEY
 

@@ -40,6 +40,6 @@ def merge_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
 
 def expand_ranges(starts: Indices, lengths: Indices) -> Indices:
     """Return the concatenated indices of the given ranges."""
-    indices = (starts + lengths - lengths.cumsum()).repeat(lengths)
+    indices: Indices = (starts + lengths - lengths.cumsum()).repeat(lengths)
     indices += np.arange(len(indices))
     return indices

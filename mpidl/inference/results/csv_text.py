@@ -59,9 +59,8 @@ class CsvCells:
                 for word in distinct.tolist()
             ]
             return self.escape(to_texts(words).take(to_arrow(places)), quote_all=True)
-        kind = {"b": np.uint8, "f": np.promote_types(values.dtype, np.float32)}.get(
-            values.dtype.kind
-        )
+        dtypes: dict[str, Any] = {"b": np.uint8, "f": np.promote_types(values.dtype, np.float32)}
+        kind = dtypes.get(values.dtype.kind)
         cells = to_arrow(values.astype(kind or values.dtype.newbyteorder("="))).cast(arrow.string())
         if values.dtype.kind != "f" or not (values == np.rint(values)).any():
             return cells
