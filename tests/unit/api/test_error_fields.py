@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.api.progress import python_errors, render_note
-from mpidl.checkpoint.file.loader import _admitting
+from mpidl.checkpoint.file.loader import _reporting_untrusted
 from mpidl.comm import objects
 from mpidl.data.sources.series_windows import _with_past
 from mpidl.data.sources.source import source_from_arrays
@@ -65,7 +65,11 @@ def test_a_message_can_be_sent_to_ranks_and_clients():
 
 
 def test_a_rejected_checkpoint_does_not_name_the_only_rank():
-    with raises(SecurityError, where="a.h5"), python_errors(single_rank=True), _admitting():
+    with (
+        raises(SecurityError, where="a.h5"),
+        python_errors(single_rank=True),
+        _reporting_untrusted(),
+    ):
         raise SecurityError("untrusted", file="a.h5").with_rank(0)
 
 
