@@ -164,7 +164,6 @@ def test_tables_cover_every_setting() -> None:
 
 
 @pytest.mark.quick("optim.lr=0.01", "train.epochs=5")
-@pytest.mark.exhaustive(*(row for row in APPLIED if not row.startswith("privacy.")))
 @pytest.mark.parametrize("row", APPLIED)
 def test_change_is_applied(row: str, tmp_path: Path) -> None:
     changed, same = resume(row, tmp_path)
