@@ -26,6 +26,9 @@ NOISE_FACTOR = 4.0  # a difference may be this multiple of the measured rounding
 # Updates are compared only for elements whose gradients agreed this well in all steps so far.
 SAME_GRADIENT = 2e-5
 UPDATE_TOLERANCE = 1e-4
+# The gradient of a bias is a long float32 sum, often of equal terms. Its rounding error depends on
+# how the sum is split, which perturbed parameters do not reveal.
+VECTOR_TOLERANCE = 1e-4
 
 Key = tuple[int, str, str]  # step, quantity, tensor
 
@@ -180,7 +183,9 @@ def _measure(
     for number, (step, wanted) in enumerate(zip(run, expected, strict=False), 1):
         quantities = {"buffer": _deviations(step.buffers, wanted.buffers, tolerance)}
         if not (_overflowed(step) or _overflowed(wanted)):
-            quantities["gradient"] = _deviations(step.gradients, wanted.gradients, tolerance)
+            quantities["gradient"] = _deviations(
+                step.gradients, wanted.gradients, tolerance, VECTOR_TOLERANCE
+            )
             quantities["update"] = _update_deviations(step, wanted, agreeing)
         elif _overflowed(step) != _overflowed(wanted):
             return  # only one optimizer has skipped the step, so their states differ from here on
@@ -201,7 +206,7 @@ def _overflowed(step: RecordedStep) -> bool:
 
 
 def _deviations(
-    actual: Tensors, expected: Tensors, tolerance: float
+    actual: Tensors, expected: Tensors, tolerance: float, vector_tolerance: float = 0.0
 ) -> Iterator[tuple[str, _Deviation]]:
     shared = {name for name, values in expected.items() if values is actual.get(name)}
     actual, expected = (
@@ -219,7 +224,7 @@ def _deviations(
             continue
         distance = _distance(values, wanted)
         size = max(sizes[name], _finite_norm(values)) if distance else sizes[name]
-        relative = tolerance if name in floats else 0.0
+        relative = max(tolerance, vector_tolerance * (wanted.ndim < 2)) if name in floats else 0.0
         floor = relative * rms * math.sqrt(wanted.size)
         yield name, _Deviation(distance, size, relative * size, floor)
 

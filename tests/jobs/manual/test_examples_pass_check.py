@@ -19,6 +19,12 @@ from tests.paths import ROOT
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 # The reasons for which a row may be skipped; none of them is a limit of the check
 INAPPLICABLE = ("the job has only one rank", "the job has no held-out data")
+NET = """
+from torch import nn
+
+def Net():
+    return nn.Sequential(nn.Linear(5, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 3))
+"""
 
 
 def run_until_training(terminal, block):
@@ -70,9 +76,9 @@ def readme(terminal):
 
 
 def readme_module(terminal):
-    np.savez(terminal.folder / "mine.npz", **inputs.images(400))
+    np.savez(terminal.folder / "mine.npz", **inputs.vectors(400))
     terminal.prepare("shard mine.npz --out data/mine --split 0.8,0.1,0.1")
-    terminal.save("net.py", (ROOT / "tests/ranks/check/models.py").read_text())
+    terminal.save("net.py", NET)
     terminal.save("run.toml", find_block("README.md", "[model]"))
     return ["run.toml"]
 
@@ -113,7 +119,7 @@ def test_every_file_of_examples_is_listed():
     assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
 
 
-@pytest.mark.exhaustive("pinn", "table")
+@pytest.mark.exhaustive("readme_module", "table")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", JOBS)
 def test_job_passes_on_1_2_and_3_ranks(terminal, monkeypatch, name):

@@ -27,7 +27,7 @@ def step(start, gradient):
 
 @pytest.mark.parametrize(
     ("gain", "error", "differs"),
-    [(1, 5e-6, False), (1, 1e-4, True), (1e3, 1e-3, False), (1e3, 2e-2, True), (1, np.nan, True)],
+    [(1, 5e-5, False), (1, 2e-4, True), (1e3, 1e-3, False), (1e3, 2e-2, True), (1, np.nan, True)],
 )
 def test_tolerance_follows_the_sensitivity_of_the_reference(gain, error, differs):
     run = step(StepInput({"w": WEIGHTS}, 0.1, None, 1.0), np.full(64, 1 + error, np.float32))
@@ -41,3 +41,9 @@ def test_infinities_and_large_integers_are_compared_exactly():
     for name, changed in {"mask": [np.inf, np.nan, 1.0], "count": [2**60 + 1]}.items():
         other = tensors | {name: np.array(changed)}
         assert compare_tensors(1, "buffer", other, tensors, 1e-5).tensor == name
+
+
+def test_the_gradient_of_a_matrix_has_the_smaller_tolerance():
+    start = StepInput({"w": WEIGHTS[None]}, 0.1, None, 1.0)
+    run = step(start, np.full((1, 64), 1 + 5e-5, np.float32))
+    assert compare_with_reference([run], Amplifying(1), ROUNDING["float32"]).difference
