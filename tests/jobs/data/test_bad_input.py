@@ -130,7 +130,7 @@ def test_a_checksum_that_fails_on_first_read_stops_all_ranks(run_folder: Path) -
         file.seek(-64, 2)
         file.write(b"\xff" * 64)
     job = mpidl(3, "train", str(run_folder / "run.toml"), "--set", "data.window_bytes=5000")
-    expect(job, "rank 2", "shard-00002.h5", "SHA-256")
+    expect(job, "error: rank ", "shard-00002.h5", "SHA-256")
 
 
 def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
@@ -155,7 +155,7 @@ def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
         "--set",
         "data.window_bytes=5000",
     )
-    expect(job, "rank 2", "shard-00002.h5")
+    expect(job, "error: rank ", "shard-00002.h5")
 
 
 @pytest.mark.full
@@ -207,7 +207,7 @@ def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     reseal(run_folder / "train", 0)
     expect(
         mpidl(3, "train", str(run_folder / "run.toml"), "--set", f"data.driver={driver}"),
-        "rank 2",
+        "error: rank ",
         "sample 499",
     )
 

@@ -19,7 +19,9 @@ USED = """
 import numpy as np
 np.testing.assert_array_equal(outputs["charge"][5], charge)
 np.testing.assert_allclose([part.sum() for part in outputs["charge"]], outputs["total"], 1e-5)
-assert metrics["mae"] == min(run.metrics["mae"]) < 0.5 and type(module).__name__ == "Job"
+# A dataset object is read with the seeds of a test set, so its noise differs from the validation's
+np.testing.assert_allclose(metrics["mae"], min(run.metrics["mae"]), atol=0.005)
+assert metrics["mae"] < 0.5 and type(module).__name__ == "Job"
 """
 
 
