@@ -321,7 +321,9 @@ class Equivalence:
                 return Randomness(bool(getattr(self._config.model.options, "dropout", 0)))
             return Randomness(others=("dropout layers",) if self._facts.has_dropout else ())
         activity = "running the module on a whole batch"
-        randomness = self._trials.on_root(lambda: self._pytorch.randomness, activity, Randomness)
+        randomness: Randomness = self._trials.on_root(
+            lambda: self._pytorch.randomness, activity, Randomness
+        )
         if randomness.replaceable and not self._facts.is_module:
             return Randomness(others=("the dropout layers that model.kernels has made",))
         return randomness

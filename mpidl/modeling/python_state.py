@@ -131,7 +131,8 @@ def load_python_state(model: Model, state: RunState) -> None:
 
 def changed_attributes(state: RunState, layer: str) -> set[str]:
     """Return the names of the attributes of a layer's module that a checkpoint restores."""
-    from mpidl.nn.torch.tracking.attributes import decode_state, display_name
+    from mpidl.nn.torch.snapshot.walk import display_name
+    from mpidl.nn.torch.tracking.attributes import decode_state
 
     saved = state.shared.get(f"{SECTION}.{PREFIX}{layer}")
     changes = () if saved is None else decode_state(saved.tobytes(), layer).changes

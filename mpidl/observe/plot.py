@@ -101,9 +101,9 @@ def plot_collectives(results: Sequence[dict[str, Any]], path: Path, title: str) 
     times, rates = [], []
     for color, name in enumerate(dict.fromkeys(row["algorithm"] for row in results)):
         rows = [row for row in results if row["algorithm"] == name]
-        style = color, name == "auto", int(name in ("native", "gloo"))
-        times.append(Line(name, *_columns(rows, "bytes", "median_us"), *style))
-        rates.append(Line("", *_columns(rows, "bytes", "bus_gb_s"), *style))
+        marked, dash = name == "auto", int(name in ("native", "gloo"))
+        times.append(Line(name, *_columns(rows, "bytes", "median_us"), color, marked, dash))
+        rates.append(Line("", *_columns(rows, "bytes", "bus_gb_s"), color, marked, dash))
     time = Chart("time of the slowest rank, median (us)", times, "message (bytes)", log=True)
     figure = _draw_charts([time, Chart("bus bandwidth (GB/s)", rates, time.x_label)])
     for axis in figure.axes:

@@ -29,7 +29,8 @@ def fits_memory(parts: Parts) -> bool:
     if not _can_try(parts):
         return True
     with _leaving_no_trace(parts):
-        attempts = [partial(_train, parts, with_backward=not parts.strategy.reduces_micro_batches)]
+        train = partial(_train, parts, with_backward=not parts.strategy.reduces_micro_batches)
+        attempts: list[Callable[[int], None]] = [train]
         if parts.evaluator is not None and parts.task.spec.task == CUSTOM:
             attempts.append(parts.evaluator.try_batch)
         failures = [is_out_of_memory(_find_error(attempt, 0)) for attempt in attempts]

@@ -209,8 +209,8 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
             return _open_file(Path(pair.x), pair.y, wish)
     with context.fail_together("reading x and y"):
         if pair.x is not None:
-            tokens, stored = wish.tokens or wish.integers, Roles(missing=wish.missing)
-            features = read_features(pair.x, wish.known, tokens=tokens, stored=stored)
+            as_tokens, stored = wish.tokens or wish.integers, Roles(missing=wish.missing)
+            features = read_features(pair.x, wish.known, tokens=as_tokens, stored=stored)
             features = with_channels_last(features)
             labels = None if pair.y is None else read_labels(pair.y)
             _check_lengths(features, labels)

@@ -149,7 +149,8 @@ class PlainSteps(PlainTraining):
         """Return the random numbers that the step and the collate function draw."""
         module = without_batch_statistics(self.new_module())
         positions = self._list_positions(module)
-        with FixedRandomness() as draws:
+        draws = FixedRandomness()
+        with draws:
             for position in positions:
                 self._run(module, self._whole[position.step], position, seeded=False)
                 if draws.summarize().axes:
@@ -205,7 +206,8 @@ def _collates_randomly(config: Config, reader: Any, indices: Any) -> bool:
         collator, first = field_collator(config, reader), np.arange(min(len(reader), len(indices)))
         collate = collator.collate
         samples = replace(collator, collate=list)(reader.read([(0, len(first))]), first)
-    with FixedRandomness() as draws:
+    draws = FixedRandomness()
+    with draws:
         if collate is not None:
             collate(samples)
     return draws.summarize() != Randomness()

@@ -344,7 +344,7 @@ class PlainPyTorch(PlainTraining):
 
     def fix_random_numbers(self, number: int, rows: slice = slice(None)) -> FixedRandomness:
         """Return a context manager for a pass over some rows of the batch of step `number`."""
-        position = StepContext(number, samples=self._samples[number][rows])
+        position = StepContext(number, samples=self._samples[number][rows].tolist())
         return FixedRandomness(self.randomness.axes, lambda: position)
 
     @cached_property
@@ -356,13 +356,14 @@ class PlainPyTorch(PlainTraining):
 
         def run(number: int, size: int) -> None:
             nonlocal position
-            position = StepContext(number, samples=self._samples[number][:size])
+            position = StepContext(number, samples=self._samples[number][:size].tolist())
             inputs, targets = self.batches[number]
             outputs = self.forward(module, inputs[:size])
             if criterion is not None:
                 criterion(outputs, targets[:size])
 
-        with FixedRandomness(locate=lambda: position) as draws:
+        draws = FixedRandomness(locate=lambda: position)
+        with draws:
             for number, samples in enumerate(self._samples):
                 run(number, len(samples))
                 if draws.summarize().axes:

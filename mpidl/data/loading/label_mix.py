@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -65,7 +66,7 @@ def measure_clustering(blocks: list[NDArray[np.float64]], *, is_categorical: boo
 
     Continuous labels are compared by their quartile. The result is 0 if there are too few labels.
     """
-    labels = np.concatenate(blocks)
+    labels: NDArray[Any] = np.concatenate(blocks)
     if not is_categorical:
         labels = np.searchsorted(np.sort(labels)[np.arange(1, 4) * len(labels) // 4], labels) * 1.0
     block = np.repeat(np.arange(len(blocks)), [len(each) for each in blocks])

@@ -69,7 +69,8 @@ class BlockLayout:
 
     def samples(self, positions: Indices) -> Indices:
         """Return the dataset index of the sample at each position of the lanes."""
-        return positions + self._shifts[np.searchsorted(self._positions, positions, "right") - 1]
+        shifts: Indices = self._shifts[np.searchsorted(self._positions, positions, "right") - 1]
+        return positions + shifts
 
     def gather(self, start: int, stop: int) -> tuple[Indices, Indices]:
         """Return the ascending samples of whole lanes, and the row of each position among them."""

@@ -90,7 +90,8 @@ class UnitedTable(HeldTable):
     def place(self, row: int) -> str:
         file, row = self.locate(row)
         is_merged = len(self.paths) < len(self._files)
-        return self._files[file].place(row) + ("" if is_merged else f" of {self.paths[file].name}")
+        place: str = self._files[file].place(row)
+        return place if is_merged else f"{place} of {self.paths[file].name}"
 
 
 def _shared_key(tables: Sequence[Mapping[str, Any]]) -> str:

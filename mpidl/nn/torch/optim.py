@@ -350,7 +350,8 @@ class BoundOptimizers:
         for phase, optimizer in enumerate(self.optimizers):
             if not _is_schedule_free(optimizer):
                 continue
-            tensors, value = self.tensors(phase), self._layer.parameters.value
+            tensors = self.tensors(phase)
+            value: Callable[[str], Any] = self._layer.parameters.value
             with self.running(f"{type(optimizer).__name__}.eval", 0, phase):
                 self._layer.refresh()
                 trained = {name: value(name).copy() for name in tensors}

@@ -135,7 +135,7 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
         # A repeated value, such as a category, is compared only with itself.
         touches_tie = np.r_[False, is_tied[:-1]] | np.r_[is_tied[1:], False]
         steps = np.diff(ranks[order])[is_tied | ~touches_tie]
-        borders = min(len(counts) - 1, np.count_nonzero(~is_tied))  # between intervals of classes
+        borders = min(len(counts) - 1, int(np.sum(~is_tied)))  # between intervals of classes
         error = np.count_nonzero(steps) - borders if is_class else np.sum(steps**2.0)
         shares.append(float(np.clip(1 - error / (by_chance * len(steps)), 0, 1)))
     return shares

@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 
-from mpidl.nn.torch.tracking.attributes import Attributes, display_name
+from mpidl.nn.torch.snapshot.walk import display_name
+from mpidl.nn.torch.tracking.attributes import Attributes
 from mpidl.patches.replace import MODULE_TRAIN
 
 

@@ -137,10 +137,13 @@ def _compare(first: Model, second: Model, state: RunState) -> set[str]:
     """Return the names of the saved values whose initial values differ between two models."""
     ours, theirs = first.parameters, second.parameters
     names: Collection[str] = {*ours.slots, *ours.state_slots} & {*theirs.slots, *theirs.state_slots}
+    to_host = first.ops.to_host
     differing = {
         name.partition(".")[2]
         for name in names
-        if not np.array_equal(ours.value(name), theirs.value(name), equal_nan=True)
+        if not np.array_equal(
+            to_host(ours.value(name)), to_host(theirs.value(name)), equal_nan=True
+        )
     }
     others: dict[str, Any] = modules_of(second)
     for name, layer in modules_of(first).items():

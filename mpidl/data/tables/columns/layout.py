@@ -293,8 +293,8 @@ class Planner(NamedTuple):
                 more += f" (--missing-value NAME={spelled[0]}: a missing value)"
             if gaps := sorted(class_spellings(profile).difference(plan.words)):
                 more += f"; {gaps[0]!r} is a missing value (--read NAME=class: a category)"
-            count = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
-            return f"{count}, one-hot encoded{more}"
+            amount = f"{len(plan.words)} categories" if len(plan.words) > 1 else "1 category"
+            return f"{amount}, one-hot encoded{more}"
         is_guess = plan.role == "label" and known.kind is None
         most = FEW if self.roles.plan.series is None else 2
         if is_guess and plan.kind == "class" and not plan.words:

@@ -181,7 +181,7 @@ class StepModule(TorchModule):
         module = self._blueprint.make_disposable()
 
         def run(number: int, train: bool) -> Any:
-            indices = np.array_split(np.arange(max(samples, 2)) % samples, 2)[number]
+            indices: Any = np.array_split(np.arange(max(samples, 2)) % samples, 2)[number]
             place = replace(context, samples=indices, split="train" if train else "validation")
             with suppress(Exception):
                 batch = take(indices)

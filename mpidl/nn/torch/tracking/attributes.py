@@ -137,9 +137,10 @@ class Attributes:
         for path in differing(self.initial, now, self.unstable):
             record = now.get(path, DELETED)
             before, after = self.entries.get(path), entries.get(path)
-            is_reshaped = after is not None and after.kind == "structure"
-            if is_reshaped and codec.can_encode(
-                after.value, lambda part: id(part) in stored, with_code=True
+            if (
+                after is not None
+                and after.kind == "structure"
+                and codec.can_encode(after.value, lambda part: id(part) in stored, with_code=True)
             ):
                 record = self._encode(after.value)  # such as a list of dataclasses that has grown
             if record.kind != "stored":
