@@ -15,7 +15,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-FIRST, SECOND, THIRD = RELEASES = "0.1.0", "0.2.0", "0.3.0"
+FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"
 
 
 def unpack(release: str, folder: Path) -> dict[str, Any]:

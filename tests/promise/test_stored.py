@@ -19,7 +19,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.migrations import opening
-from tests.promise.stored import FIRST, RELEASES, SECOND, THIRD, read_losses, unpack
+from tests.promise.stored import FIRST, FOURTH, RELEASES, SECOND, THIRD, read_losses, unpack
 
 CURRENT = """
 import sys
@@ -59,9 +59,9 @@ def test_data_sets_open(expected: Any) -> None:
     for folder in folders:
         reader = Reader(folder)
         arrays = reader.read([(1, 3)])
-        assert {name: array.shape[1:] for name, array in arrays.items()} == {
-            name: field.shape for name, field in reader.manifest.fields.items()
-        }
+        assert arrays.keys() == reader.manifest.fields.keys()
+        for name, field in reader.manifest.fields.items():
+            assert field.ragged or arrays[name].shape[1:] == field.shape
         reader.close()
 
 
@@ -116,6 +116,20 @@ def test_runs_are_compared_by_present_settings(
     found, _ = run(capsys, "runs", "runs/vit", "runs/col")
     assert [one["settings"]["model.name"] for one in found["runs"]] == ["vit", "mlp"]
     assert not [name for one in found["runs"] for name in one["settings"] if "options" in name]
+
+
+@pytest.mark.quick("resnet-0.4.0")
+@pytest.mark.parametrize("release", [FOURTH], indirect=True)
+@pytest.mark.parametrize("name", ["adam", "resnet", "orders", "custom"])
+def test_a_resumed_run_keeps_its_order_seeds_and_micro_batches(
+    name: str, expected: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if name == "custom":
+        pytest.importorskip("torch")
+    newest = max(int(path.stem[5:]) for path in Path("runs", name).glob("checkpoints/step-*.h5"))
+    settings = ["--set", "train.epochs=3", "--set", f"train.max_steps={newest + 5}"]
+    result, _ = run(capsys, "train", f"configs/{name}.toml", "--resume", *settings)
+    assert result["loss"] == pytest.approx(expected["resume"][name], rel=1e-4)
 
 
 def read_csv(path: str) -> list[list[str]]:
