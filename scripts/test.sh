@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# test.sh [--tier quick|rest|exhaustive] SECTION...: run sections of the tests; by default, those of CI.
+# test.sh [--tier quick|rest|exhaustive] SECTION...: run sections; by default, the tiers of CI.
 #
 # Sections start in the given order, two at a time, and print their output when they end. The
 # summary gives the time and result of each, what was skipped and why, and the failed tests. With

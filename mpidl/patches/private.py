@@ -47,6 +47,7 @@ BatchNormBase = _find("torch.nn.modules.batchnorm._BatchNorm", "recognize batch 
 # Keys of `vars(module)`, for code that walks over a module's attributes
 PARAMETERS_KEY, BUFFERS_KEY, SUBMODULES_KEY = "_parameters", "_buffers", "_modules"
 COMPILED_CALL_KEY = "_compiled_call_impl"  # set by `Module.compile`
+LAST_RATE_KEY = "_last_lr"  # in the `state_dict` of a learning rate scheduler
 HOOK_KEYS = {
     "_forward_pre_hooks": "forward pre-hook",
     "_forward_hooks": "forward hook",

@@ -55,6 +55,14 @@ def _status(folder: Path) -> Target:
     return Target([b"\n".join(seeds)], by_file(folder / "metrics.jsonl", look))
 
 
+@target("confusion matrix of a run", "mpidl.report.confusion")
+def _confusion(folder: Path) -> Target:
+    from mpidl.report.confusion import FILE, Confusion, read_confusion
+
+    seed = msgspec.json.encode(Confusion("validation", 5, 0.5, [[3, 1], [0, 4]]))
+    return Target([seed], by_file(folder / FILE, lambda _: read_confusion(folder, [{"loss": 0.5}])))
+
+
 @target("state of a callback", "mpidl.train.callbacks.runner")
 def _callback(folder: Path) -> Target:
     from mpidl.train.callbacks.runner import decode_callback_state, encode_callback_state

@@ -14,9 +14,10 @@ import numpy as np
 import torch
 
 from mpidl.errors import ConfigError
+from mpidl.patches import private
 
 Values = dict[str, Any]  # a parameter group, or the `state_dict` of a scheduler
-LEARNING_RATES = ("lr", "_last_lr", "base_lrs")
+LEARNING_RATES = ("lr", private.LAST_RATE_KEY, "base_lrs")
 
 
 def plain_values(value: Any) -> Any:
