@@ -87,6 +87,7 @@ start_sections() {  # start_sections NAME
         ;;
     mpi)
         [ "$tier" != quick ] || counts=(3 2)
+        [ "$tier" != exhaustive ] || counts=(4 3 2)
         for ranks in "${counts[@]}"; do section "tests on $ranks rank(s)" rank_tests "$ranks"; done
         ;;
     jobs)

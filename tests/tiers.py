@@ -46,6 +46,8 @@ def _tier(item, ranks):
     """Return the tier of a case on this number of ranks."""
     if _is_quick(item, ranks):
         return "quick"
+    if item.get_closest_marker("mpi") and ranks == 4 and {2, 3} <= set(_rank_counts(item)):
+        return "exhaustive"  # CI has an even and an odd count, and 4 ranks cost the most
     marker = item.get_closest_marker("exhaustive")
     is_kept = marker is None or (marker.args and item.callspec.id in marker.args)
     return "rest" if is_kept else "exhaustive"

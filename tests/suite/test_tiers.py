@@ -77,7 +77,7 @@ def test_unit_tests_are_in_exactly_one_tier(collect):
         (1, set(), {"any"}),
         (2, {"default"}, {"any"}),
         (3, {"any"}, {"pairs[x-b]", "pairs[y-a]"}),
-        (4, set(), {"any", "pairs[x-a]", "pairs[y-b]"}),
+        (4, set(), {"pairs[x-a]", "pairs[y-b]"}),
     ],
 )
 def test_rank_tests_run_once_for_each_count(collect, order, ranks, quick, rest):
@@ -85,6 +85,7 @@ def test_rank_tests_run_once_for_each_count(collect, order, ranks, quick, rest):
     assert collect(ranks, "--tier=quick", *options) == quick
     assert collect(ranks, "--tier=rest", *options) == rest
     assert collect(ranks, "--tier=both", *options) == quick | rest
+    assert collect(ranks, "--tier=exhaustive", *options) == ({"any"} if ranks == 4 else set())
 
 
 def test_without_a_tier_only_explicit_rank_counts_apply(collect):

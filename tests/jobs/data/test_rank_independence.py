@@ -132,6 +132,7 @@ def test_every_importer_is_covered():
 
 @pytest.mark.parametrize("case", WRITERS)
 @pytest.mark.quick("csv")
+@pytest.mark.exhaustive("csv:mixed", "netcdf", "images", "text")
 def test_shard(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     has_classes = not case.startswith(("text", "csv:regression"))
@@ -170,6 +171,7 @@ def test_index(case, options, run, tmp_path):
 
 @pytest.mark.parametrize("case", WRITERS)
 @pytest.mark.quick("csv")
+@pytest.mark.exhaustive("csv:mixed", "netcdf", "images", "text")
 def test_evaluate_and_predict(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     run(1, "shard", *inputs["many"], *shard_options(case), "--out", tmp_path / "data")

@@ -20,7 +20,7 @@ def run(tmp_path: Path) -> str:
     np.savez(tmp_path / "b.npz", **series(61, 1))
     for name, out in (("a.npz", "data"), ("b.npz", "test")):
         assert mpidl(2, "shard", str(tmp_path / name), "--out", str(tmp_path / out)).status == 0
-    return str(configure(tmp_path, "lstm", "units = 16\ndepth = 1", epochs=6))
+    return str(configure(tmp_path, "lstm", "units = 16\ndepth = 1", epochs=10))
 
 
 def test_an_lstm_learns_series_on_one_and_two_ranks(tmp_path: Path, run: str) -> None:
