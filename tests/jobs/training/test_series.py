@@ -38,6 +38,6 @@ def test_an_lstm_learns_series_on_one_and_two_ranks(tmp_path: Path, run: str) ->
     out = str(tmp_path / "p.npz")
     assert mpidl(2, "predict", folder, str(tmp_path / "b.npz"), "--out", out).status == 0
     assert (np.load(out)["label"] == series(61, 1)["y"]).mean() > 0.9
-    settings = ("--set", f"train.output={folder}", "--set", "train.epochs=7")
+    settings = ("--set", f"train.output={folder}", "--set", "train.epochs=11")
     more = mpidl(2, "train", run, "--json", "--resume", *settings)
-    assert more.status == 0 and more.result["epochs"] == 7, more.err
+    assert more.status == 0 and more.result["epochs"] == 11, more.err
