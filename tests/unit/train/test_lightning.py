@@ -213,9 +213,9 @@ def test_the_commands_take_a_lightning_module() -> None:
 def test_stubs_and_disabled_hooks_do_not_count() -> None:
     hook = "def on_fit_start(self): self.logger\nclass Quiet(Job): on_fit_start = None"
     Path("job.py").write_text(PLAIN.format(hook))
-    result = train(model={"name": "job.py:Quiet"}, optim={"name": "adam", "lr": 0.1})
-    first = read_metrics(Path("run/metrics.jsonl"))[0]
-    assert first["lr"] == pytest.approx(0.1) and 0 < result.quality.loss < first["loss"]
+    train(model={"name": "job.py:Quiet"}, optim={"name": "adam", "lr": 0.1})
+    first, *_, last = (r for r in read_metrics(Path("run/metrics.jsonl")) if r["kind"] == "step")
+    assert first["lr"] == pytest.approx(0.1) and 0 < last["loss"] < first["loss"]
 
 
 @pytest.mark.parametrize(
