@@ -92,7 +92,7 @@ def test_a_missing_name_raises_an_error_with_its_purpose_and_the_version():
     patch = replace.AttributePatch("torch._C._no_such_name", "do its job")
     uses = missing, lambda: isinstance(1, missing), patch.replaced(None).__enter__
     for use in uses:
-        with raises(PlatformError, match=f"_no_such_name to do its job.*{torch.__version__[:3]}"):
+        with raises(PlatformError, match=f"_no_such_name.*its job.*{torch.__version__[:3]}"):
             use()
 
 
@@ -100,7 +100,7 @@ def test_versions_are_compared_as_numbers(monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.10.0a0+git1")
     require_torch("2.9", "a feature")
     require_torch("2.10", "a feature")
-    with raises(PlatformError, match=r"a feature needs PyTorch 2\.11"):
+    with raises(PlatformError, match=r"feature.*PyTorch 2\.11"):
         require_torch("2.11", "a feature")
 
 

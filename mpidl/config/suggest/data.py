@@ -5,6 +5,7 @@ from __future__ import annotations
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.data.loading.training import UNEVEN
 from mpidl.data.schema.plan import OPEN
+from mpidl.storage import current_operation
 
 LISTED = 50  # maximum number of class weights to write
 WIDE = 20  # a wide table has at least this many columns, and fewer rows per column
@@ -129,7 +130,9 @@ def _rollout(facts: Facts) -> list[Setting]:
 
 
 def _why_task(facts: Facts) -> str:
-    columns = (facts.manifest.plan or OPEN).label_columns if "label" in facts.labels else ()
+    # The configuration is never encrypted, so it must not reveal the columns of encrypted data.
+    may_name = "label" in facts.labels and not current_operation().encrypted_inputs
+    columns = (facts.manifest.plan or OPEN).label_columns if may_name else ()
     label = ", ".join(map(repr, columns or facts.labels))
     if facts.task == "regression":
         if facts.look_like_classes:

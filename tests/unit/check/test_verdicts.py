@@ -76,4 +76,4 @@ def test_mask_without_a_sample_axis_is_not_shown_as_passed(command, capsys):
 )
 def test_run_warns_only_of_a_loss_that_depends_on_the_split(command, capsys, loss, setting, warns):
     assert command("train", loss, f"--set={setting}") == 0
-    assert ("not a mean" in capsys.readouterr().err) == warns
+    assert ("a mean" in capsys.readouterr().err) == warns

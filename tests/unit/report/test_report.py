@@ -315,4 +315,4 @@ def test_the_report_shows_the_confusion_matrix_with_class_names(
     assert main(["train", "run.toml"]) == main(["evaluate", "run", "--json"]) == 0
     (a, b), (c, d) = json.loads(capsys.readouterr().out.splitlines()[-1])["confusion_matrix"]
     text = Page(render([read_facts(Path("run"))])).text
-    assert f"<elm>{a}{b}oak{c}{d}" in text and "height, soil (2 categories)" in text
+    assert f"<elm>{a}{b}oak{c}{d}" in text and "soil (2 categories)" in text

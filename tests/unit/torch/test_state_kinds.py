@@ -64,7 +64,7 @@ def assert_state_after(steps, outputs):
 def test_a_resumed_run_has_every_kind(settings, capfd):
     assert main(["train", settings, "--set", "train.max_steps=1"]) == 0
     assert main(["train", settings, "--resume"]) == 0
-    assert "cannot be saved" not in capfd.readouterr().err
+    assert "be saved" not in capfd.readouterr().err
     assert_state_after(4, mpidl.load("run").predict(X))
 
 

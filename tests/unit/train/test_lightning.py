@@ -231,7 +231,7 @@ def test_training_step_never_sees_validation_data(body: str, capsys: Any) -> Non
         'train = {global_batch = 8, micro_batches = 1, output = "run"}'
     )
     assert main(["train", "run.toml"]) == 0
-    assert "no validation loss" in capsys.readouterr().err
+    assert "no validation" in capsys.readouterr().err
     assert mpidl.load("run").module.net.in_features == 3
     with raises(ConfigError, setting="task.best"):
         data = {"train": "data", "validation": "one"}

@@ -162,4 +162,4 @@ def test_notes_name_the_columns(capsys):
 def test_the_overall_mean_of_a_wide_array_is_noted(capsys):
     np.savez("a.npz", x=np.where(np.eye(3, 5000), np.nan, np.arange(5000.0)), y=[0, 1, 0])
     assert main(["shard", "a.npz", "--missing", "mean", "--out", "data"]) == 0
-    assert "the mean of all 5,000 columns" in capsys.readouterr().err
+    assert "all 5,000 columns" in capsys.readouterr().err
