@@ -122,7 +122,7 @@ def _message(folder: Path) -> Target:
     load = m.pack_object(m.Head(m.Kind.LOAD, 1, 2), m.Load("a.h5", (), 8, "numpy", 0, "float"))
 
     def parse(content: bytes) -> None:
-        _, body = m.unpack(np.frombuffer(content, np.uint8).copy())
+        _, body = m.unpack_message(np.frombuffer(content, np.uint8).copy())
         m.unpack_object(body, m.Load)
 
     return Target([load.tobytes()], parse)
