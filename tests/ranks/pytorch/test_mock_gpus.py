@@ -89,7 +89,7 @@ def test_zero_stage_3(context, folder, name):
         gpu = make_job(context, folder, name, train=train, sync=STAGE_3, **GPU)
         gpu.train("gpu", steps=2)
         actual = gpu.train("gpu", resume=True)
-    assert_same(expected, actual, 1e-5)
+    assert_same(expected, actual, 1e-4 if name == "Normalized" else 1e-5)  # it amplifies rounding
     np.testing.assert_allclose(*(job.history.evaluations[-1].loss for job in (cpu, gpu)), rtol=1e-5)
     assert gpu.trainer.parts.model.parameters.on_demand == (context.size > 1)
 
