@@ -143,7 +143,8 @@ def test_unseeded_random_numbers(check):
 
 
 def test_state_that_is_not_saved(check):
-    findings = check("model.fault=unsaved", ONE_PASS)
+    # In a short batch a rank may have no samples, and its counter would fall behind.
+    findings = check("model.fault=unsaved", ONE_PASS, "data.drop_last=true")
     assert statuses(findings) == EXACT | {"pytorch": "passed", "resume": "failed"}
     assert findings["resume"].difference.step == 3
 
