@@ -304,7 +304,7 @@ def describe_report(report: dict[str, Any]) -> str:
     from mpidl.sync import mean_and_largest
 
     parts = []
-    if report.get("sent_bytes"):
+    if report.get("sent_bytes", 0) >= MIB:
         parts.append(f"{report['sent_bytes'] / MIB:,.1f} MiB sent by a rank")
     if "shard_bytes" in report:
         parts.append(
