@@ -134,6 +134,18 @@ def _field(epoch: list[LoadedBatch], number: int) -> list[int]:
     return [value for batch in epoch for row in batch.fields[number : number + 1] for value in row]
 
 
+def _varies(epoch: list[LoadedBatch], number: int) -> bool:
+    """Return whether a field differs between batches, unlike the atom types of one molecule."""
+    first, *later = (_field([batch], number) for batch in epoch)
+    return any(rows != first[: len(rows)] for rows in later)
+
+
+def _has_constant_input(steps: Sequence[ScriptStep]) -> bool:
+    """Return whether the largest input has no new rows after step 1, like a grid or a mask."""
+    rows = set(steps[0].samples)
+    return all(rows.issuperset(step.samples) for step in steps)
+
+
 def check_samples(job: JobRecords) -> CheckResult:
     """Check that ranks 0 and 1 train on different samples."""
     first, second = job.root, job.steps.get(1, [])
@@ -144,10 +156,14 @@ def check_samples(job: JobRecords) -> CheckResult:
     is_distinct = len(ours) >= max(4, 0.9 * len(_field(a, 0)))  # not drawn with replacement
     # Augmented samples differ, but their labels do not.
     is_augmented = any(draw.place.startswith(IN_DATASET) for draw in job.draws)
-    labels = [_field(a, n) for n in range(1, 4) if _field(a, n) == _field(b, n)]
-    if first[0].samples and all(
-        x.samples == y.samples for x, y in zip(first, second, strict=False)
-    ):
+    labels = [
+        _field(a, n) for n in range(1, 4) if a and _field(a, n) == _field(b, n) and _varies(a, n)
+    ]
+    if _has_constant_input(first):
+        is_same = first_difference(first, second, "batch") is None
+    else:
+        is_same = all(x.samples == y.samples for x, y in zip(first, second, strict=False))
+    if first[0].samples and is_same:
         detail = "step 1: ranks 0 and 1 get the same batch, as in all later steps"
     elif is_distinct and len(ours & theirs) > len(ours) / 2:
         detail = f"ranks 0 and 1 share {len(ours & theirs)} of their first {len(ours)} samples"
@@ -273,6 +289,9 @@ def _find_obstacle(job: JobRecords, single: JobRecords) -> str:
         return f"the global batch has {len(samples)} samples, but {len(alone.samples)} on one rank"
     if samples != sorted(alone.samples):
         return "the global batch has other samples or other noise on one rank"
+    has_new_batches = first_difference(job.root, job.root[1:], "batch") is not None
+    if has_new_batches and _has_constant_input(job.root):
+        return "the model's largest input is constant, so it does not identify the samples"
     if "sharded" in first.wrapping:
         return "FSDP1 shards the parameters differently on one rank"
     if unequal_names(first["parameter"], alone["parameter"]):

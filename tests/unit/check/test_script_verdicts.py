@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 from mpidl.check.script import ranks  # noqa: E402
 from mpidl.check.script.jobs import JobRecords  # noqa: E402
 from mpidl.check.script.recorder import StepRecorder  # noqa: E402
-from mpidl.check.script.records import LoadedBatch, RandomDraw, ScriptStep  # noqa: E402
+from mpidl.check.script.records import IN_DATASET, LoadedBatch, RandomDraw, ScriptStep  # noqa: E402
 from mpidl.check.script.restarts import check_restart  # noqa: E402
 from mpidl.check.script.tolerance import RunTolerance, sketch_distance  # noqa: E402
 from mpidl.check.script.variables import ReachableState, digest_all, digest_value  # noqa: E402
@@ -125,6 +125,25 @@ def test_only_a_repeated_shuffle_is_a_fault(orders, status):
 def test_ranks_that_shuffle_the_same_samples_differently_share_them():
     statuses = [ranks.check_samples(loading([A], [other])).status for other in (A, C, B)]
     assert statuses == ["failed", "failed", "passed"]
+
+
+def with_constant_input(*orders):
+    """Return a job whose largest input, such as a grid or a mask, is the same in each step."""
+    job = loading(*([order] for order in orders))
+    job.draws = [RandomDraw(0, IN_DATASET, 1)]
+    for step in itertools.chain(*job.steps.values()):
+        part, step.samples = step.samples, [7] * (4 // len(orders))
+        step.batches[0].fields[:] = [step.samples, [1, 1, 8] * 2]  # atom types of each molecule
+        step.values = {"batch": digest_all({"0.0": torch.ones(9), "0.1": torch.tensor(part)})}
+    return job
+
+
+def test_constant_input_does_not_identify_the_samples():
+    job = with_constant_input(A, B)
+    assert ranks.check_samples(job).status == "passed"
+    assert ranks.check_samples(with_constant_input(A, A)).status == "failed"
+    tolerance = RunTolerance([(job.root, job.root)])
+    assert ranks.check_single(job, with_constant_input(C), tolerance).status == "not checked"
 
 
 def test_the_epochs_of_a_resumable_loader_belong_to_one_loader():
