@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.custom.settings import check_settings, check_standard
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.modeling.inputs import choose_task
+from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
 from mpidl.task import regrid
 from mpidl.task.spec import CUSTOM
@@ -63,31 +65,37 @@ def check_run(
     check_supported(config)
     manifests = {place: _check_data(place) for place in data.stored}
     is_staged = bool(config.stage.folder) and any(map(is_remote, data.stored))
-    needs_scan = "train" in data.custom_splits and not is_custom(config)
+    check_stored = partial(
+        _check_from_manifests, config, ranks, manifests, on_gpus=on_gpus, reads=reads_data
+    )
     try:
+        needs_scan = "train" in data.custom_splits and not is_custom(config)
         if not reads_data or is_staged or needs_scan:
-            count = _check_from_manifests(
-                config, ranks, manifests, on_gpus=on_gpus, reads=reads_data
-            )
+            count = check_stored()
         else:
             with rehearse(config, ranks, on_gpus=on_gpus) as parts:
                 for reader in (parts.data.train, *parts.data.held_out.values()):
                     if isinstance(reader, CustomReader):
                         _read_ends(reader, has_step=parts.task.spec.task == CUSTOM)
                 count = parts.model.parameters.whole.count
-    except (MpidlError, MemoryError) as error:
+    except Exception as error:
         if is_out_of_memory(error):
             logger.info("the run is not fully checked: this node lacks the memory for its model")
             return 0
+        if not isinstance(error, MpidlError):
+            raise
         may_use_gpus = on_gpus and backend_name(config.backend.name) not in sizing.CPU_BACKENDS
-        if isinstance(error, DryRunError) and may_use_gpus:
+        if may_use_gpus and (isinstance(error, DryRunError) or may_need_gpu(error)):
             logger.notice(
-                "the model is not checked, because it fails on this node's CPU; the job fails too, "
-                f"unless the module only needs a GPU: {error.what}"
+                "the run is not fully checked, because its code fails on this node's CPU; the job "
+                f"fails too, unless the code only needs a GPU: {error.what}"
             )
-            return _check_from_manifests(
-                config, ranks, manifests, on_gpus=True, reads=reads_data, builds=False
-            )
+            try:
+                return check_stored(builds=False)
+            except MpidlError as later:  # datasets and functions that return a model still run
+                if not may_need_gpu(later):
+                    raise
+                return 0
         custom = [f"data.{split}" for split in data.custom_splits]
         if reads_data and (
             isinstance(error, SecurityError)

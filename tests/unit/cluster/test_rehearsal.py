@@ -94,6 +94,23 @@ def test_model_must_fit_the_parallel_layout_and_the_device(check):
         check("sync.strategy=zero sync.stage=3 train.shares=measured", 2)
 
 
+@pytest.mark.parametrize("name", ["Net", "make"])
+@pytest.mark.parametrize(
+    ("line", "needs_gpu"),
+    [("self.cuda()", True), ("assert torch.cuda.is_available()", True), ("self.typo()", False)],
+)
+def test_a_constructor_may_need_the_gpu_of_the_job(check, run_folder, name, line, needs_gpu):
+    if pytest.importorskip("torch").cuda.is_available():
+        pytest.skip("this machine has a GPU")
+    code = f"class Net(torch.nn.Linear):\n def __init__(self):\n  super().__init__(2, 2); {line}"
+    (run_folder / "net.py").write_text(f"import torch\n{code}\ndef make(): return Net()")
+    settings = f"model={{name='net.py:{name}'}} backend.name=torch"
+    with raises(MpidlError, setting="model.name"):
+        check(settings, 2, on_gpus=not needs_gpu)
+    if needs_gpu:
+        assert check(settings, 2, on_gpus=True) == 0
+
+
 def test_checkpoint_must_match(check):
     assert main(["train", "run.toml", "--set=train.max_steps=1"]) == 0
     assert check("optim.lr=0.001 sync.strategy=zero", 4) > 0

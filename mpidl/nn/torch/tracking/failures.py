@@ -8,7 +8,7 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import MpidlError
+from mpidl.errors import MpidlError, is_memory_error
 
 MAX_FRAMES = 12
 MAX_MESSAGE = 2000  # characters
@@ -17,14 +17,13 @@ _PACKAGE = f"{Path(__file__).parents[3]}/"
 _CALL_WRAPPERS = ("torch/nn/modules/module.py", "torch/utils/_contextlib.py")
 _SHAPE = re.compile(r"shape|channel|size of tensor|dimension|\dD input|Sizes of tensors")
 _INDICES = re.compile(r"indices|index tensor|[Ee]xpected .*(Long|Int|int64)|found Long|got Long")
+_GPU = re.compile(r"cuda|cudnn|gpu|nvidia|rocm|triton|xpu|\bhip\b", re.IGNORECASE)
 _HALF = re.compile(r"half|bfloat16|float16|dtype|scalar ?type", re.IGNORECASE)
 
 
 def is_user_error(error: BaseException) -> bool:
     """Return whether an exception comes from the user's code rather than from MPI or the system."""
-    import torch  # `describe_failure` also serves datasets, which may not use PyTorch
-
-    if isinstance(error, MpidlError | MemoryError | OSError | torch.cuda.OutOfMemoryError):
+    if isinstance(error, MpidlError | OSError) or is_memory_error(error):
         return False
     return not type(error).__module__.startswith("mpi4py")
 
@@ -44,6 +43,16 @@ def wants_integers(error: Exception) -> bool:
 def may_concern_dtypes(error: BaseException) -> bool:
     """Return whether 16-bit tensors may have caused an exception."""
     return bool(_HALF.search(str(error)))
+
+
+def may_need_gpu(error: BaseException | None) -> bool:
+    """Return whether the cause of an `MpidlError`, or the line that raised it, names a GPU."""
+    while isinstance(error, MpidlError):
+        error = error.__cause__
+    if error is None:
+        return False
+    lines = [frame.line for frame in traceback.extract_tb(error.__traceback__)[-1:]]
+    return not isinstance(error, FileNotFoundError) and bool(_GPU.search(f"{error} {lines}"))
 
 
 def describe_failure(error: BaseException, module: Any = None) -> str:
