@@ -90,6 +90,7 @@ class FineTunedModule(PretrainedModule):
     """
 
     KIND: ModelKind = "classification"
+    takes_host_batch = True  # the processor would have to wait for copies from the GPU
 
     def __init__(
         self,
@@ -130,7 +131,14 @@ class FineTunedModule(PretrainedModule):
             where = f"sample {number} of the {position.split} data"
             records.append(encode_sample(self.processor, sample, self.fields, where))
         inputs = self.processor.collate(records)
-        return {name: values.to(self.model.device) for name, values in inputs.items()}
+        return {name: self._send(values) for name, values in inputs.items()}
+
+    def _send(self, tensor: Any) -> Any:
+        """Copy a tensor to the model's device without waiting for that device."""
+        device = self.model.device
+        if tensor.is_cpu and device.type != "cpu":
+            tensor = tensor.pin_memory()
+        return tensor.to(device, non_blocking=True)
 
 
 class CausalLM(FineTunedModule):
@@ -161,7 +169,7 @@ class Classifier(FineTunedModule):
             what = f"the dataset must have the label field {name!r}, but has {list(batch)}"
             raise DataError(what, column=name, remedy="name it with 'mpidl shard --label'")
         logits = self.run_model(self.encode_batch(batch)).logits
-        targets = batch[name].long().reshape(-1)
+        targets = self._send(batch[name].long().reshape(-1))
         correct, count = (logits.argmax(1) == targets).sum(), len(targets)
         return {"loss": (_sum_loss(logits, targets), count), "accuracy": (correct, count)}
 

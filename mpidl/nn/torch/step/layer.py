@@ -237,7 +237,8 @@ class StepModule(TorchModule):
         self.parameters.refresh(train=train)
         self.parameters.storage.enter(self.name)
         with self._device.working(), self._binding.gathering():
-            batch = move_batch(batch, self._device, clone=clone)
+            on_host = isinstance(method, str) and getattr(self.module, "takes_host_batch", False)
+            batch = move_batch(batch, PROCESSORS if on_host else self._device, clone=clone)
 
             def call() -> Any:
                 result = self.invoke(name, batch) if isinstance(method, str) else method(batch)
