@@ -168,6 +168,10 @@ class BackendError(MpidlError):
     """The compute backend cannot do what was asked of it."""
 
 
+class MissedCollectiveError(BackendError):
+    """A rank cannot join a collective in which others wait, so it cannot notify them either."""
+
+
 class ShapeError(MpidlError):
     """Shapes do not match. The message names the layer and both shapes."""
 
@@ -240,10 +244,22 @@ FEWER_SAMPLES = MessageText(
     SettingName("train.global_batch"),
     " or data.window_bytes, raise train.micro_batches, or use more nodes",
 )
+_SMALLER_MODEL = (
+    "choose a smaller model in [model], or shard it over more nodes with sync.strategy = 'zero', "
+    "or a section [parallel]"
+)
+_SMALLER_PASSES = (
+    "lower the batch size (--batch-size), or use shorter inputs; if the weights take most of the "
+    "memory, shard them with --parallel (docs/how-to/large-models.md)"
+)
 MEMORY = {  # substring of the activity -> remedy for running out of memory
-    "the model": "choose a smaller model in [model], or shard it over more nodes with "
-    "sync.strategy = 'zero', or a section [parallel]",
+    **dict.fromkeys(("predicting", "prediction", "generating", "for inference"), _SMALLER_PASSES),
+    **dict.fromkeys(("mpidl predict", "mpidl generate", "mpidl evaluate"), _SMALLER_PASSES),
+    **dict.fromkeys(("the model", "constructing the module"), _SMALLER_MODEL),
     "the optimizer": "shard its state with sync.strategy = 'zero', or choose a smaller model",
+    "mpidl train": MessageText(
+        FEWER_SAMPLES, "; if the model takes most of the memory, set sync.strategy = 'zero'"
+    ),
     "configuration": "check that this is the right file",
     "opening": "check that this is the right file; convert a large table to Parquet",
 }
@@ -252,7 +268,10 @@ MEMORY = {  # substring of the activity -> remedy for running out of memory
 def is_memory_error(error: BaseException | None) -> bool:
     """Recognize the errors of NumPy, of CuPy, and of PyTorch on GPUs and on CPUs."""
     # The GPU's runtime and libraries also allocate memory, outside of PyTorch's allocator.
-    texts = r"DefaultCPUAllocator|(CUDA|HIP) error: out of memory|_STATUS_ALLOC_FAILED"
+    texts = (
+        r"DefaultCPUAllocator|(CUDA|HIP) error: out of memory|_STATUS_ALLOC_FAILED"
+        r"|miopenStatusAllocFailed|_ERROR_OUT_OF_DEVICE_MEMORY"
+    )
     is_torch = isinstance(error, RuntimeError) and bool(re.search(texts, str(error)))
     return isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError" or is_torch
 

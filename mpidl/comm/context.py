@@ -28,7 +28,15 @@ from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS
 from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL
-from mpidl.errors import LOST, ConfigError, MpidlError, SecurityError, is_memory_error, wrap
+from mpidl.errors import (
+    LOST,
+    ConfigError,
+    MissedCollectiveError,
+    MpidlError,
+    SecurityError,
+    is_memory_error,
+    wrap,
+)
 from mpidl.log import logger, print_traceback
 
 if TYPE_CHECKING:
@@ -241,6 +249,8 @@ class Context:
         Raises:
             MpidlError: The error of the lowest failing rank.
         """
+        if isinstance(error, MissedCollectiveError):  # uncaught, it aborts the job
+            raise error
         first = objects.smallest(self.comm, self.size if error is None else self.rank)
         if first == self.size:
             return

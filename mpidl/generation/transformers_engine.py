@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
@@ -143,6 +143,15 @@ class _GenerateCall:
             self._thread.join()
 
 
+def _explain(error: Exception) -> MpidlError:
+    """Return the error for a failed pass. Lack of memory does not make its prompts bad records."""
+    if is_memory_error(error):
+        wrapped = wrap(error, "generating text")
+        return BackendError(wrapped.what, remedy=wrapped.remedy)
+    what = f"the model cannot generate: {describe_failure(error)}"
+    return MpidlError(what, remedy="check the model and the prompt")
+
+
 def _close_calls(calls: list[_GenerateCall]) -> None:
     for call in calls:
         call.close()
@@ -216,8 +225,7 @@ class TransformersEngine:
             try:
                 logits = call.advance()
             except Exception as error:
-                what = f"the model cannot generate: {describe_failure(error)}"
-                self._fail(call.rows, MpidlError(what, remedy="check the model and the prompt"))
+                self._fail(call.rows, _explain(error))
                 continue
             for row, scores in zip(call.rows, logits, strict=True):
                 if not row.is_done and (reason := self._extend(row, scores, written)):

@@ -159,7 +159,7 @@ class Predictor:
             load_extra("torch", f"the model {name}")
         self.ops = self.scoring_ops = create_ops_together(backend, context, pytorch=True)
         announce_gpus(self.ops, context)
-        with context.fail_together(f"loading {name}"), ExitStack() as verified:
+        with context.fail_together(f"loading {name} for inference"), ExitStack() as verified:
             source = self._source = locate_model(name, self.options)
             for file in source.files if context.is_root else ():
                 verified.enter_context(_verify_signature(file))
@@ -184,7 +184,7 @@ class Predictor:
         pytorch = is_in_pytorch(saved.meta.parameters)
         self.ops = create_ops_together(backend, context, pytorch=pytorch)
         announce_gpus(self.ops, context)
-        activity = f"building the model of {saved.path}"
+        activity = f"building the model of {saved.path} for inference"
         with context.fail_together(activity), using_stored(saved.meta.pretrained):
             self.config = choose_config(
                 saved.meta, saved.path, self._code, announce=context.is_root

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from mpidl.task import regrid
 from mpidl.usercode.construction import constructing
 
 BUCKET_MIB = 4.0  # a rank keeps two such buckets of gathered weights, or one larger tensor
+LOADING = "sharding the weights for inference"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,13 +109,18 @@ class ShardedPredictor(Predictor):
 
     def _open_module(self) -> Any:
         pager, device = self._pager, device_of(self.ops)
-        module = pager.construct(lambda: load_module(self._source, self.options, self.config.model))
-        initial = pager.release(module, device.kind)
-        with device.working():
+        load = partial(load_module, self._source, self.options, self.config.model)
+        with pager.requests.failing_together(LOADING), device.working():
+            module = pager.construct(load)
+            initial = pager.release(module, device.kind)
             self._weights = ExternalWeights(initial, "", device, pager.requests)
             self._weights.take(initial, pager.read)
             self._weights.attach(module)
         return module.eval()
+
+    def _build_model(self) -> Model:
+        with self._pager.requests.failing_together(LOADING):
+            return super()._build_model()
 
     def _build(self, saved: ckpt.StoredWeights, backend: str) -> None:
         if not is_in_pytorch(saved.meta.parameters):

@@ -55,19 +55,23 @@ class Divide(Protocol):
         """Return this rank's version of all layers, and the layer ranges of its stages."""
 
 
-def shard_modules(config: Config, context: Context) -> AbstractContextManager[None]:
-    """Return a context in which PyTorch modules are built sharded, for ZeRO-3. Collective."""
+@contextmanager
+def shard_modules(config: Config, context: Context) -> Iterator[None]:
+    """Build PyTorch modules sharded, for ZeRO-3. Collective; use it inside `fail_together`."""
     options: Any = config.sync.options
     is_sharded = config.sync.strategy == "zero" and options.stage == 3 and context.size > 1
     is_sharded = is_sharded and context.is_connected
     if not (is_sharded and is_code(config.model.name)) or config.parallel.divides_model:
-        return nullcontext()
+        yield
+        return
     from mpidl.nn.torch.sharded.requests import sharding_modules
 
     construction, may_plan = construction_options(), not config.backend.deterministic
     if construction.requests is None:
         construction.requests = connect_shards(context, options.bucket_mib, may_plan=may_plan)
-    return sharding_modules(construction.requests)
+    requests = construction.requests
+    with requests.failing_together("setting up the model"), sharding_modules(requests):
+        yield
 
 
 def connect_shards(
@@ -110,7 +114,7 @@ def create_model_ops(
         if options.get("kernels") == "auto" and has_torch_gpus and not count_gpus():
             pytorch = True  # converted layers would run on the CPU
         if matters:
-            with sharding(), context.fail_together("setting up the model"):
+            with context.fail_together("setting up the model"), sharding():
                 pytorch = pytorch or _builds_module(config, make_task)
     return create_ops_together(name, context, tf32=tf32, pytorch=bool(pytorch))
 

@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import ConfigError, MpidlError, is_memory_error
 from mpidl.extras import load_extra
 from mpidl.models import Samples, Split
 from mpidl.models.arguments import FieldArguments
@@ -294,9 +294,9 @@ class OwnModel:
         try:
             with record_files(self._opened):
                 return self.function(*args, **kwargs)
-        except MpidlError:
-            raise
         except Exception as error:
+            if isinstance(error, MpidlError) or is_memory_error(error):
+                raise
             cause = explain(error, self.code.path)
             if "torch" in sys.modules:
                 from mpidl.nn.torch.tracking.failures import describe_failure

@@ -383,7 +383,7 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     context.on_root(lambda: access.require("train"), "asking the policy")
     has_step, custom, settings = False, None, config.data
     if is_code(config.model.name) or config.task.name == CUSTOM:
-        with shard_modules(config, context), context.fail_together("setting up the model"):
+        with context.fail_together("setting up the model"), shard_modules(config, context):
             from mpidl.modeling.custom.build import is_custom
 
             has_step = is_custom(config)
@@ -406,7 +406,7 @@ def _build_model(
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
-    with sharding, context.fail_together("setting up the model"):
+    with context.fail_together("setting up the model"), sharding:
         if has_step:
             from mpidl.modeling.custom.batches import select_fields
             from mpidl.modeling.custom.build import build_step_model

@@ -134,6 +134,8 @@ def _complete_storages():
         if not self.is_cuda:
             return host_resize(self, size)
         nccl.on_launch(False)  # memory is freed in the order of the stream
+        if size:  # an exception of the library cannot pass through ctypes
+            lib.emu_free(_allocate(size, None))
         lib.emu_resize(self._cdata, size)
         return self
 

@@ -137,6 +137,19 @@ class Wide(nn.Sequential):
         super().__init__(nn.Flatten(), *hidden, nn.Linear(192, 3))
 
 
+class MostlyFrozen(Wide):
+    def __init__(self):
+        super().__init__()
+        for layer in list(self)[:-1]:
+            layer.requires_grad_(False)
+
+
+class WideOnGpu(Wide):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("table", torch.zeros(1 << 18, device="cuda"))
+
+
 class Tall(nn.Sequential):
     """Needs memory mostly for its activations."""
 

@@ -175,11 +175,16 @@ class Pager(ABC):
         missing = [number for number in needed if self._resident.pop(number, None) is None]
         self._resident |= {number: self._sizes[number] for number in needed}
         self.trim(self._budget, needed)
-        for number in missing:
-            storage = self._storages[number]
-            if not storage.nbytes():
-                storage.resize_(self._sizes[number])
-            self._fill(number, storage)
+        try:
+            while missing:
+                storage = self._storages[missing[0]]
+                if not storage.nbytes():
+                    storage.resize_(self._sizes[missing[0]])
+                self._fill(missing[0], storage)
+                del missing[0]
+        finally:  # the module may catch an out-of-memory error, and use the pages again
+            for number in missing:
+                self._resident.pop(number, None)
 
     def trim(self, limit: int | None = None, kept: Collection[int] = ()) -> None:
         """Evict the least recently used storages until at most `limit` bytes are in memory."""

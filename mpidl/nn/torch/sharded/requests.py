@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MissedCollectiveError, MpidlError, is_memory_error, wrap
 from mpidl.nn.torch.sharded.plans import PassPlans, Request
 
 STAGE_2 = "set sync.stage = 2, which keeps all parameters on each rank"
@@ -79,6 +79,7 @@ class ShardingProtocol:
         self._is_open = False
         self._has_diverged = False
         self._has_failed_peer = False
+        self._missed: MissedCollectiveError | None = None
 
     @contextmanager
     def serving(self, activity: str) -> Iterator[None]:
@@ -104,14 +105,34 @@ class ShardingProtocol:
         else:
             self._leave(ShardRequest.DONE, None, activity)
 
+    @contextmanager
+    def failing_together(self, activity: str) -> Iterator[None]:
+        """Return a context for several `serving` blocks, between which a rank may fail. Collective.
+
+        That rank joins the next block of the others, or their final round, to report its error.
+        """
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, MpidlError) and error.agreed:
+                raise
+            with self.serving(activity):
+                raise
+        with self.serving(activity):
+            pass
+
     def keep_serving(self) -> None:
         """Allow requests from now on, and leave errors local. Call `barrier` before collectives."""
         self._is_open = True
 
     def _leave(self, kind: ShardRequest, error: Exception | None, activity: str) -> None:
         self._is_open = False
-        while max(self._round(kind)) > ShardRequest.FAILED:
-            pass
+        try:
+            while max(self._round(kind)) > ShardRequest.FAILED:
+                pass
+        except Exception as caught:
+            self._check_memory(caught)
+            raise
         if self._has_failed_peer:
             self.ranks.raise_on_all(error, activity)
 
@@ -158,13 +179,30 @@ class ShardingProtocol:
 
     def _follow_plan(self, wanted: Request | None) -> bool:
         """Perform the planned requests up to `wanted`; return False if the plan ends without it."""
+        if self._missed is not None:  # the caller has caught it
+            raise self._missed
         while (planned := self._plans.take(wanted)) is not None:
-            kind, index, size = planned
-            self.servers[kind](index, size, planned == wanted)
+            self._serve(planned, is_local=planned == wanted)
             self._prefetch_next()
             if planned == wanted:
                 return True
         return False
+
+    def _serve(self, request: Request, *, is_local: bool) -> None:
+        kind, index, size = request
+        try:
+            self.servers[kind](index, size, is_local)
+        except Exception as error:
+            self._check_memory(error)
+            raise
+
+    def _check_memory(self, error: Exception) -> None:
+        """Give up if this rank lacks the memory for a collective that the others have entered."""
+        if is_memory_error(error):
+            remedy = "lower the batch size, or shard the module over more ranks"
+            what = wrap(error, "gathering a sharded module").what
+            self._missed = MissedCollectiveError(what, remedy=remedy)
+            raise self._missed from error
 
     def _prefetch_next(self) -> None:
         buckets = (index for kind, index, _ in self._plans.ahead if kind == ShardRequest.VALUES)
@@ -182,7 +220,7 @@ class ShardingProtocol:
         performed = [row for row in rows if row[0] > ShardRequest.BARRIER]
         self._has_failed_peer |= any(row[0] == ShardRequest.FAILED for row in rows)
         for row in performed:
-            self.servers[row[0]](row[1], row[2], row == local)
+            self._serve(row, is_local=row == local)
         if self.prefetch is not None:
             is_uniform = len(rows) == 1 and not table[:, 3].any()
             self._plans.note_round(performed, is_uniform=is_uniform)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
@@ -104,7 +105,9 @@ class Zero(SynchronousStrategy):
         split = modules if self.sends_early else ()
         self.layout = ShardLayout(parameters, nbytes, context.rank, context.size, split)
         self.partition = self.layout.owned
-        self.shard = parameters.make_shard(self.layout.owned, self._sum_over_shards)
+        # With model parallelism, `context` lacks some ranks of the job.
+        with context.fail_together("sharding the model") if self.run.parts == 1 else nullcontext():
+            self.shard = parameters.make_shard(self.layout.owned, self._sum_over_shards)
         self._is_view = bool(modules) and self.options.stage < 3 and len(self.partition) == 1
         if self._is_view:  # a contiguous shard needs no copy
             self.shard.values = parameters.values[slice(*self.partition[0])]

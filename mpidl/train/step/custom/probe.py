@@ -47,7 +47,9 @@ class SplitProbe:
         size = min(MOST_SAMPLES, self._train.global_batch // parts)
         if parts == 1 or size < 2:
             return
-        with context.fail_together("trying the step"):
+        # With ZeRO stage 3, a rank that fails must still serve its shards to the others.
+        serving = layer.parameters.storage.serving("trying the step")
+        with context.fail_together("trying the step"), serving:
             if context.is_root or layer.parameters.gathers_in_passes:
                 restore, is_dependent = layer.save_state(), False
                 layer.is_eager = True
