@@ -128,7 +128,8 @@ class Run:
     def module(self) -> Any:
         """Return the trained PyTorch module in evaluation mode, with the EMA weights if any.
 
-        The module expects normalized inputs, unless it defines its own `training_step`.
+        The module is on the GPU if there is one. It expects normalized inputs, unless it defines
+        its own `training_step`.
 
         Raises:
             ConfigError: The model is not a PyTorch module.

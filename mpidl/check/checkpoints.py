@@ -157,7 +157,7 @@ def check_reload(trials: Trials, trial: Trial) -> CheckResult:
     parts, step = trainer.parts, trainer.position.step
     is_split = parts.step.division is not None
     with parts.evaluation_weights(), torch_flags(trainer.config.backend, parts.model):
-        parameters = StepCapture(parts, 0.0, trainer.saver).parameters()
+        parameters = StepCapture(parts, trainer.saver).parameters()
         probe = None if is_split else _probe(trial)
     free_device_buffers(parts)
 

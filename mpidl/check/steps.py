@@ -104,13 +104,11 @@ class StepCapture:
     """Copies the tensors of a run to the host, undoing any sharding. Its methods are collective.
 
     Args:
-        clip_norm: `optim.clip_norm`.
         saver: Locates the parameter shards of a model-parallel run; None for a run on one rank.
     """
 
-    def __init__(self, parts: Parts, clip_norm: float, saver: Saver | None = None) -> None:
+    def __init__(self, parts: Parts, saver: Saver | None = None) -> None:
         self._parts = parts
-        self._clip_norm = clip_norm
         self._saver = saver
         self._used: Tensors | None = None
         if isinstance(parts.step, PhasedStep):
@@ -165,9 +163,7 @@ class StepCapture:
             return {name: np.zeros_like(values) for name, values in parameters.items()} | used
         strategy = self._parts.strategy
         gradients = self._gather(strategy.gather_full(strategy.shard.gradients))
-        # A GPU applies the clipping factor inside the optimizer kernel, not to the buffer.
-        if self._clip_norm and self._clip_norm < (norm := l2_norm(gradients)) < math.inf:
-            gradients *= self._clip_norm / norm
+        gradients *= self._parts.step.read_gradient_factor()
         return self._split(gradients)
 
     def _split(self, flat: NDArray[Any]) -> Tensors:

@@ -75,7 +75,7 @@ class OneRank:
         """Repeat the recorded steps, starting each from its recorded parameters."""
         steps = []
         with open_on_one_rank(self._config, self._context) as parts:
-            capture, batches = StepCapture(parts, self._config.optim.clip_norm), read_batches(parts)
+            capture, batches = StepCapture(parts), read_batches(parts)
             for number, start in enumerate(inputs):
                 _load_parameters(parts, start.parameters)
                 parts.rate.at(number)  # sets the momentum of a one-cycle schedule
@@ -138,7 +138,7 @@ class _Recorder(Observer):
     def __init__(self, trainer: Trainer) -> None:
         self.steps: list[RecordedStep] = []
         self._trainer = trainer
-        self._capture = StepCapture(trainer.parts, trainer.config.optim.clip_norm, trainer.saver)
+        self._capture = StepCapture(trainer.parts, trainer.saver)
 
     def epoch_started(self) -> None:
         self._parameters = self._capture.parameters()

@@ -55,6 +55,7 @@ class DeviceStep(TrainingStep):
     is_queued = True
     _unscales = False
     _is_updating = False  # the all-reduce is over, so it cannot carry a failure flag
+    _is_fused = False  # the optimizer's kernel has scaled the gradients of the last step
 
     def __init__(
         self,
@@ -317,7 +318,8 @@ class DeviceStep(TrainingStep):
             beta2=beta2,
             interval=interval,
         )
-        if not self.dynamic.is_regular or self.dynamic.optimized is not None:
+        self._is_fused = self.dynamic.is_regular and self.dynamic.optimized is None
+        if not self._is_fused:
             self._update_from_host()
             return
         if optimizer.per_tensor:  # per-tensor norms must see the unscaled, clipped gradients
@@ -346,6 +348,11 @@ class DeviceStep(TrainingStep):
             self.dynamic.step(float(self._host_inputs[SCALARS]))
 
     # --- after a step ---
+    def read_gradient_factor(self) -> float:
+        """Return the factor for clipping, loss scaling and ignored targets. Waits for the GPU."""
+        control = self.model.ops.to_host(self._control)
+        return float(control[_FACTOR]) if control[_CONTROL["apply"]] and self._is_fused else 1.0
+
     def _wait_for_step(self, read: Callable[[], Any], step: int) -> StepScalars:
         """Wait for a step, and return its loss and counts, or raise its error on all ranks."""
         return self._accept_outcome(self._read_outcome(read), step)

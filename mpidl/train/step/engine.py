@@ -342,6 +342,10 @@ class TrainingStep:
         """Return the learning rate that the last step really used; `lr` is the scheduled rate."""
         return lr
 
+    def read_gradient_factor(self) -> float:
+        """Return the factor that the last update applied to gradients, but not to their buffer."""
+        return 1.0
+
     @property
     def waits_in_passes(self) -> bool:
         """Whether the passes contain collectives, as with ZeRO-3 or synchronized batch norm."""

@@ -93,6 +93,24 @@ def test_check_needs_little_more_memory_than_the_job(context, shared_path, model
 
 
 @pytest.mark.full
+@pytest.mark.exhaustive("counts")
+@pytest.mark.parametrize(
+    ("model", "precision", "optim"),
+    [
+        ("Stepping", "float32", {}),
+        ("Stepping", "float32", {"name": "lars", "clip_norm": 0.1}),
+        ("Plain", "float32", {"clip_norm": 0.1}),
+        ("Plain", "float16", {}),
+    ],
+    ids=["counts", "norms", "clipped", "loss_scale"],
+)
+def test_check_scales_gradients_like_the_optimizer(context, shared_path, model, precision, optim):
+    train = {"epochs": 1, "global_batch": 8, "precision": precision, "output": str(shared_path)}
+    report = check_job(configure(shared_path, model, optim=optim, train=train), context, steps=2)
+    assert report.has_passed, format_table(report.rows)
+
+
+@pytest.mark.full
 def test_doctor_checks_a_module(context, shared_path, monkeypatch):
     monkeypatch.chdir(shared_path)
     monkeypatch.setattr(device, "VARIANTS", {"ZeRO 3": device.VARIANTS["ZeRO 3"]})
