@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from mpidl.cli.arguments import Overrides, RunFile, whole
-from mpidl.cli.command import Command, Duty, Flag, JsonObject, OptionGroup
+from mpidl.cli.arguments import Overrides, whole
+from mpidl.cli.command import Command, Duty, Flag, JsonObject, OptionGroup, Positional
 from mpidl.cli.launch import RestartOptions
 from mpidl.comm import launcher
 from mpidl.comm.context import init
@@ -62,7 +62,7 @@ class CheckCommand(Command, frozen=True):
     ACCESS = Duty(("config",), ranks=True)
     STARTS_PROGRAMS = True
 
-    config: RunFile
+    config: Annotated[str, Positional(metavar="CONFIG|SCRIPT")]
     overrides: Overrides = ()
     steps: Annotated[int, msgspec.Meta(ge=2, le=1000)] | None = None
     scratch: Annotated[Path | None, Flag(metavar="DIR")] = None

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.cli.arguments import Faults, Overrides, RunFile, check_alone, whole
-from mpidl.cli.command import NOTHING, Command, Flag, JsonObject
+from mpidl.cli.arguments import Faults, Overrides, check_alone, whole
+from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.launch import HangTimeout, RestartOptions
 from mpidl.cluster.records import BATCH_COMMANDS
 from mpidl.errors import ConfigError
@@ -55,7 +55,7 @@ class SubmitCommand(Command, frozen=True):
 
     ACCESS = NOTHING
     STARTS_PROGRAMS = True
-    config: RunFile
+    config: Annotated[str, Positional(metavar="CONFIG|SCRIPT")]
     overrides: Overrides = ()
     nodes: Annotated[int, Flag(read=COUNT)] = 1
     ranks_per_node: Annotated[int, Flag(read=COUNT)] = 0

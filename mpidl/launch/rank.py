@@ -53,12 +53,29 @@ def run_rank(word: str) -> None:
     if failure is not None and status:
         _fail(observer, failure, hook)
     if not (observer.rank or observer.has_stepped or settings.is_plain_job):
-        place = "" if failure is None else f":\n{ending.format_failure(failure).rstrip()}"
-        what = f"{settings.script} has ended with exit status 0 without a PyTorch optimizer step"
-        logger.notice(what + place)
+        logger.notice(_describe_idle_end(settings.script, observer.step, failure))
     observer.close("finished")
     if settings.notes and not observer.rank:
         Path(f"{settings.notes}.end").touch()
+
+
+def _describe_idle_end(script: str, step: int, exit_call: BaseException | None) -> str:
+    """Return the message for a script that has ended normally without a step in this job.
+
+    Args:
+        step: The step from which the job has resumed; 0 if mpidl has no record of one.
+    """
+    if step:
+        text = (
+            f"{script} has taken no optimizer step after step {step}, so its training is probably "
+            "complete. To start over, delete its checkpoints or choose another folder"
+        )
+    else:
+        text = (
+            f"{script} has ended with exit status 0 without a PyTorch optimizer step. If it "
+            "resumes from checkpoints, its training may already be complete"
+        )
+    return text if exit_call is None else f"{text}\n{ending.format_failure(exit_call).rstrip()}"
 
 
 def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -28,7 +29,7 @@ from mpidl.check.script.records import (
 )
 from mpidl.environment import COMMIT_STEPS, SAVED, TRIAL, outside_job
 from mpidl.errors import ConfigError
-from mpidl.launch.checkpoints import fill_arguments
+from mpidl.launch.checkpoints import fill_arguments, find_files
 from mpidl.launch.ending import read_ending
 from mpidl.log import logger
 
@@ -106,6 +107,7 @@ class JobRecords:
         is_killed: The check has killed the job at its last step.
         status: The exit status of the launcher.
         failure: The job's error message, unless it exited with status 0 or was killed.
+        restart_args: The additional arguments with which the job was restarted.
     """
 
     steps: dict[int, list[ScriptStep]] = field(default_factory=dict)
@@ -115,6 +117,7 @@ class JobRecords:
     is_killed: bool = False
     status: int = 0
     failure: str = ""
+    restart_args: str = ""
 
     @property
     def root(self) -> list[ScriptStep]:
@@ -172,10 +175,14 @@ class ScriptTrial:
         families = set(map(name_family, written))
         of_user = [name for family in families for name in glob.glob(family)]  # noqa: PTH207
         hide_files(self._mirror, self._work, map(glob.escape, of_user), used)
-        existing = [path for path in written if (self._work / path).exists()]
-        newest = max(existing, key=lambda path: (self._work / path).stat().st_mtime_ns, default="")
+        # As under `mpidl submit`, a pattern may match a directory, which is then the checkpoint.
+        patterns = self._patterns or map(glob.escape, written)
+        files = find_files(f"{glob.escape(str(self._work))}/{pattern}" for pattern in patterns)
+        newest = max(files, key=lambda name: (files[name], name), default="")
         extra = fill_arguments(self._command.restart_args, newest)
-        return self.run(purpose, last_step, seed, extra=extra)
+        job = self.run(purpose, last_step, seed, extra=extra)
+        job.restart_args = shlex.join(word.replace(f"{self._work}/", "") for word in extra)
+        return job
 
     def run(
         self,

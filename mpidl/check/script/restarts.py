@@ -93,7 +93,22 @@ def check_restart(
     """
     if restarted.failure or not restarted.root:
         detail = f"{how}; the restart fails: {restarted.failure or 'it exits without a step'}"
-        return CheckResult("failed", detail, remedy="correct the script, or --restart-args")
+        remedy = "correct the script, or --restart-args"
+        if restarted.restart_args:
+            remedy += (
+                f", which added: {restarted.restart_args}. To select another file or a directory "
+                "as {checkpoint}, pass its pattern as --checkpoints"
+            )
+        return CheckResult("failed", detail, remedy=remedy)
+    later = reference.root[max(earlier.checkpoints) :]
+    if later and all(step["parameter"] == step["result"] for step in later):
+        return CheckResult(
+            "not checked",
+            f"{how}; no parameter changes after the checkpoint, so any restart would be equal",
+            cause="the gradients or the learning rate are zero, or the parameters are NaN",
+            remedy="give arguments and data with which the model learns",
+            inconclusive=True,
+        )
     start = find_start(restarted.root[0], earlier.root, reference.root)
     if not start:
         step = max(earlier.checkpoints)
@@ -249,16 +264,18 @@ class _Continuation:
             return None
         actual = self.pairs[0][1]
         batch, counter = actual["batch"].get("0.0"), next(iter(kinds.get("counter", ())), "")
-        matches = [
-            index
-            for index, step in enumerate(self._reference)
-            if ("batch" in kinds and batch in step["batch"].values())
-            or (counter and step["counter"][counter] == actual["counter"][counter])
+        scores = [
+            ("batch" in kinds and batch in step["batch"].values())
+            + bool(counter and step["counter"].get(counter) == actual["counter"][counter])
+            for step in self._reference
         ]
+        matches = [index for index, score in enumerate(scores) if score == max(*scores, 1)]
         index = min(matches, key=lambda index: abs(index - self.start), default=None)
         if index is not None and index < self.start and (counter or index == self.start - 1):
             remedy = "save the number of the next step or epoch, not of the finished one"
-            return f"step {index + 1} is repeated after the restart", remedy
+            is_single = index + 1 == self.start
+            steps = f"step {self.start} is" if is_single else f"steps {index + 1}-{self.start} are"
+            return f"{steps} repeated after the restart", remedy
         if index is not None and "generator" not in kinds and not self._find_prefetched():
             effect = "repeated" if index < self.start else "skipped"
             cause = f"the restart continues with the data of step {index + 1}: steps are {effect}"

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mpidl.check.findings import CheckReport, CheckResult, CheckRow
 from mpidl.check.script import ranks
-from mpidl.check.script.jobs import JobRecords, ScriptCommand, ScriptTrial
+from mpidl.check.script.jobs import PLACEHOLDER, JobRecords, ScriptCommand, ScriptTrial
 from mpidl.check.script.mirror import PREFIX, name_family
 from mpidl.check.script.records import ScriptStep
 from mpidl.check.script.restarts import check_restart
@@ -81,7 +81,9 @@ class _Session:
             raise ConfigError(
                 "ended with exit status 0 without a step of a torch.optim optimizer on rank 0",
                 file=script,
-                remedy="give arguments with which it trains from the start",
+                remedy="if it has found the checkpoints of a finished run, put "
+                f"{PLACEHOLDER} into the argument that gives their path. A script that updates "
+                "its parameters without an optimizer cannot be checked",
             )
         return job
 

@@ -15,6 +15,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from torch.distributed.fsdp import fully_shard
 from torch.optim import lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, IterableDataset
@@ -81,6 +82,11 @@ def lightning_module(library, case, trace):
             self.net, self.mean = Net(), torchmetrics.MeanMetric()
             self.automatic_optimization = not case.get("manual")
 
+        def configure_model(self):
+            if case.get("sharded"):
+                for part in self.net.body, self.net:
+                    fully_shard(part, mesh=self.device_mesh["data_parallel"])
+
         def on_after_batch_transfer(self, batch, index):
             return batch | {"x": batch["x"] + torch.rand(3) / 9}
 
@@ -119,9 +125,12 @@ def fit_lightning(case, folder, trace, every_steps):
     library = importlib.import_module(case.get("package", "lightning"))
     library.seed_everything(RANK if case.get("stream") else 0, verbose=False)
     callbacks = [mpidl.torch.lightning_callback(folder, every_steps=every_steps)] if folder else []
+    strategy = "ddp" if SIZE > 1 else "auto"
+    if sharded := case.get("sharded"):
+        strategy = library.pytorch.strategies.ModelParallelStrategy(SIZE, 1, sharded == "shards")
     trainer = library.Trainer(
         **{"max_epochs": 3, "accelerator": "cpu", "devices": SIZE} | case.get("trainer", {}),
-        strategy="ddp" if SIZE > 1 else "auto",
+        strategy=strategy,
         callbacks=callbacks,
         logger=False,
         log_every_n_steps=1,
@@ -182,6 +191,8 @@ CASES = {
     "lightning-reloaded": {"trainer": {"reload_dataloaders_every_n_epochs": 2}},
     "lightning-stream": {"stream": True},
     "lightning-manual": {"manual": True},
+    "lightning-fsdp2": {"sharded": "shards"},
+    "lightning-fsdp2-gathered": {"sharded": "file"},
     "transformers": {"trainer": PLATEAU},
     "transformers-plain": {"plain": True, "trainer": {"max_steps": 12}},
     "transformers-workers": {"workers": 1, "trainer": PLATEAU},
@@ -212,7 +223,8 @@ def run(name, folder, *, stop_after=0, crash_after=0):
                 except SystemExit as stop:
                     assert stop.code == 75
                     continue
-                return trace | {"weights": [p.tolist() for p in module.parameters()]}, attempt
+                shards = (getattr(p, "to_local", p.detach)() for p in module.parameters())
+                return trace | {"weights": [shard.tolist() for shard in shards]}, attempt
     raise AssertionError(f"{name} makes no progress")
 
 

@@ -4,12 +4,13 @@ import os
 import subprocess
 import sys
 from importlib.util import find_spec
+from itertools import product
 
 import msgspec
 import pytest
 
 from mpidl.check.script import mirror
-from mpidl.check.script.jobs import find_caches
+from mpidl.check.script.jobs import JobRecords, ScriptCommand, ScriptTrial, find_caches
 from mpidl.check.script.records import TrialPlan, read_new_records
 from mpidl.environment import TRIAL
 
@@ -111,3 +112,22 @@ def test_a_cache_variable_does_not_expose_a_general_directory(tmp_path, monkeypa
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "models"))
     assert str(tmp_path / "models") in find_caches()
     assert not any(map((scratch / "runs/last.pt").is_relative_to, find_caches()))
+
+
+@pytest.mark.parametrize(
+    ("patterns", "expected"),
+    [((), "step_6/rank1.pkl"), (("step_*",), "step_6"), (("*/model.pt",), "step_6/model.pt")],
+)
+def test_restart_gets_the_newest_match_of_the_patterns(patterns, expected, tmp_path, monkeypatch):
+    (tmp_path / "a [b]").mkdir()
+    monkeypatch.chdir(tmp_path / "a [b]")
+    command = ScriptCommand(("train.py",), 1, 9, patterns, "--resume {checkpoint}")
+    trial, earlier = ScriptTrial(command, tmp_path / "trial", tmp_path / "a [b]", []), JobRecords()
+    for time, (step, name) in enumerate(product((3, 6), ("model.pt", "rank1.pkl")), 1):
+        path = trial._work / f"step_{step}" / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("state")
+        os.utime(path, (time, time))
+        earlier.checkpoints.setdefault(step, []).append(f"step_{step}/{name}")
+    monkeypatch.setattr(trial, "run", lambda *_, extra: JobRecords())
+    assert trial.restart(earlier, "restarting", 1, 1).restart_args == f"--resume {expected}"

@@ -26,7 +26,7 @@ def fresh():
     return {"w": zeros + 1, "ema": zeros, "step": 0, "decays": 0, "total": 0.0, "best": 9e9}
 
 
-def simulate(state, last, *, jitter=0.0, plateau=True):
+def simulate(state, last, *, jitter=0.0, plateau=True, scale=1.0):
     """Train from a state until the step `last`, and return the job and its state at `SAVED`."""
     job, state, saved = JobRecords(checkpoints={SAVED: ["last.pt"]}), dict(state), None
     noise = np.random.default_rng(next(_clock))
@@ -41,7 +41,7 @@ def simulate(state, last, *, jitter=0.0, plateau=True):
             "sum": {"total": state["total"], "seconds": float(next(_clock))},
             "counter": {"step": step, "local": len(job.root)},
         }
-        state["w"] = state["w"] - rate * x + jitter * noise.normal(size=40)
+        state["w"] = state["w"] - scale * rate * x + jitter * noise.normal(size=40)
         state |= {"ema": (state["ema"] + state["w"]) / 2, "total": state["total"] + x[0] ** 2}
         state |= {"step": step + 1, "decays": state["decays"] + 1}
         if state["step"] % EPOCH == 0:
@@ -87,6 +87,17 @@ def test_lost_state_is_named_with_its_first_step(changes, step, term, jitter):
 def test_sum_without_an_effect_is_a_warning():
     result = restart({"total": 0.0}, plateau=False)
     assert result.status == "warning" and "total" in result.cause
+
+
+@pytest.mark.parametrize("scale", [0.0, np.nan])
+def test_parameters_that_no_longer_change_prove_nothing(scale):
+    for changes in {}, {"step": SAVED - EPOCH}:
+        result = restart(changes, scale=scale)
+        assert result.status == "not checked" and result.inconclusive
+
+
+def test_all_repeated_steps_are_named():
+    assert f"{SAVED - 2}-{SAVED}" in restart({"step": SAVED - 3}).cause
 
 
 def test_runs_that_differ_too_much_do_not_pass():

@@ -88,6 +88,12 @@ def test_a_failure_gives_one_message(
     assert getattr(read_ending(Path("run")), "status", 0) == status
 
 
+def test_a_finished_run_is_reported_as_complete(capfd: pytest.CaptureFixture[str]) -> None:
+    Path("train.py").write_text("from mpidl.launch import note_resume\nnote_resume(48)\n")
+    assert main(["launch", "train.py"]) == 0
+    assert has_line(capfd.readouterr().err, "step 48", "complete")
+
+
 @pytest.mark.full
 def test_mpi_belongs_to_the_script() -> None:
     code = "import h5py\nfrom mpi4py import MPI\nassert MPI.COMM_WORLD.allreduce(1) == 2\n"
