@@ -62,7 +62,7 @@ class CheckCommand(Command, frozen=True):
     ACCESS = Duty(("config",), ranks=True)
     STARTS_PROGRAMS = True
 
-    config: Annotated[str, Positional(metavar="CONFIG|SCRIPT")]
+    config: Annotated[str, Positional(metavar="CONFIG_OR_SCRIPT")]
     overrides: Overrides = ()
     steps: Annotated[int, msgspec.Meta(ge=2, le=1000)] | None = None
     scratch: Annotated[Path | None, Flag(metavar="DIR")] = None

@@ -55,7 +55,7 @@ class SubmitCommand(Command, frozen=True):
 
     ACCESS = NOTHING
     STARTS_PROGRAMS = True
-    config: Annotated[str, Positional(metavar="CONFIG|SCRIPT")]
+    config: Annotated[str, Positional(metavar="CONFIG_OR_SCRIPT")]
     overrides: Overrides = ()
     nodes: Annotated[int, Flag(read=COUNT)] = 1
     ranks_per_node: Annotated[int, Flag(read=COUNT)] = 0
