@@ -19,6 +19,8 @@ CONFIGS = {
     "Llama": _SIZES | _TEXT,
     "Bert": _SIZES | _TEXT,
     "Roberta": _SIZES | _TEXT | {"pad_token_id": 0},
+    "DebertaV2": _SIZES | _TEXT | {"pooler_hidden_size": 32},
+    "Mixtral": _SIZES | _TEXT | {"num_key_value_heads": 2, "output_router_logits": True},
     "GPT2": _SIZES | _TEXT | {"bos_token_id": 1},
     "T5": {"vocab_size": len(WORDS), "d_model": 32, "d_ff": 48, "d_kv": 8, "num_layers": 1}
     | {"decoder_start_token_id": 0, "initializer_factor": 5.0},

@@ -18,7 +18,7 @@ from mpidl.train.rehearsal import rehearse
 from mpidl.train.trainer import Trainer
 from tests.jobs.helpers import has_line
 from tests.raising import raises
-from tests.tiny_models import TEMPLATE, WORDS, draw_texts
+from tests.tiny_models import TEMPLATE, WORDS, draw_texts, save_tiny
 from tests.unit.finetune import bases
 from tests.unit.finetune.bases import CLASSES, SAMPLES, pad, save_base, write_records
 from tests.unit.train.test_trainer import Recorder
@@ -154,6 +154,34 @@ def test_lora_trains_a_float32_head_on_a_16_bit_base():
     assert {p.dtype for p in trained.values() if p.requires_grad} == {torch.float32}
     assert any("pooler" in name and p.requires_grad for name, p in trained.items())
     assert recorder.steps[-1].loss < recorder.steps[0].loss
+
+
+@pytest.mark.exhaustive("DebertaV2ForMaskedLM")
+@pytest.mark.parametrize("architecture", ["DebertaV2ForMaskedLM", "T5ForConditionalGeneration"])
+def test_an_exported_adapter_has_all_new_layers(architecture):
+    save_tiny(Path("base"), architecture)
+    write_records("texts.jsonl", [{"text": f"a {n} <end>", "label": n} for n in "bcd"])
+    run("shard texts.jsonl --text text --label label --out data")
+    run("init data --model base --lora 2")
+    run("train run.toml --set train.output=run --set train.max_steps=1")
+    run("export run adapter")
+    trained, exported = (
+        predictor.predict_records([predictor.prepare({"text": "a b <end>"})])["probability"]
+        for predictor in map(mpidl.Predictor, ("run", "adapter"))
+    )
+    np.testing.assert_allclose(exported, trained, atol=1e-6)
+
+
+def test_a_module_that_reads_hidden_states_resumes(capsys):
+    write_user_run()
+    hidden = "x, output_hidden_states=True).hidden_states[-1]"
+    Path("net.py").write_text(USER_MODULE.replace("x).last_hidden_state", hidden))
+    run("train run.toml --set train.output=whole --set train.micro_batches=2")
+    run("train run.toml --set train.micro_batches=2 --set train.max_steps=1")
+    run("train run.toml --set train.micro_batches=2 --resume")
+    assert "hooks_installed" not in capsys.readouterr().err
+    whole, parts = map(final_weights, ("whole", "runs/default"))
+    assert all(parts[name].equal(whole[name]) for name in whole)
 
 
 def write_user_run():

@@ -22,8 +22,12 @@ Path = tuple[Key, ...]
 EXTRA_STATE = "_extra_state"
 MAX_DEPTH = 6  # of objects and containers below a registered submodule
 REGISTRIES = (PARAMETERS_KEY, BUFFERS_KEY, SUBMODULES_KEY)
-# Hooks, the training flag, and attributes that PyTorch or mpidl add to a module
-BOOKKEEPING = frozenset(vars(torch.nn.Module())) | {COMPILED_CALL_KEY, "_has_synchronized_original"}
+# transformers sets this flag when it installs the hooks that collect hidden states. Hooks are not
+# saved, so a module that got the flag from a checkpoint would return no hidden states.
+HOOKS_INSTALLED = "_output_capturing_hooks_installed"
+_ADDED = (COMPILED_CALL_KEY, "_has_synchronized_original", HOOKS_INSTALLED)
+# Hooks, the training flag, and attributes that PyTorch, transformers or mpidl add to a module
+BOOKKEEPING = frozenset(vars(torch.nn.Module())).union(_ADDED)
 # The large, constant tables from which a tokenizer of transformers has built its backend
 TOKENIZER_TABLES = ("_vocab", "_vocab_scores", "_merges")
 

@@ -21,6 +21,7 @@ from mpidl.nn.torch.snapshot.inplace import restore_into
 from mpidl.nn.torch.snapshot.known import KnownCode
 from mpidl.nn.torch.snapshot.walk import (
     EXTRA_STATE,
+    HOOKS_INSTALLED,
     Entry,
     Path,
     Walk,
@@ -192,7 +193,7 @@ class Attributes:
 
     def _apply(self, change: Change, walk: Walk) -> None:
         path, record = change.path, change.record
-        if record.kind in ("stored", "opaque"):
+        if record.kind in ("stored", "opaque") or path[-1] == HOOKS_INSTALLED:  # 0.4.0 saved it
             return
         is_extra = path[-1] == EXTRA_STATE and path in walk.entries
         holder = walk.entries[path].holder if is_extra else walk.holder(path[:-1])
