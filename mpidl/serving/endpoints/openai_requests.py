@@ -83,6 +83,13 @@ class GenerationBody(GenerationOptions, kw_only=True):
     model: ModelName
     stream_options: StreamOptions = msgspec.field(default_factory=StreamOptions)
 
+    def __post_init__(self) -> None:
+        """Convert the values that OpenAI accepts, but `Sampling` does not."""
+        if self.seed is not None and -(1 << 63) <= self.seed < 0:
+            self.seed += 1 << 64
+        if self.top_p == 0:  # only the most probable token remains
+            self.top_p, self.top_k = 1.0, 1
+
     def to_requests(self, model: str, version: str) -> list[TextRequest]:
         """Return one generation request for each choice of the response."""
         raise NotImplementedError

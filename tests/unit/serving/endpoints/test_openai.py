@@ -58,6 +58,8 @@ def test_completions_whole_and_streamed(tmp_path):
             assert [c["finish_reason"] for c in own] == [None] * (len(own) - 1) + ["length"]
         assert (json.loads(last)["usage"], json.loads(last)["choices"]) == (usage, [])
         assert end == "[DONE]\n\n"
+        _, text = await post(made, "completions", prompt="abc", seed=-1, top_p=0)
+        assert json.loads(text)["choices"][0]["text"] == expect("abc", 16, temperature=0)
 
     with_writers(tmp_path, test)
 
