@@ -100,7 +100,7 @@ def describe(status: Status) -> str:
     known = f"step {progress.step:,}{epochs}{metric}; {status.folder}"
     lines = [
         f"{status.job:<10} {status.name:<16} {status.state.phase}{detail}: "
-        f"{known if status.folder else f'a script without checkpoints; log: {status.log}'}"
+        f"{known if status.folder else f'log: {status.log}'}"
     ]
     lines += [f"{'':<10} reason: {status.reason} (log: {status.log})"] if status.reason else []
     lines += [f"{'':<10} job {status.later} resumed it"] if status.later else []
