@@ -29,7 +29,7 @@ _ADAPTER_TASKS = {  # the task_type of PEFT -> the end of an architecture's name
     "TOKEN_CLS": "ForTokenClassification",
     "QUESTION_ANS": "ForQuestionAnswering",
 }
-_LAST_LAYER = re.compile(r"(classifier|score)(\.out_proj|\.\d+)?\.weight")
+_LAST_LAYER = re.compile(r"(classifier|classification_head|score)(\.out_proj|\.\d+)?\.weight")
 
 
 def find_model_kind(architecture: str, config: Mapping[str, Any]) -> ModelKind | None:
@@ -78,6 +78,8 @@ def load_model(
     with loading("the model", folder.name), _quiet(transformers):
         auto = getattr(transformers, find_auto_class(folder, kind))
         model, report = auto.from_pretrained(folder.path, **options, **overrides)
+    if getattr(config := model.config.get_text_config(), "output_router_logits", False):
+        config.output_router_logits = False  # `generate` fails in the router's loss
     missing = sorted({*report["missing_keys"]} - {*replaced})
     if kind == "embedding" and any(name.startswith("pooler.") for name in missing):
         model.pooler = None  # its outputs would be random
@@ -193,8 +195,9 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
             return True
         model = unwrap_adapter(self.model)
         # These classifiers read the last position, or find the last token by the padding token.
-        reads_end = getattr(model.config, "summary_type", "") == "last" or (
-            hasattr(model, "score") and getattr(model.config, "pad_token_id", None) is None
+        config = model.config.get_text_config()
+        reads_end = getattr(config, "summary_type", "") == "last" or (
+            hasattr(model, "score") and getattr(config, "pad_token_id", None) is None
         )
         return "attention_mask" in inspect.signature(model.forward).parameters and not reads_end
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -29,6 +30,7 @@ IMAGE_FILES = ("preprocessor_config.json", "processor_config.json")
 NAME_TOKENIZER = "name the tokenizer of the training data with --tokenizer"
 _SETTINGS = "mpidl_processor.json"
 _MARK = "\ue000end\ue000"  # private-use characters, to find the end of a rendered message
+_THINK_TAG = re.compile("</?think>")  # templates rewrite these, and the spaces around them
 _LONGEST_WORD = 128  # assumed maximum length of an out-of-vocabulary word
 
 
@@ -281,9 +283,13 @@ class Processor:
                 continue
             before = self._render(messages[:index], prompt=True)
             through = self._render(messages[: index + 1], prompt=False)
-            is_stable = through.startswith(before) and whole.startswith(through)
+            is_stable = whole.startswith(through)
             through = through if is_stable else self._render_through(messages, index, whole)
-            if not through.startswith(before):
+            # The generation prompt may open a thinking block that the rendered answer lacks.
+            if not (
+                through.startswith(before)
+                or through.startswith(self._render(messages[:index], prompt=False))
+            ):
                 raise DataError(
                     f"cannot locate the answer in message {index + 1}, because the chat template "
                     "renders the conversation differently once later messages are added",
@@ -292,6 +298,8 @@ class Processor:
             prefixes = (self.encode(text, special=False) for text in (before, through))
             start, stop = (_common_length(prefix, tokens) for prefix in prefixes)
             answers.append(range(start, stop if is_stable else stop + 1))  # the end-of-turn token
+            if index == len(messages) - 1:  # templates drop the reasoning of earlier turns
+                _check_answer_kept(message.get("content", ""), whole)
         return tokens, answers
 
     def _render_through(self, messages: Messages, index: int, whole: str) -> str:
@@ -299,11 +307,13 @@ class Processor:
 
         This is for templates that render the last message differently, as in Qwen3 and Phi-3.
         """
-        marked = list(messages)
-        marked[index] = {**messages[index], "content": messages[index].get("content", "") + _MARK}
-        head, _, tail = self._render(marked, prompt=False).partition(_MARK)
-        ends_turn = tail.startswith(tuple(self.tokenizer.get_added_vocab()))
-        return head if ends_turn and head + tail == whole else ""
+        marked, content = list(messages), messages[index].get("content", "")
+        for text in (content, content.rstrip()):  # the mark keeps a template from trimming it
+            marked[index] = {**messages[index], "content": text + _MARK}
+            head, _, tail = self._render(marked, prompt=False).partition(_MARK)
+            if head + tail == whole and tail.startswith(tuple(self.tokenizer.get_added_vocab())):
+                return head
+        return ""
 
     def collate(self, records: Sequence[EncodedRecord]) -> dict[str, Any]:
         """Stack encoded records into tensors. Texts are padded on the right to the longest."""
@@ -394,6 +404,19 @@ def unsupported_model(name: str, what: str) -> ConfigError:
         file=name,
         remedy="call the model from the predict_step of a module, and name it: net.py:Net",
     )
+
+
+def _check_answer_kept(answer: str, rendered: str) -> None:
+    """Raise `DataError` unless the words of an answer occur in the rendered text, in order."""
+    position = 0
+    for word in _THINK_TAG.sub(" ", answer).split():
+        if (position := rendered.find(word, position)) < 0:
+            raise DataError(
+                f"the chat template drops a part of the last answer, such as {word[:40]!r}",
+                remedy="remove that part, or edit the chat template in a copy of the model's "
+                "folder; the templates of some reasoning models delete <think> blocks",
+            )
+        position += len(word)
 
 
 def _get_field(record: Mapping[str, Any], name: str) -> Any:

@@ -70,6 +70,15 @@ def test_the_chat_template_is_applied(generator, tmp_path, context):
         plain.request(messages, 3, GREEDY)
 
 
+def test_a_mixture_of_experts_generates_without_its_router_loss(tmp_path, context):
+    model, _ = save_tiny(tmp_path, "MixtralForCausalLM")
+    generator = Predictor(tmp_path, context).generator()
+    request = generator.request("a b", 3, GREEDY, chat=False, ignore_eos=True)
+    model.config.output_router_logits = False
+    tokens = model.generate(torch.tensor([request.prompt]), max_new_tokens=3, eos_token_id=None)
+    assert "a b" + generator.complete([request])[0].text == generator.coder.decode(tokens[0])
+
+
 def test_samples_do_not_depend_on_the_batch(generator):
     requests = [
         generator.request(prompt, 8, Sampling(0.9, 0, 0.9, seed, 1 + seed % 2), ignore_eos=True)

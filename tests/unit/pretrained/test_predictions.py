@@ -9,6 +9,7 @@ import pytest
 from mpidl.errors import CheckpointError, ConfigError, DataError, SecurityError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions
+from mpidl.pretrained.processor import Processor, ProcessorSettings
 from tests.raising import raises
 from tests.tiny_models import LENGTH, TEMPLATE, draw_texts, make_tokenizer, save_tiny
 
@@ -158,14 +159,26 @@ def test_an_encoder_takes_texts_up_to_its_last_position(tmp_path, context, archi
 
 
 def test_answers_under_a_template_that_renders_the_last_turn_differently(tmp_path, context):
-    thinks = "{% if loop.last and m.role == 'assistant' %}z {% endif %}{{ m.content }}<end>"
+    thinks = "{% if loop.last and m.role == 'assistant' %}z {% endif %}{{ m.content|trim }}<end>"
     save_tiny(
         tmp_path, "LlamaForCausalLM", template=TEMPLATE.replace("{{ m.content }} <end>", thinks)
     )
-    turns = zip(["user", "assistant"] * 2, ["a b", "c", "d", "e f"], strict=True)
+    turns = zip(["user", "assistant"] * 2, ["a b", "c\n", "d", "e f"], strict=True)
     processor = opened(tmp_path, context).processor
     encoded = processor.encode_record({"messages": [{"role": r, "content": c} for r, c in turns]})
     assert processor.decode([n for n in encoded["labels"] if n >= 0]) == "c <end> z e f <end>"
+
+
+def test_answers_under_the_template_of_a_reasoning_model():
+    template = TEMPLATE.replace("m.content", "m.content.split('</think>')[-1]")
+    template = template.replace("<assistant>", "<assistant> z")  # opens a thinking block
+    processor = Processor(ProcessorSettings("causal"), make_tokenizer(template))
+    turns = zip(["user", "assistant"] * 2, ["a", "<think>b</think>c", "d", "e f"], strict=True)
+    messages = [{"role": role, "content": content} for role, content in turns]
+    labels = processor.encode_record({"messages": messages})["labels"]
+    assert processor.decode([n for n in labels if n >= 0]) == "c <end> e f <end>"
+    with raises(DataError, match="drops"):
+        processor.encode_record({"messages": messages[:2]})
 
 
 def test_a_language_model_scores_only_the_answers(tmp_path, context):
