@@ -216,7 +216,7 @@ def _head_options(labels: list[str] | None) -> dict[str, Any]:
 
 def _choose_padding(model: Any) -> None:
     """Give a decoder's classifier a padding token, by which it finds the end of each text."""
-    config = model.config
+    config = model.config.get_text_config()
     if hasattr(model, "score") and getattr(config, "pad_token_id", None) is None:
         eos = getattr(config, "eos_token_id", None)
         config.pad_token_id = eos[0] if isinstance(eos, list) else eos
@@ -233,10 +233,7 @@ def _add_adapters(model: Any, kind: ModelKind, rank: int, alpha: int, revision: 
     heads = []
     if kind == "classification":
         task = "SEQ_CLS" if model.main_input_name == "input_ids" else None
-        parts = {
-            **dict(model.named_children()),
-            "pooler": getattr(model.base_model, "pooler", None),
-        }
+        parts = {"pooler": getattr(model.base_model, "pooler", None)} | dict(model.named_children())
         parts = {name: part for name, part in parts.items() if part not in (None, model.base_model)}
         heads = [name for name, part in parts.items() if list(part.parameters())]
         for name in heads:  # trainable weights are float32, also on a 16-bit base
