@@ -286,10 +286,8 @@ class Processor:
             is_stable = whole.startswith(through)
             through = through if is_stable else self._render_through(messages, index, whole)
             # The generation prompt may open a thinking block that the rendered answer lacks.
-            if not (
-                through.startswith(before)
-                or through.startswith(self._render(messages[:index], prompt=False))
-            ):
+            is_found = through.startswith(before)
+            if not (is_found or through.startswith(self._render(messages[:index], prompt=False))):
                 raise DataError(
                     f"cannot locate the answer in message {index + 1}, because the chat template "
                     "renders the conversation differently once later messages are added",
