@@ -8,6 +8,7 @@ EMULATED_DEVICES sets the number of GPUs, and EMULATED_BYTES the memory that a p
 Work runs at once, so errors of stream order do not show. The first use compiles device.cpp.
 """
 
+import atexit
 import ctypes
 import fcntl
 import hashlib
@@ -16,8 +17,9 @@ import logging
 import os
 import subprocess
 import sys
+import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -116,12 +118,34 @@ def _load_library():
     return library
 
 
+def _is_thread_running():
+    """Return whether a thread of autograd or Gloo runs, or waits for a core."""
+    for status in Path("/proc/self/task").glob("*/stat"):
+        with suppress(OSError):  # the thread has ended
+            _, name, state = status.read_text().split()[:3]
+            if name.startswith(("(pt_autograd", "(pt_gloo")) and state == "R":
+                return True
+    return False
+
+
+def _wait_for_threads():
+    """Let PyTorch's threads release their last work before the interpreter is finalized.
+
+    They need the GIL for it, and abort the process if they ask too late (pytorch issue 190489).
+    This affects programs that exit right after a backward pass on a busy machine, as tests do.
+    """
+    limit = time.monotonic() + 10
+    while _is_thread_running() and time.monotonic() < limit:
+        time.sleep(0.002)
+
+
 def install(new_mode):
     """Register the device. PyTorch looks for it once, so this must precede `import torch`."""
     global lib, mode
     assert new_mode in MODES, f"the mode must be one of {MODES}"
     assert "torch" not in sys.modules, "PyTorch has already been imported"
     mode, lib = new_mode, _load_library()
+    atexit.register(_wait_for_threads)
     lib.emu_start(DEVICES)
     lib.emu_on_wait(_on_wait)
     lib.emu_limit(int(float(os.environ.get("EMULATED_BYTES", str(1 << 40)))))

@@ -1,5 +1,6 @@
 """Whole jobs whose tensors travel through PyTorch's process group: start-up, hangs, lost ranks."""
 
+import subprocess
 import sys
 
 import pytest
@@ -20,6 +21,16 @@ model = hvd.DistributedDataParallel(torch.nn.Linear(4, 1).to("cuda"))
 model(torch.ones(4, device="cuda")).backward()
 print("rank", rank, "uses", model.module.weight.device, flush=True)
 """
+STARVED_EXIT = """
+import os, threading, torch
+def starve(_):
+    torch.autograd.Variable._execution_engine.queue_callback(lambda: None)
+    os.sched_setscheduler(threading.get_native_id(), os.SCHED_IDLE, os.sched_param(0))
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+model = torch.nn.Linear(4, 1).to("cuda")
+model.weight.register_hook(starve)
+model(torch.ones(4, device="cuda")).backward()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +41,13 @@ def _compiler():
 def run_loop(folder, select, gpus):
     (folder / "loop.py").write_text(LOOP.format(select=select))
     return finish(start(2, *EMULATED, str(folder / "loop.py"), EMULATED_DEVICES=str(gpus)))
+
+
+@pytest.mark.exhaustive
+def test_the_emulator_waits_for_autograd_at_exit(tmp_path):
+    (tmp_path / "exit.py").write_text(STARVED_EXIT)
+    ended = subprocess.run([*EMULATED, tmp_path / "exit.py"], capture_output=True, check=False)
+    assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.exhaustive("default")
