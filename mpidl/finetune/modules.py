@@ -233,7 +233,8 @@ def _add_adapters(model: Any, kind: ModelKind, rank: int, alpha: int, revision: 
     heads = []
     if kind == "classification":
         task = "SEQ_CLS" if model.main_input_name == "input_ids" else None
-        parts = {"pooler": getattr(model.base_model, "pooler", None)} | dict(model.named_children())
+        parts: dict[str, Any] = {"pooler": getattr(model.base_model, "pooler", None)}
+        parts.update(model.named_children())
         parts = {name: part for name, part in parts.items() if part not in (None, model.base_model)}
         heads = [name for name, part in parts.items() if list(part.parameters())]
         for name in heads:  # trainable weights are float32, also on a 16-bit base
