@@ -40,6 +40,11 @@ class IndexCommand(Command, frozen=True):
         overwrite: Replace an existing dataset.
         sample_per: What one sample is: a row along the first axis of the datasets (default), a
             whole file, or a group. With file or group, a folder stands for its HDF5 files.
+        frames: Treat the rows as time steps, and make each sample a window of N steps. --rows then
+            selects steps.
+        ahead: With --frames: forecast horizon in steps after the end of the window.
+        stride: With --frames: steps between windows (default: 1, or --frames without labels).
+        unpack: Apply scale_factor and add_offset while reading.
     """
 
     ACCESS = Duty(("out",), data=("files",), writes="out", ranks=True)
@@ -58,6 +63,10 @@ class IndexCommand(Command, frozen=True):
     sample_per: Literal["row", "file", "group"] | None = None
     seal_for: Recipients = ()
     plaintext: Plaintext = False
+    frames: Annotated[int | None, Flag(metavar="N")] = None
+    ahead: Annotated[int, Flag(metavar="N")] = 0
+    stride: Annotated[int, Flag(metavar="N")] = 0
+    unpack: bool = True
 
     def run(self) -> JsonObject:
         """Index the files. Collective."""
@@ -74,8 +83,10 @@ class IndexCommand(Command, frozen=True):
             progress.total = total
             progress.advance(count)
 
+        with context.fail_together("reading the options"):
+            options = _options(self)
         indexed = index_files(
-            self.files, self.out, _options(self), context, note=notes.append, progress=advance
+            self.files, self.out, options, context, note=notes.append, progress=advance
         )
         progress.close()
         summary = describe(indexed.manifest) | {
@@ -107,6 +118,7 @@ def row_range(text: str) -> tuple[int, int | None]:
 def _options(args: IndexCommand) -> IndexOptions:
     from mpidl.data.prepare.index import IndexOptions
     from mpidl.data.schema.plan_options import read_words
+    from mpidl.data.sources.series_windows import Windows
 
     return IndexOptions(
         plan=read_words(missing=args.missing_value or ()),
@@ -119,6 +131,8 @@ def _options(args: IndexCommand) -> IndexOptions:
         missing=args.missing == "mean",
         overwrite=args.overwrite,
         sample_per=args.sample_per,
+        windows=Windows.from_options(args.frames, args.ahead, args.stride),
+        unpack=args.unpack,
     )
 
 

@@ -218,12 +218,19 @@ def _open(args: ShardCommand, given: dict[str, Any], earlier: Manifest | None) -
             if args.arguments:
                 what = "--arg applies only to a Python dataset, as in data.py:Molecules"
                 raise ConfigError(what, option="--arg", remedy="omit it")
-        source = open_source(args.source, **given)
+        source = _open_files(args, given)
     if args.pad is None:
         return source
     with context.fail_together("padding the samples"):
         shapes = {name: field.shape for name, field in earlier.fields.items()} if earlier else {}
         return pad_ragged(source, args.pad, shapes)
+
+
+def _open_files(args: ShardCommand, given: dict[str, Any]) -> Source:
+    from mpidl.data.sources.selection import narrowed
+
+    source = open_source(args.source, **given)
+    return source if args.like else narrowed(source)
 
 
 def _open_code(args: ShardCommand, given: dict[str, Any]) -> Source:
@@ -257,6 +264,7 @@ def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, A
     """Return the arguments of `open_source` from the command line and the --like dataset."""
     from mpidl.data.prepare.matching import options_like
     from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
+    from mpidl.data.sources.series_windows import require_forecast
 
     given = args.reading.for_source()
     if args.missing == "mean":
@@ -266,12 +274,8 @@ def _source_options(args: ShardCommand, earlier: Manifest | None) -> dict[str, A
     if earlier is not None:
         given = options_like(earlier, given)
     windows = _windows(args, given)
-    if (both := set(args.reading.label) & set(args.reading.features)) and not (
-        windows and windows.ahead
-    ):
-        what = f"{min(both)!r} is both a feature and a label"
-        remedy = "give it only one role; for a forecast from its past, add --frames and --ahead"
-        raise DataError(what, file=name_files(args.source), column=min(both), remedy=remedy)
+    both = set(args.reading.label) & set(args.reading.features)
+    require_forecast(both, windows, name_files(args.source))
     if windows is not None:
         given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given.get("plan", OPEN))
     return given
@@ -298,7 +302,7 @@ def _given_parts(
         )
     options = {name: value for name, value in given.items() if name != "context"}
     return {
-        name: _cut(args, open_source(args.source, part=name, **options), given)
+        name: _cut(args, _open_files(args, options | {"part": name}), given)
         for name in source.parts
     }
 
@@ -307,17 +311,9 @@ def _windows(args: ShardCommand, given: dict[str, Any]) -> Windows | None:
     """Return the sliding-window settings from --frames or from the --like dataset, or None."""
     from mpidl.data.sources.series_windows import Windows
 
-    if args.frames is not None:
-        return Windows(args.frames, args.ahead, args.stride)
-    if earlier := Windows.known(given.get("known", {}).values()):
+    if args.frames is None and (earlier := Windows.known(given.get("known", {}).values())):
         return Windows(earlier.frames, args.ahead or earlier.ahead, args.stride)
-    if args.ahead or args.stride:
-        raise ConfigError(
-            "--ahead and --stride require --frames",
-            option="--frames",
-            remedy="set the window length with --frames, or omit both options",
-        )
-    return None
+    return Windows.from_options(args.frames, args.ahead, args.stride)
 
 
 def _cut(args: ShardCommand, source: Source, given: dict[str, Any]) -> Source:

@@ -32,7 +32,8 @@ class Format:
 
 FORMATS = {
     "data set": Format(
-        "`manifest.json` and the shards beside it", {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
+        "`manifest.json` and the shards beside it",
+        {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.6.0"},
     ),
     "checkpoint": Format(
         "`checkpoints/*.h5` of a run, quantized models",

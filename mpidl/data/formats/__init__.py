@@ -12,7 +12,7 @@ from msgspec import structs
 from mpidl.comm.context import Context
 from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
-from mpidl.data.schema.field import Arrays, Reference
+from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.channels import Channels, channels_last
@@ -23,6 +23,7 @@ from mpidl.data.sources.labels import (
     real_labels,
     without_missing,
 )
+from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
 from mpidl.data.tables.importer import TableImporter, open_apart
@@ -395,7 +396,7 @@ def _check_roles(roles: Roles, where: str) -> None:
 
 def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
     """Return the source with the user's choice of features and labels, minus dropped fields."""
-    source = _without_fields(
+    source = without_fields(
         source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
     )
     source = _with_named(source, roles.labels, roles.features, where)
@@ -427,18 +428,6 @@ def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
         return source
     plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=said.missing))
     return replace(source, plan=plan)
-
-
-def _without_fields(source: Source, dropped: Collection[str]) -> Source:
-    """Return the source without the `dropped` fields."""
-    if not any(name in dropped for name in source.fields):
-        return source
-
-    def read(start: int, stop: int) -> Arrays:
-        arrays = source.read(start, stop)
-        return {name: array for name, array in arrays.items() if name not in dropped}
-
-    return replace(source, read=read)
 
 
 def _with_named(

@@ -311,6 +311,7 @@ class Hdf5Samples:
         metadata = {n: var.describe(packed=self._raw) for n, var in self.variables.items()}
         for known in () if self._raw else metadata.values():
             known["fill"] = None  # `Packing.decode` has replaced it by NaN
+            known["fits_float32"] = False  # other samples may have other scales
         for name in scalars:  # times, weights and the like, unless --feature names them
             metadata.setdefault(name, {})["role"] = "other"
         return source.with_metadata(

@@ -76,19 +76,23 @@ def join_datasets(
         check_variables((paths[0], first), (path, dataset), chosen)
     return replace(
         concatenated([_part(path, each, chosen) for path, each in zip(paths, opened, strict=True)]),
-        metadata={name: _describe(first, name, chosen) for name in chosen.names},
+        metadata={name: _describe(opened, name, chosen) for name in chosen.names},
         plan=ReadingPlan(arrays=chosen.plans, series=series_of(first, chosen)),
         notes=chosen.notes,
         grids=grids_of(first, chosen),
     )
 
 
-def _describe(dataset: Any, name: str, chosen: ChosenVariables) -> FieldMetadata:
-    packing, units = chosen.packing(dataset, name), dataset[name].attrs.get("units")
+def _describe(opened: Sequence[Any], name: str, chosen: ChosenVariables) -> FieldMetadata:
+    dataset = opened[0]
+    packing = chosen.packing(dataset, name)
+    units = dataset[name].attrs.get("units")
     return {
         "units": None if units is None else str(units),
         "reference": reference_of(dataset, name, packed=name in chosen.packed),
         "fill": packing.fill if packing.stays_whole(label=name in chosen.whole) else None,
+        "fits_float32": packing.unpacked is not None
+        and all(chosen.packing(other, name).fits_float32 for other in opened),
     }
 
 

@@ -160,7 +160,6 @@ def complete_fields(
     samples: int,
     *,
     missing: bool = False,
-    candidates: Sequence[str] = (),
     optional: Collection[str] = (),
     label_columns: Sequence[str] = (),
 ) -> dict[str, Field]:
@@ -171,7 +170,6 @@ def complete_fields(
         parts: The running statistics (`Tally`) of each field, from each rank.
         samples: Total number of samples that were scanned.
         missing: Features may lack values, see `Source.missing`.
-        candidates: Names to suggest if no field is a label.
         optional: Labels that were guessed from their names. If one does not hold valid classes, it
             gets the role "other" instead of causing an error.
         label_columns: The table columns of the field "label", by which messages refer to it.
@@ -208,13 +206,13 @@ def complete_fields(
         if not (counted and missing):
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
-    if not any(field.ragged for field in fields.values()):  # else only custom steps can train
-        _note_roles(fields, candidates)
     return completed
 
 
-def _note_roles(fields: Mapping[str, Field], candidates: Sequence[str]) -> None:
-    """Report to the user if there is no feature field or no label field."""
+def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> None:
+    """Report if no field is a feature or a label; `candidates` are suggested as labels."""
+    if any(field.ragged for field in fields.values()):
+        return  # only custom steps can train
     if not any(field.role == "feature" for field in fields.values()):
         logger.info(
             MessageText(

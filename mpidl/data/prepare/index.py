@@ -25,12 +25,15 @@ from mpidl.data.prepare.fields import (
     complete_fields,
     has_statistics,
     local_segments,
+    note_roles,
 )
+from mpidl.data.prepare.index_views import Timeline, find_scaled, with_unpacking
 from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.schema.plan import OPEN, ReadingPlan, Role
 from mpidl.data.schema.ranges import overlaps
+from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.axes import of_samples, seems_first
 from mpidl.data.sources.hdf5_discovery import (
     ExaminedFile,
@@ -42,6 +45,7 @@ from mpidl.data.sources.hdf5_discovery import (
     note_packed,
     remarks,
 )
+from mpidl.data.sources.series_windows import Windows, require_forecast, with_windows
 from mpidl.data.sources.source import Roles, infer_role
 from mpidl.data.storage.chunks import repack_command
 from mpidl.data.storage.folder import finish_folder, start_folder
@@ -71,6 +75,8 @@ class IndexOptions:
         overwrite: Replace an existing dataset.
         sample_per: What makes up one sample: a row, a file or a group. None means a row, with a
             note to the user if files or groups might be the samples instead.
+        windows: Treat rows as time steps, and make each sample a sliding window over them.
+        unpack: Apply `scale_factor` and `add_offset` while reading.
     """
 
     features: Sequence[str] = ()
@@ -83,6 +89,8 @@ class IndexOptions:
     overwrite: bool = False
     plan: ReadingPlan = OPEN
     sample_per: SamplePer | None = None
+    windows: Windows | None = None
+    unpack: bool = True
 
 
 @dataclass
@@ -158,12 +166,14 @@ class _Plan:
         manifest: The manifest without classes, statistics and checksums.
         slow: See `IndexResult.slow`.
         optional: See `Source.optional_labels`.
+        windows: The samples, if `manifest` describes their time steps.
     """
 
     manifest: Manifest
     slow: dict[str, dict[str, Any]]
     notes: list[str]
     optional: list[str] = field(default_factory=list)
+    windows: StoredWindows | None = None
 
 
 def _check_options(options: IndexOptions) -> None:
@@ -174,6 +184,15 @@ def _check_options(options: IndexOptions) -> None:
             option="--sample",
             remedy="choose more than 0 and at most 1",
         )
+    if options.windows is not None:
+        options.windows.check()
+        if options.sample_per in ("file", "group"):
+            raise DataError(
+                f"--frames cannot be used in place with --sample-per {options.sample_per}",
+                where="",
+                option="--frames",
+                remedy="copy the data with 'mpidl shard'",
+            )
     if options.missing and not options.statistics:
         raise DataError(
             "missing values cannot be imputed without statistics",
@@ -201,16 +220,44 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     _check_format(paths[0])
     wanted = [*options.features, *(options.labels if options.features else ())]
     files = [examine(path, wanted).lacking(options.plan) for path in paths]
-    check_alike(files)
+    scaled = find_scaled([file.variables for file in files]) if options.unpack else set()
+    check_alike(files, scaled)
     notes: list[str] = []
     fields = _roles(files[0], options, notes)
     files = [file.only(list(fields)) for file in files]
     plan = options.plan.with_words(_describe_axes(files[0], fields))
+    notes += remarks(files[0], unpacked=options.unpack)
+    windows = None
+    if options.windows is not None:
+        timeline = Timeline.of(files)
+        files = timeline.files
+        notes += timeline.notes
+        plan = replace(plan, series=timeline.plan)
+        past = _find_past(files[0], options, scaled)
+        windows = timeline.cut(options.windows, slice(*options.rows), fields, past)
+    elif not options.sample_per:
+        notes += doubt_rows(files, options.plan)
     rows = _select_rows([file.samples for file in files], options.rows)
     shards = tuple(files[number].shard(low, high) for number, low, high in rows)
-    manifest = new_manifest("in-place", fields, shards, plan)
-    notes += remarks(files[0]) + ([] if options.sample_per else doubt_rows(files, options.plan))
-    return _Plan(manifest, _slow_files(files), notes)
+    variables = [files[number].variables for number, _, _ in rows]
+    manifest = with_unpacking(new_manifest("in-place", fields, shards, plan), variables, scaled)
+    return _Plan(manifest, _slow_files(files), notes, windows=windows)
+
+
+def _find_past(first: ExaminedFile, options: IndexOptions, scaled: set[str]) -> list[str]:
+    """Return the labels that are also named as features, so that their past is an input."""
+    features = set(map(first.field, options.features))
+    past = [name for name in map(first.field, options.labels) if name in features]
+    require_forecast(past, options.windows, str(first.path))
+    for name in past:
+        if name not in scaled and not first.variables[name].dtype.startswith("float"):
+            raise DataError(
+                f"the past of the integer label {name!r} cannot be a feature in place",
+                file=first.path,
+                column=name,
+                remedy="copy the data with 'mpidl shard', with --real-labels for a regression",
+            )
+    return past
 
 
 def _plan_groups(
@@ -230,8 +277,12 @@ def _plan_groups(
             state, groups = path.stat(), tuple(samples.groups(number)[low:high])
             shard = Shard(str(path), high - low, state.st_size, mtime_ns=state.st_mtime_ns)
             shards.append(replace(shard, datasets=samples.datasets, groups=groups))
-        notes = [*source.notes, *note_packed(samples.variables)]
+        dense = {name for name, spec in named.fields.items() if not spec.ragged}
+        scaled = find_scaled([samples.variables]) & dense if options.unpack else set()
+        packed = {name: var for name, var in samples.variables.items() if name not in scaled}
+        notes = [*source.notes, *note_packed(packed)]
         manifest = new_manifest("in-place", named.fields, tuple(shards), options.plan)
+        manifest = with_unpacking(manifest, [samples.variables] * len(shards), scaled)
         return _Plan(manifest, {}, notes, named.optional_labels)
 
     with closing(samples):
@@ -361,7 +412,9 @@ class _Scan:
         features = [name for name in dense if name not in labels]
         samples = manifest.samples
         count = max(1, math.ceil(samples * self.options.sample))
-        parts = [(labels, samples)]
+        # The target of a forecast is as large as its input, and has no classes to count.
+        targets = [name for name in labels if self.plan.windows and has_statistics(dense[name])]
+        parts = [([name for name in labels if name not in targets], samples), (targets, count)]
         parts += [(features, count)] if self.options.statistics else []
         tallies = {name: Tally.of(field) for name, field in manifest.fields.items()}
         missing: dict[str, MissingValues] = {}
@@ -373,6 +426,9 @@ class _Scan:
         shards = self._checksums() if self.options.checksum else manifest.shards
         sampled = count if self.options.statistics and count < samples else None
         manifest = replace(manifest, fields=fields, shards=shards, sampled=sampled)
+        if self.plan.windows is not None:
+            manifest = with_windows(manifest, self.plan.windows, missing=self.options.missing)
+        note_roles(manifest.fields)
         return IndexResult(manifest, missing, self.plan.slow)
 
     def _read(

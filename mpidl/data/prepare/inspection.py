@@ -259,7 +259,8 @@ def _data_set(folder: Path) -> FieldGroup:
     layouts, slow = {}, {}
     with reading(reader.path(0)), open_file(reader.path(0)) as file:
         for name, field in () if first.groups else manifest.fields.items():
-            path = first.dataset(name) + ("/values" if field.ragged else "")
+            path = first.dataset(manifest.copies.get(name, name))
+            path += "/values" if field.ragged else ""
             layout = ChunkLayout.of(trusted_dataset(file, path, reader.path(0)))
             layouts[name] = layout.describe()
             if layout.is_bad:

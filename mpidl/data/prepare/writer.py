@@ -28,6 +28,7 @@ from mpidl.data.prepare.fields import (
     has_statistics,
     infer_fields,
     local_segments,
+    note_roles,
 )
 from mpidl.data.prepare.shared_file import Placement, WrittenRows, find_placements, write_rows
 from mpidl.data.schema.field import Arrays, Field, to_storable
@@ -154,6 +155,8 @@ def write_parts(
             described = {
                 name: stored[name].complete(writers[name].describe(writers)) for name in parts
             }
+            for name, manifest in described.items():
+                note_roles(manifest.fields, parts[name].candidates)
         manifests = {name: options.amend(manifest) for name, manifest in described.items()}
 
         def publish() -> None:
@@ -261,7 +264,6 @@ class _Writer:
                 together,
                 samples,
                 missing=self.source.missing,
-                candidates=self.source.candidates,
                 optional=self.source.optional_labels,
                 label_columns=self.source.plan.label_columns if self.source.plan else (),
             )

@@ -36,8 +36,8 @@ CONVERT = (
 )
 
 UNPACK = (
-    "read both in the same way: 'mpidl index' leaves packed numbers as they are stored, 'mpidl "
-    "shard' and NetCDF files given to other commands are unpacked"
+    "read both in the same way: packed values are unpacked, except with 'mpidl index --no-unpack' "
+    "and in indexes of mpidl 0.5.0 and earlier"
 )
 REMEDIES = {
     **dict.fromkeys(UNPACKED, UNPACK),
@@ -314,6 +314,7 @@ class FieldMetadata(TypedDict, total=False):
     columns: tuple[str, ...]
     fill: Fill | None
     encoded: Encoded
+    fits_float32: bool  # see `Packing.fits_float32`
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:

@@ -1,8 +1,4 @@
-"""Reads, validates and writes `manifest.json`, which describes a dataset's fields and files.
-
-The samples of a time series are overlapping sliding windows. To store each time step only once, the
-files may hold the time steps, and `StoredWindows` defines the windows that readers cut from them.
-"""
+"""Reads, validates and writes `manifest.json`, which describes a dataset's fields and files."""
 
 from __future__ import annotations
 
@@ -15,13 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 import numpy as np
 from msgspec import UNSET, Meta, UnsetType
-from numpy.lib.stride_tricks import sliding_window_view
-from numpy.typing import NDArray
 
 import mpidl
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
+from mpidl.data.schema.packing import StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.schema.ranges import Indices, Ranges
+from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error, reading
 from mpidl.messages import MessageText, Option, Phrase
@@ -30,138 +25,9 @@ from mpidl.storage import unseal_bytes, write_sealed
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
-Some = Annotated[int, Meta(ge=1, le=1 << 40)]
-
-
-class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The sliding windows over a stored time series that make up a dataset's samples.
-
-    Attributes:
-        frames: Number of steps in a feature window.
-        ahead: Forecast horizon: labels come from this many steps after the window's last step.
-        runs: (first step, number of samples, stride) of each run of evenly spaced samples.
-        features: Fields of which a sample gets the whole window. Of every other field it gets a
-            single time step.
-        labels: Fields whose value is taken `ahead` steps after the end of the window.
-    """
-
-    frames: Some
-    ahead: Count
-    runs: tuple[tuple[Count, Some, Some], ...]
-    features: tuple[str, ...]
-    labels: tuple[str, ...] = ()
-
-    @property
-    def span(self) -> int:
-        """Return the number of time steps that one sample covers, including its label."""
-        return self.frames + self.ahead
-
-    @property
-    def samples(self) -> int:
-        return sum(samples for _, samples, _ in self.runs)
-
-    @property
-    def steps(self) -> int:
-        """Return how many time steps the files must hold for all sliding windows to fit."""
-        last = (first + (samples - 1) * stride for first, samples, stride in self.runs)
-        return max(last, default=0) + self.span
-
-    def first_steps(self) -> Indices:
-        """Return the time step at which each sample's sliding window begins."""
-        return np.concatenate(
-            [
-                np.arange(first, first + samples * stride, stride)
-                for first, samples, stride in self.runs
-            ]
-        )
-
-
-def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
-    """Encode the ascending start steps of sliding windows as (first step, count, stride) runs."""
-    steps = np.diff(firsts)
-    changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
-    runs, start = [], 0
-    while start < len(steps):
-        last = changes[bisect_right(changes, start)]  # with the same stride
-        runs.append((int(firsts[start]), last - start + 1, int(steps[start])))
-        start = last + 1
-    if start == len(steps):
-        runs.append((int(firsts[start]), 1, 1))
-    return tuple(runs)
-
-
-def cut_windows(
-    array: NDArray[Any], firsts: Indices, frames: int, ahead: int | None = None
-) -> NDArray[Any]:
-    """Cut samples from a time series: feature windows (n, frames, ...) or labels (n, ...).
-
-    Args:
-        array: Time steps, of shape (steps, ...).
-        firsts: First step of each sample.
-        frames: Number of steps in a window.
-        ahead: None for feature windows; otherwise, the label's offset from the window's last step.
-    """
-    if ahead is not None:
-        return np.asarray(array[firsts + frames - 1 + ahead])
-    if not len(firsts):
-        return np.empty((0, frames, *array.shape[1:]), array.dtype)
-    views = np.moveaxis(sliding_window_view(array, frames, axis=0), -1, 1)
-    return np.ascontiguousarray(views[firsts])
-
-
-class WindowCutter:
-    """Finds the stored time steps that samples need, and cuts the sliding windows from them."""
-
-    def __init__(self, windows: StoredWindows) -> None:
-        self.windows = windows
-        self.firsts = windows.first_steps()
-
-    def cover(self, pieces: Ranges) -> tuple[list[tuple[int, int]], Indices]:
-        """Return the ranges of time steps to read for the (start, stop) sample ranges `pieces`.
-
-        Returns:
-            A pair. The first item lists the (start, stop) ranges of time steps, ascending and
-            disjoint. The second gives the position at which each sample begins after these ranges
-            are concatenated.
-        """
-        none = [np.empty(0, np.int64)]
-        firsts = np.concatenate(none + [self.firsts[start:stop] for start, stop in pieces])
-        if not len(firsts):
-            return [], firsts
-        unique = np.unique(firsts)
-        breaks = np.flatnonzero(np.diff(unique) > self.windows.span) + 1
-        begins = unique[np.concatenate([[0], breaks])]
-        ends = unique[np.concatenate([breaks, [len(unique)]]) - 1] + self.windows.span
-        offsets = np.concatenate([[0], np.cumsum(ends - begins)[:-1]])
-        ranges = np.searchsorted(begins, firsts, "right") - 1
-        steps = list(zip(begins.tolist(), ends.tolist(), strict=True))
-        return steps, firsts - begins[ranges] + offsets[ranges]
-
-    def cut(
-        self,
-        name: str,
-        steps: NDArray[Any],
-        places: Indices,
-        part: tuple[tuple[int, ...], tuple[int, ...]] | None = None,
-    ) -> NDArray[Any]:
-        """Cut the sliding-window samples of one field out of its time steps.
-
-        Args:
-            steps: The concatenated step ranges from `cover`, of shape (steps, ...).
-            places: First step of each sample, from `cover`.
-            part: Origin and shape of the slice of each sample to return, see `Part.slab`.
-        """
-        windows = self.windows
-        if name not in windows.features:
-            ahead = windows.ahead if name in windows.labels else 0
-            return cut_windows(steps, places, windows.frames, ahead)
-        start, frames = (0, windows.frames) if part is None else (part[0][0], part[1][0])
-        return cut_windows(steps, places + start, frames)
-
-
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 5  # earlier ones: see mpidl.migrations
+VERSION = 6  # earlier ones: see mpidl.migrations
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
 Layout = Literal["shards", "shared", "in-place"]
 
@@ -180,6 +46,7 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         groups: The HDF5 group of each sample, if each sample is a group; "" stands for the whole
             file. The paths in `datasets` are then relative to the group. Only for files used in
             place.
+        packing: Scale and offset of each field that is unpacked while reading.
     """
 
     file: str
@@ -190,6 +57,7 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     first: Count = 0
     datasets: dict[str, str] | None = None
     groups: tuple[str, ...] | UnsetType = UNSET
+    packing: dict[str, StoredPacking] | UnsetType = UNSET
 
     def dataset(self, field: str, sample: int = 0) -> str:
         """Return the HDF5 path of a field within this file.
@@ -246,6 +114,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the number of stored rows: samples, or time steps if `windows` is set."""
         return sum(shard.samples for shard in self.shards)
 
+    @property
+    def copies(self) -> dict[str, str]:
+        """Return the fields that are not stored, each with the field that holds its values."""
+        return {} if self.windows is None else self.windows.copies or {}
+
     def locate(self, sample: int) -> tuple[int, int]:
         """Return which file holds a sample or time step, and its row in that file."""
         starts = [0, *accumulate(shard.samples for shard in self.shards)]
@@ -292,6 +165,21 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             column=wanted or "",
             remedy=remedy,
         )
+
+
+def stored_fields(manifest: Manifest) -> dict[str, Field]:
+    """Return the fields as the files hold them: packed, without copies, and as single steps."""
+    packings = manifest.shards[0].packing or {}
+    windowed = () if manifest.windows is None else manifest.windows.features
+    return {
+        name: msgspec.structs.replace(
+            field,
+            dtype=packings[name].dtype if name in packings else field.dtype,
+            shape=field.shape[1:] if name in windowed else field.shape,
+        )
+        for name, field in manifest.fields.items()
+        if name not in manifest.copies
+    }
 
 
 def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") -> None:
@@ -375,7 +263,7 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
         head = msgspec.json.decode(raw)
         if not isinstance(head, dict) or head.get("format") != FORMAT:
             raise _manifest_error(path, "it is not a manifest of mpidl")
-        if head.get("version") not in (PLAIN_VERSION, VERSION):
+        if head.get("version") not in range(PLAIN_VERSION, VERSION + 1):
             from mpidl.migrations.opening import open_tree
 
             head = open_tree("data set", head, PLAIN_VERSION, str(path), DataError)
@@ -420,6 +308,20 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
         yield from _field_problems(path, name, field)
         if field.ragged and manifest.in_place and not all(s.groups for s in manifest.shards):
             yield f"the ragged field {name!r} needs one group for each sample"
+    yield from _packing_problems(manifest)
+
+
+def _packing_problems(manifest: Manifest) -> Iterator[str]:
+    dtypes = [
+        {name: packing.dtype for name, packing in (shard.packing or {}).items()}
+        for shard in manifest.shards
+    ]
+    if any(other != dtypes[0] for other in dtypes):
+        yield "all files must have the same packed fields and dtypes"
+    for name in dtypes[0]:
+        field = manifest.fields.get(name)
+        if field is None or field.ragged or not field.dtype.startswith("float"):
+            yield f"the packed field {name!r} must be a dense floating-point field"
 
 
 def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[str]:
@@ -437,6 +339,13 @@ def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[st
     for name in windows.features:
         if manifest.fields[name].shape[:1] != (windows.frames,):
             yield f"field {name!r} must have {windows.frames} steps, like its windows"
+    for name, origin in manifest.copies.items():
+        if name not in windows.features or origin not in {*windows.labels} - {*windows.features}:
+            yield f"the copy {name!r} must be a feature, and its origin {origin!r} a label"
+        copy = manifest.fields[name]
+        label = manifest.fields[origin]
+        if (copy.dtype, copy.shape[1:]) != (label.dtype, label.shape):
+            yield f"the steps of {name!r} must have the dtype and shape of {origin!r}"
 
 
 def _shard_problems(shard: Shard) -> Iterator[str]:
@@ -459,7 +368,7 @@ def _in_place_problems(shard: Shard) -> Iterator[str]:
 
 
 def _datasets_problems(manifest: Manifest, shard: Shard) -> Iterator[str]:
-    if set(shard.datasets or ()) != set(manifest.fields):
+    if set(shard.datasets or ()) != manifest.fields.keys() - manifest.copies.keys():
         yield f"the datasets of {shard.file!r} do not match the fields"
     for name in (*(shard.datasets or {}).values(), *filter(None, shard.groups or ())):
         if not all(plain_name(step) for step in name.strip("/").split("/")):

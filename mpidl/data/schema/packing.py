@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
@@ -180,6 +180,15 @@ class Packing:
         alone = len(marks.values) == 1 and marks.low is None and marks.high is None
         return marks.values[0] if alone else marks
 
+    @property
+    def fits_float32(self) -> bool:
+        """Return whether rounding the decoded values to float32 loses no stored information."""
+        if self.meant.kind not in "iu" or self.meant.itemsize > 2:
+            return self.decode(np.empty(0, self.stored)).dtype == np.float32
+        largest = abs(self.offset) + abs(self.scale) * 2.0 ** (8 * self.meant.itemsize)
+        is_resolved = max(largest, 1e-30) * 2.0**-22 <= abs(self.scale) < 1e30
+        return is_resolved or self.unpacked == np.float32
+
     def lacking(self, missing: Iterable[str]) -> Packing:
         """Return a copy that also treats the user's values in `missing` as missing."""
         values = [self._pack(_parse(text)) for text in missing]
@@ -274,6 +283,37 @@ class Packing:
             return low, high
         low, high = (None if v is None else self._stored_number(v.item()) for v in given)
         return low, high
+
+
+class StoredPacking(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `Packing` of a field in one file, as a manifest stores it.
+
+    Attributes:
+        dtype: Dtype of the packed values.
+        precision: Dtype in which scale and offset are applied.
+    """
+
+    dtype: Annotated[str, Meta(pattern=r"^(u?int(8|16|32|64)|float(16|32|64))\Z")]
+    precision: Literal["float32", "float64"]
+    scale: float
+    offset: float
+    marks: Marks
+
+    @staticmethod
+    def of(packing: Packing) -> StoredPacking:
+        marks = packing.marks
+        finite = tuple(filter(math.isfinite, marks.values))  # JSON has no infinities
+        return StoredPacking(
+            packing.meant.name,
+            "float32" if packing.unpacked == np.float32 else "float64",
+            packing.scale,
+            packing.offset,
+            Marks(finite, marks.low, marks.high),
+        )
+
+    def load(self) -> Packing:
+        dtype = np.dtype(self.dtype)
+        return Packing(dtype, dtype, self.marks, self.scale, self.offset, np.dtype(self.precision))
 
 
 def _apply_unsigned(stored: np.dtype[Any], unsigned: Any) -> np.dtype[Any]:

@@ -89,6 +89,7 @@ class Hdf5Variable:
             "units": self.units,
             "reference": {name: value for name, value in self.meaning.items() if name not in aside},
             "fill": self.packing.fill if packed or self.packing.unpacked is None else None,
+            "fits_float32": self.packed and self.packing.fits_float32,
         }
 
     @property
@@ -111,6 +112,7 @@ class ExaminedFile:
         variables: The variable of each field.
         paths: The HDF5 path of each field.
         left_out: For each unusable HDF5 dataset, the reason.
+        columns: The HDF5 datasets with one number per sample by path, fields or not.
     """
 
     path: Path
@@ -119,6 +121,7 @@ class ExaminedFile:
     variables: dict[str, Hdf5Variable]
     paths: dict[str, str]
     left_out: dict[str, str]
+    columns: dict[str, Hdf5Variable]
 
     @property
     def samples(self) -> int:
@@ -189,6 +192,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
             for name in chosen:
                 _check_readable(trusted_dataset(file, name, path), path)
     names = field_names(chosen)
+    rows = next(iter(chosen.values())).samples
     return ExaminedFile(
         path,
         state.st_size,
@@ -196,6 +200,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         dict(zip(names, chosen.values(), strict=True)),
         dict(zip(names, chosen, strict=True)),
         left_out,
+        {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
     )
 
 
@@ -402,8 +407,12 @@ def _check_readable(dataset: Any, file: Path) -> None:
             )
 
 
-def check_alike(files: Sequence[ExaminedFile]) -> None:
-    """Raise a `DataError` if a file is given twice or its fields differ from the first file's."""
+def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -> None:
+    """Raise a `DataError` if a file is given twice or its fields differ from the first file's.
+
+    Args:
+        unpacked: Fields that each file unpacks with its own scale, offset and missing values.
+    """
     first = files[0]
     seen: set[Path] = set()
     for file in files:
@@ -424,16 +433,17 @@ def check_alike(files: Sequence[ExaminedFile]) -> None:
                     remedy="only index files of one kind together; name their common fields with "
                     + _NAME_FIELDS,
                 )
-            _check_meaning(name, ours, other, (first.path, file.path))
+            ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
+            _check_meaning(name, ours, other, (first.path, file.path), ignored)
 
 
 def _check_meaning(
-    name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path]
+    name: str, ours: Hdf5Variable, other: Hdf5Variable, paths: tuple[Path, Path], ignored: set[str]
 ) -> None:
     """Check that a variable has the same units, grid, scale and offset as in the first file."""
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
-        if here != there:
+        if here != there and key not in ignored:
             raise DataError(
                 f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
                 f"{paths[0]}",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,6 +42,26 @@ def subset(source: Source, numbers: Indices) -> Source:
     )
 
 
+def without_fields(source: Source, dropped: Collection[str]) -> Source:
+    """Return the source without the `dropped` fields."""
+
+    def read(start: int, stop: int) -> Arrays:
+        arrays = source.read(start, stop)
+        return {name: array for name, array in arrays.items() if name not in dropped}
+
+    return replace(source, read=read) if dropped else source
+
+
+def narrowed(source: Source) -> Source:
+    """Return the source with float32 for the unpacked fields that lose nothing in it."""
+    names = {name for name, known in source.metadata.items() if known.get("fits_float32")}
+
+    def narrow(name: str, array: NDArray[Any], start: int) -> NDArray[Any]:
+        return array.astype(np.float32) if name in names and array.dtype == np.float64 else array
+
+    return source.with_arrays(narrow) if names else source
+
+
 def labeled_only(source: Source, where: str, context: Context | None) -> Source:
     """Return the samples that have a label, with a note on the others. Collective.
 
@@ -64,7 +85,10 @@ def labeled_only(source: Source, where: str, context: Context | None) -> Source:
     note = (
         f"skipped {source.samples - len(numbers):,} of {source.samples:,} samples without a label"
     )
-    return replace(subset(source, numbers), notes=(*source.notes, note))
+    kept = replace(subset(source, numbers), notes=(*source.notes, note))
+    # Windows can be stored as their time steps only if unlabeled steps are valid data.
+    is_masked = source.missing and all("float" in f.dtype for f in source.labels.values())
+    return kept if is_masked else replace(kept, cut=None)
 
 
 def _has_label(source: Source, start: int, stop: int) -> NDArray[np.bool_]:

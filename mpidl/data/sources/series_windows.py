@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
+from msgspec import UNSET
 
-from mpidl.data.schema.field import Arrays, FieldMetadata, Reference
-from mpidl.data.schema.manifest import Manifest, StoredWindows, WindowCutter, cut_windows, runs_of
+from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
+from mpidl.data.schema.manifest import VERSION, Manifest
+from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.plan import Role
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.selection import reordered, subset
+from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows, runs_of
+from mpidl.data.sources.selection import reordered, subset, without_fields
 from mpidl.data.sources.series_order import Steps, order_steps
 from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import ConfigError, DataError
@@ -22,6 +25,7 @@ from mpidl.messages import MessageText, Option
 
 PAST = "past_of"  # key in `Field.reference`: the label whose past values a feature holds
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
+MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
 
 
 @dataclass(frozen=True)
@@ -69,12 +73,24 @@ class WindowedSeries:
         whole = self._windows(np.sort(self.firsts))
         ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
         numbers = np.concatenate([np.arange(low, high) for low, high in ranges])
-        return subset(self.steps, numbers), self._windows(places)
+        steps = subset(self.steps, numbers)
+        windows = self._windows(places)
+        return without_fields(steps, windows.copies or ()), windows
 
     def _windows(self, firsts: Indices) -> StoredWindows:
         features = tuple(name for name, role in self.roles.items() if role == "feature")
         labels = tuple(name for name, role in self.roles.items() if role == "label")
-        return StoredWindows(self.frames, self.ahead, runs_of(firsts), features, labels)
+        fields = self.steps.fields
+        # Class labels have no statistics to share with their past, and may be renumbered.
+        copies = {
+            name: origin
+            for name in features
+            if (origin := str((fields[name].reference or {}).get(PAST))) in labels
+            and fields[origin].dtype.startswith("float")
+            and fields[origin].dtype == fields[name].dtype
+        }
+        runs = runs_of(firsts)
+        return StoredWindows(self.frames, self.ahead, runs, features, labels, copies or UNSET)
 
 
 class WrittenSource(NamedTuple):
@@ -82,40 +98,73 @@ class WrittenSource(NamedTuple):
 
     Attributes:
         source: The rows to write: the samples, or their time steps.
-        samples: The original source.
         windows: The samples' positions if time steps are written, otherwise None.
     """
 
     source: Source
-    samples: Source
     windows: StoredWindows | None = None
 
     @staticmethod
     def of(source: Source) -> WrittenSource:
-        """Choose to write time steps if the samples are large, heavily overlapping windows."""
+        """Choose to write time steps if the samples are large, overlapping windows."""
         if source.cut is None or source.samples < 2:
-            return WrittenSource(source, source)
-        size = sum(array.nbytes for array in source.read(0, 1).values()) * source.samples
-        repeated = source.cut.frames > 2 * np.median(np.diff(np.sort(source.cut.firsts)))
-        if size <= WHOLE_BYTES or not repeated:
-            return WrittenSource(source, source)
+            return WrittenSource(source)
         steps, windows = source.cut.once()
-        return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), source, windows)
+        sizes = {name: field.sample_bytes for name, field in source.cut.steps.fields.items()}
+        sample = sum(size * len(windows.offsets(name)) for name, size in sizes.items())
+        step = sum(size for name, size in sizes.items() if name not in (windows.copies or ()))
+        if sample * source.samples <= max(WHOLE_BYTES, MAX_GROWTH * step * steps.samples):
+            return WrittenSource(source)
+        return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), windows)
 
     def complete(self, manifest: Manifest) -> Manifest:
         """Convert the manifest of the written rows into the manifest of the samples."""
         if self.windows is None:
             return manifest
-        fields = {
-            name: msgspec.structs.replace(
-                manifest.fields[name], shape=field.shape, reference=field.reference
-            )
-            for name, field in self.samples.fields.items()
-            if name in manifest.fields
-        }
-        return msgspec.structs.replace(
-            manifest, fields=fields, samples=self.windows.samples, windows=self.windows
+        return with_windows(manifest, self.windows, missing=self.source.missing)
+
+
+def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> Manifest:
+    """Convert a manifest of time steps into the manifest of sliding windows over them.
+
+    Args:
+        missing: Whether missing feature values are imputed.
+    """
+    fields = dict(steps.fields)
+    for name, origin in (windows.copies or {}).items():
+        fields[name] = _past_field(origin, fields[origin], missing=missing)
+    settings = _describe_windows(windows.frames, windows.ahead if windows.labels else None)
+    for name in windows.features:
+        fields[name] = msgspec.structs.replace(
+            fields[name],
+            shape=(windows.frames, *fields[name].shape),
+            reference={**(fields[name].reference or {}), **settings},
         )
+    version = VERSION if windows.copies else steps.version
+    return msgspec.structs.replace(
+        steps, version=version, fields=fields, samples=windows.samples, windows=windows
+    )
+
+
+def _past_field(name: str, label: Field, *, missing: bool) -> Field:
+    """Return one step of the feature that holds the past of a continuous label."""
+    return msgspec.structs.replace(
+        label,
+        role="feature",
+        reference={**(label.reference or {}), PAST: name},
+        missing=stand_ins(label, label.statistics) if missing and label.statistics else (),
+        present=1.0,
+    )
+
+
+def _describe_windows(frames: int, ahead: int | None) -> Reference:
+    """Return the attributes of a feature from which `Windows.known` reads its settings."""
+    return {"frames": float(frames)} | ({} if ahead is None else {"ahead": float(ahead)})
+
+
+def past_name(label: str) -> str:
+    """Return the name of the feature that holds the past of a label."""
+    return f"{label}_past"
 
 
 class Windows(NamedTuple):
@@ -131,6 +180,17 @@ class Windows(NamedTuple):
     ahead: int = 0
     stride: int = 0
 
+    @staticmethod
+    def from_options(frames: int | None, ahead: int, stride: int) -> Windows | None:
+        """Return the settings of --frames, --ahead and --stride, or None without --frames."""
+        if frames is None and (ahead or stride):
+            raise ConfigError(
+                "--ahead and --stride require --frames",
+                option="--frames",
+                remedy="set the window length with --frames, or omit both options",
+            )
+        return None if frames is None else Windows(frames, ahead, stride)
+
     def check(self) -> None:
         for name, number, least in zip(self._fields, self, (1, 0, 0), strict=True):
             if number < least:
@@ -144,6 +204,14 @@ class Windows(NamedTuple):
         if settings is None:
             return None
         return Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
+
+
+def require_forecast(both: Collection[str], windows: Windows | None, where: str) -> None:
+    """Reject names that are `both` features and labels, unless the labels are in the future."""
+    if both and not (windows and windows.ahead):
+        what = f"{min(both)!r} is both a feature and a label"
+        remedy = "give it only one role; for a forecast from its past, add --frames and --ahead"
+        raise DataError(what, file=where, column=min(both), remedy=remedy)
 
 
 def cut_series(
@@ -177,7 +245,7 @@ def cut_series(
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
     steps = order_steps(source, where)
-    firsts = _first_steps(steps.stops, span, stride, where)
+    firsts = find_first_steps(steps.stops, span, stride, where)
     last = firsts + windows.frames - 1
     rows = last if steps.rows is None else steps.rows[last]
     if not targets:
@@ -192,10 +260,7 @@ def cut_series(
 def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:
     """Return a `Source` of the windows `cut`; `rows` has the row of each window's last step."""
     clock = np.arange(float(source.samples)) if steps.times is None else steps.times
-    # how features were cut, for `Windows.known`
-    settings: Reference = {"frames": float(cut.frames)}
-    if "label" in cut.roles.values():
-        settings = {**settings, "ahead": float(cut.ahead)}
+    settings = _describe_windows(cut.frames, cut.ahead if "label" in cut.roles.values() else None)
     known: dict[str, FieldMetadata] = {
         name: {"reference": {**source.metadata.get(name, {}).get("reference", {}), **settings}}
         for name, role in cut.roles.items()
@@ -217,7 +282,7 @@ def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps)
     )
 
 
-def _first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
+def find_first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
     """Return the start of each window of `span` steps that crosses no gap or series boundary."""
     starts = np.concatenate([[0], stops[:-1]])
     longest = int((stops - starts).max())
@@ -283,7 +348,7 @@ def find_past_fields(roles: Roles) -> tuple[Roles, tuple[str, ...]]:
 
 def with_past_fields(source: Source, labels: Iterable[str | None]) -> Source:
     """Return the source with a feature NAME_past, a copy of the field NAME, for each label."""
-    copies = {f"{name}_past": name for name in labels if name}
+    copies = {past_name(name): name for name in labels if name}
     if not copies:
         return source
 
@@ -296,6 +361,10 @@ def with_past_fields(source: Source, labels: Iterable[str | None]) -> Source:
         field = source.fields[name]
         reference = {**(field.reference or {}), PAST: name}
         metadata[copy] = FieldMetadata(
-            role="feature", units=field.units, fill=field.fill, reference=reference
+            role="feature",
+            units=field.units,
+            fill=field.fill,
+            reference=reference,
+            fits_float32=source.metadata.get(name, {}).get("fits_float32", False),
         )
     return source.with_metadata(metadata, read=read, column=None)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from threading import Lock
@@ -24,7 +25,6 @@ from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import (
     NAME,
     Manifest,
-    WindowCutter,
     decrypt_manifest,
     parse_manifest,
     read_stored_manifest,
@@ -36,6 +36,7 @@ from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
 from mpidl.data.storage.staged_copy import copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
+from mpidl.data.storage.views import SampleView
 from mpidl.errors import DataError
 from mpidl.storage import current_operation
 
@@ -134,14 +135,8 @@ class Reader:
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}
         self.starts = [0, *accumulate(shard.samples for shard in self.manifest.shards)]
-        windows = self.manifest.windows
-        self._cutter = None if windows is None else WindowCutter(windows)
-        self._steps = {
-            name: msgspec.structs.replace(field, shape=field.shape[1:])
-            if windows is not None and name in windows.features
-            else field
-            for name, field in self.manifest.fields.items()
-        }
+        self._view = SampleView(self.manifest)
+        self._cutter = self._view.cutter
         self.driver = self._choose(driver)
 
     def _check_shards(
@@ -206,7 +201,7 @@ class Reader:
     @property
     def _stored(self) -> dict[str, Field]:
         """Return the selected fields as the files store them: for a time series, one time step."""
-        return {name: self._steps[name] for name in self.fields}
+        return {name: self._view.stored[name] for name in self._view.stored_names(self.fields)}
 
     def _choose(self, driver: str) -> str:
         if driver not in DRIVERS:
@@ -352,21 +347,8 @@ class Reader:
         threads: int = 1,
     ) -> None:
         """Read sample ranges of the fixed-size fields into `arrays`; see `read`."""
-        if self._cutter is None:
-            self._read_rows(pieces, arrays, place, threads=threads)
-            return
-        ranges, firsts = self._cutter.cover(pieces)
-        total = sum(stop - start for start, stop in ranges)
-        steps = {
-            name: np.empty((total, *field.shape), field.dtype)
-            for name, field in self._stored.items()
-            if name in arrays
-        }
-        self._read_rows(ranges, steps, None, threads=threads)
-        for name, array in arrays.items():
-            part = self._parts.get(name, WHOLE).slab(self.manifest.fields[name].shape)
-            windows = self._cutter.cut(name, steps[name], firsts, part)
-            array[slice(len(windows)) if place is None else place] = windows
+        read = partial(self._read_rows, threads=threads)
+        self._view.read_into(read, pieces, arrays, place, self._parts)
 
     def _read_rows(
         self,

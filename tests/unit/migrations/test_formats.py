@@ -32,7 +32,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         versions = list(FORMATS[kind].versions)
         assert versions[-1] == version and versions == sorted(versions)
         if kind == "data set":
-            versions.remove(manifest.PLAIN_VERSION)  # still written, so it needs no migration
+            del versions[versions.index(manifest.PLAIN_VERSION) : -1]  # read without a migration
         assert [(kind, one) for one in versions[:-1]] == [key for key in STEPS if key[0] == kind]
 
 

@@ -318,7 +318,7 @@ def test_files_whose_numbers_mean_other_things(
             if value is not None:
                 file["fields/x"].attrs[key] = value
     with raises(DataError, match=f"{key}.*{other!r}.*{one!r}", file=files[1], column="x"):
-        index(*files)
+        index(*files, unpack=False)
     index(files[0])
     units = load_manifest(tmp_path / "set").fields["x"].units
     assert units == ("K" if key == "units" else None)
@@ -385,7 +385,7 @@ def test_a_file_of_xarray(tmp_path: Path, index: Index) -> None:
     packed = {"dtype": "int16", "scale_factor": 0.5, "add_offset": 1.0, "_FillValue": -999}
     path = tmp_path / "climate.nc"
     data.to_netcdf(path, engine="h5netcdf", encoding={"cloud": packed, "t2m": {"zlib": True}})
-    found = index(path, features=["t2m", "cloud"], labels=["storm"])
+    found = index(path, features=["t2m", "cloud"], labels=["storm"], unpack=False)
     assert found.manifest.fields["storm"].classes == 2
     with Reader(tmp_path / "set") as reader:
         arrays = reader.read([(0, 37)])

@@ -13,12 +13,10 @@ from mpidl.data.prepare.split import divide_series
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.field import Part
 from mpidl.data.schema.manifest import (
-    StoredWindows,
-    WindowCutter,
     load_manifest,
     parse_manifest,
-    runs_of,
 )
+from mpidl.data.schema.windows import StoredWindows, WindowCutter, runs_of
 from mpidl.data.sources import series_windows as cut
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.series_windows import Windows, cut_series
