@@ -7,12 +7,13 @@ from typing import Any, Literal
 import numpy as np
 
 from mpidl.collectives import all_reduce
-from mpidl.collectives.api import Window
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.options import Positive, Section
+from mpidl.sync.asynchronous.memory import ADD, GET, MemoryAccess, open_parameter_memory
+from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
-from mpidl.sync.asynchronous.tickets import Tickets
+from mpidl.sync.asynchronous.tickets import UPDATES, Tickets
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.topology import Graph
 
@@ -20,8 +21,9 @@ from mpidl.sync.topology import Graph
 class AsyncGossip(AsynchronousStrategy):
     """Pairwise averaging by one-sided communication (AD-PSGD: Lian et al., 2018).
 
-    Each rank exposes its parameters in an MPI window. An average atomically adds opposite amounts
-    to both ranks, so it preserves the global mean however the operations interleave.
+    Each rank exposes its parameters to the others. An average atomically adds opposite amounts to
+    both ranks, so it preserves the global mean however the operations interleave. Between nodes,
+    it overlaps the next pass, and is skipped if this rank's previous average is still in progress.
 
     Attributes:
         graph: The topology from which peers are chosen.
@@ -52,9 +54,13 @@ class AsyncGossip(AsynchronousStrategy):
     ) -> None:
         super().__init__(parameters, context, options, run)
         self.graph = Graph(self.options.graph, context.size, self.run.seed)
-        self._window = Window(self.group.comm, parameters.length, parameters.dtype)
-        self._tickets = Tickets(self.group.comm, everywhere=True)
-        self._before = np.empty_like(parameters.values)  # this step's own window
+        self._engine = ProgressEngine(context, self.group)
+        self._memory = open_parameter_memory(self._engine, parameters.length, parameters.dtype)
+        self._tickets = Tickets(self._engine, everywhere=True)
+        self._averaging: RunningTransfer[None] | None = None
+        self._rounds = 0
+        self._before = np.empty_like(parameters.values)  # the parameters of the current pass
+        self._local = np.empty_like(self._before) if self._engine.is_threaded else self._before
         self._other = np.empty_like(parameters.values)
         self._rng = np.random.default_rng([self.run.seed, context.rank])
         self._steps = 0
@@ -65,46 +71,59 @@ class AsyncGossip(AsynchronousStrategy):
         self._put_own(whole)
 
     def _put_own(self, values: Any) -> None:
-        """Overwrite this rank's parameters in its MPI window. Collective."""
+        """Overwrite this rank's exposed parameters. Collective."""
         self.context.barrier()
-        self._window.replace(self.context.rank, values)
+        self._memory.fill(values)
         self.context.barrier()
+
+    def _access_own(self, kind: MemoryAccess) -> None:
+        self._engine.run(self._memory.access(kind, self.context.rank, self._before), "parameters")
 
     def begin_epoch(self, budget: int) -> None:
         self._tickets.open(budget)
+        self._engine.open()
+
+    def end_epoch(self) -> None:
+        self._engine.finish()
 
     def next_step(self) -> int | None:
         number = self._tickets.take()
         if number >= self._tickets.budget:
             return None
         self._seen = self._tickets.updates(self.context.rank)
-        self._window.get(self.context.rank, self._before)
+        self._access_own(GET)
         self.parameters.values[...] = self._before
         return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
         update(lr)
-        change = self.parameters.ops.to_host(self.parameters.values - self._before)
-        self._window.accumulate(self.context.rank, change)
+        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
+        np.subtract(values, self._before, out=self._before)
+        self._access_own(ADD)
         self.staleness[self._tickets.updates(self.context.rank) - self._seen] += 1
         self._steps += 1
-        if self._steps % self.options.period == 0 and self.context.size > 1:
-            self._average(self._partner())
+        is_due = self._steps % self.options.period == 0 and self.context.size > 1
+        if is_due and (self._averaging is None or self._averaging.is_done):
+            self._rounds += 1
+            self._averaging = self._engine.start(self._average(self._partner()))
 
     def _partner(self) -> int:
         rank, size = self.context.rank, self.context.size
         if self.graph.kind == "exponential":
-            return (rank + (1 << self._steps // self.options.period % self.graph.period)) % size
+            return (rank + (1 << self._rounds % self.graph.period)) % size
         return int((rank + self._rng.integers(1, size)) % size)
 
-    def _average(self, partner: int) -> None:
-        self._window.get(partner, self._other)
-        self._window.get(self.context.rank, self._before)
-        self._other -= self._before
-        self._other *= self._other.dtype.type(0.5)
-        self._window.accumulate(self.context.rank, self._other)
-        self._window.accumulate(partner, -self._other)
-        self._tickets.count_update(partner)
+    def _average(self, partner: int) -> Transfer[None]:
+        yield from self._memory.access(GET, partner, self._other)
+        yield from self._memory.access(GET, self.context.rank, self._local)
+        self._other -= self._local
+        # Background averages often coincide. Two ranks that each moved half of their difference
+        # would swap their parameters; with a third, the difference shrinks in either case.
+        self._other *= self._other.dtype.type(1 / 3 if self._engine.is_threaded else 1 / 2)
+        yield from self._memory.access(ADD, self.context.rank, self._other)
+        np.negative(self._other, out=self._other)
+        self._engine.start(self._tickets.add(UPDATES, 1, partner))
+        yield from self._memory.access(ADD, partner, self._other)
         self.sent += 2 * self._other.nbytes
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
@@ -113,8 +132,9 @@ class AsyncGossip(AsynchronousStrategy):
 
     def synchronize(self) -> StepScalars:
         """Replace every rank's parameters with the mean over all ranks."""
+        self._engine.finish()
         self.context.barrier()
-        self._window.get(self.context.rank, self._before)
+        self._access_own(GET)
         values = self.parameters.values
         values[...] = self._before
         all_reduce(values, comm=self.group, op="mean", name="parameters")

@@ -14,6 +14,8 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.options import Positive, Section
+from mpidl.sync.asynchronous.node_average import average_nodes, repeat_when_due
+from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
 from mpidl.sync.strategy import RunInfo, StepScalars
@@ -23,10 +25,12 @@ class Hogwild(AsynchronousStrategy):
     """Lock-free SGD on parameters in a node's shared memory (Recht et al., 2011).
 
     Sparse updates rarely collide. Dense updates partly overwrite each other, which adds noise that
-    grows with the number of ranks. Nodes are averaged periodically.
+    grows with the number of ranks. Nodes claim steps from one budget, and are averaged
+    periodically in the background. Without MPI thread support, each node has a fixed fraction of
+    the steps, and averages block.
 
-    Each rank has a local optimizer state. The learning rate is divided by the number of ranks,
-    because each rank takes a step of its own.
+    Each rank has a local optimizer state. The learning rate is divided by the mean number of ranks
+    per node, because the steps of a node's ranks add up, whereas nodes are averaged.
     """
 
     uses_windows = True
@@ -71,9 +75,12 @@ class Hogwild(AsynchronousStrategy):
         self.node = context.comm.Split_type(MPI.COMM_TYPE_SHARED, context.rank)
         self.leads = self.node.Get_rank() == 0
         leaders = context.comm.Split(0 if self.leads else MPI.UNDEFINED, context.rank)
-        several = self.leads and context.nodes > 1
+        several = self.leads and self.group.node_count > 1
         self.leaders = Group(leaders, name="node leaders") if several else None
-        self._tickets = Tickets(self.node)
+        self._engine = ProgressEngine(context, self.group)
+        self._node_counters = Tickets(self._engine, node=self.node)
+        self._tickets = Tickets(self._engine) if self._engine.is_threaded else self._node_counters
+        self._sharers: int = self._tickets.comm.Get_size()  # ranks that claim from one budget
         count = parameters.length if self.leads else 0
         self._memory = Window(self.node, count, parameters.dtype, shared=True)
         shared = self._memory.shared_memory(0)
@@ -81,8 +88,9 @@ class Hogwild(AsynchronousStrategy):
             shared[...] = parameters.values
         self.node.Barrier()
         parameters.use(WholeStorage(shared, parameters.message))
-        self._rounds = 0  # averages of the nodes in this epoch
+        self._rounds = 0  # blocking averages in this epoch
         self._round_limit = 0
+        self._has_ended = False
         self._seen = 0
 
     def start(self) -> None:
@@ -96,27 +104,38 @@ class Hogwild(AsynchronousStrategy):
         self.node.Barrier()
 
     def begin_epoch(self, budget: int) -> None:
-        self._tickets.open(budget * self.node.Get_size() // self.workers)  # this node's share
+        self._tickets.open(budget * self._sharers // self.workers)
+        self._engine.open()
+        self._has_ended = False
         self._rounds = 0
-        self._round_limit = budget // self.workers // self.options.average_every
+        if self.leaders is None:
+            return
+        if not self._engine.is_threaded:
+            self._round_limit = budget // self.workers // self.options.average_every
+            return
+        averages = repeat_when_due(
+            self._average_nodes,
+            self.leaders,
+            due=lambda: self._averages_due(self._tickets.taken()),
+            has_ended=lambda: self._has_ended,
+        )
+        self._engine.start(averages)
 
     def next_step(self) -> int | None:
         number = self._tickets.take()
-        each = self.options.average_every * self.node.Get_size()
-        if self.leaders is not None and number >= (self._rounds + 1) * each:
-            self._average_nodes(self.leaders)
+        self._average_blocking(min(self._averages_due(number), self._round_limit))
         if number >= self._tickets.budget:
             return None
-        self._seen = self._tickets.updates()
-        return int(number * self.workers // self.node.Get_size())
+        self._seen = self._node_counters.updates()
+        return number * self.workers // self._sharers
 
     def apply_gradients(self, lr: float, update: Update) -> None:
-        rate = lr / self.workers
+        rate = lr * self.group.node_count / self.workers
         if self.options.sparse:
             self.parameters.ops.sparse_sgd(self.parameters.values, self.parameters.gradients, rate)
         else:
             update(rate)
-        self.staleness[self._tickets.count_update() - self._seen] += 1
+        self.staleness[self._node_counters.count_update() - self._seen] += 1
 
     def add(self, indices: NDArray[np.integer[Any]], values: NDArray[Any]) -> None:
         """Add `values` to the flat buffer at `indices`, without locking.
@@ -126,21 +145,25 @@ class Hogwild(AsynchronousStrategy):
         self.parameters.values[indices] += values
 
     def end_epoch(self) -> None:
-        """Run the remaining averages across nodes, so that every node runs equally many."""
-        if self.leaders is not None:
-            while self._rounds < self._round_limit:
-                self._average_nodes(self.leaders)
+        """End the epoch. Between nodes, also complete the averages that other nodes expect."""
+        self._has_ended = True
+        self._average_blocking(self._round_limit)
+        self._engine.finish()
 
-    def _average_nodes(self, leaders: Group) -> None:
-        """Average the parameters across nodes, without losing updates that are made meanwhile."""
-        if self._rounds >= self._round_limit:
-            return
-        self._rounds += 1
-        snapshot = self.parameters.values.copy()
-        mean = snapshot.copy()
-        all_reduce(mean, comm=leaders, op="mean", name="parameters of nodes")
-        self.count_all_reduce(mean, leaders)
-        self.parameters.values += mean - snapshot
+    def _averages_due(self, steps: int) -> int:
+        return steps // (self.options.average_every * self._sharers)
+
+    def _average_blocking(self, rounds: int) -> None:
+        """Average the nodes until this epoch has had `rounds` blocking averages."""
+        while self._rounds < rounds:
+            self._rounds += 1
+            self._engine.run(self._average_nodes(), "the parameters of other nodes")
+
+    def _average_nodes(self) -> Transfer[None]:
+        assert self.leaders is not None
+        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
+        yield from average_nodes(values, self.leaders)
+        self.count_all_reduce(values, self.leaders)
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""

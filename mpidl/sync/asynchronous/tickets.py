@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mpidl.collectives.api import Window
+from mpidl.sync.asynchronous.memory import GET, MessageMemory, WindowMemory
+from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-TICKETS, UPDATES, OWN = 0, 1, 2
+TICKETS, UPDATES, CLOCKS = range(3)  # offsets of the counters
+MAX_PREFETCH = 8  # step numbers that a rank may claim in advance
 
 
 class Tickets:
-    """Hands out step numbers and counts parameter updates, with one-sided MPI atomics.
+    """Hands out step numbers and counts parameter updates. Creation is collective.
 
     Args:
         home: The rank that stores the counters.
+        node: Share the counters among these ranks of one node, instead of the engine's ranks.
         everywhere: Also keep a separate update counter on every rank.
         workers: Number of per-worker clocks to keep.
 
@@ -27,43 +31,89 @@ class Tickets:
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, home: int = 0, *, everywhere: bool = False, workers: int = 0
+        self,
+        engine: ProgressEngine,
+        home: int = 0,
+        *,
+        node: MPI.Intracomm | None = None,
+        everywhere: bool = False,
+        workers: int = 0,
     ) -> None:
-        self.comm = comm
+        self.comm = engine.group.comm if node is None else node
         self.home = home
-        self.rank = comm.Get_rank()
+        self.rank = self.comm.Get_rank()
         self.budget = 0
-        holds = everywhere or self.rank == home
-        self._counters = Window(comm, OWN + workers if holds else 0, np.int64)
+        self._engine = engine
         self._workers = workers
-        self._clocks = np.zeros(workers, np.int64)
+        length = CLOCKS + workers if everywhere or self.rank == home else 0
+        uses_messages = engine.is_threaded and node is None
+        self._counters = (
+            MessageMemory(engine, length, np.int64)
+            if uses_messages
+            else WindowMemory(self.comm, length, np.int64)
+        )
+        self._prefetches = uses_messages and self.rank != home
+        self._claims: deque[RunningTransfer[int]] = deque()
 
     def open(self, budget: int) -> None:
         """Reset the step counter and the clocks for a new epoch. Collective."""
         self.budget = budget
+        self._claims.clear()
         self.comm.Barrier()
         if self.rank == self.home:
-            for place in (TICKETS, *range(OWN, OWN + self._workers)):
-                self._counters.reset(self.home, place)
+            counters = np.zeros(CLOCKS + self._workers, np.int64)
+            counters[UPDATES] = self.updates()
+            self._counters.fill(counters)
         self.comm.Barrier()
 
     def take(self) -> int:
-        """Claim the next step number; a value of at least `budget` means that none is left."""
-        return self._counters.fetch_and_add(self.home, TICKETS)
+        """Claim the next step number; a value of at least `budget` means that none is left.
+
+        Between nodes, a number is claimed during the previous pass, or several passes ahead if
+        passes are shorter than a round trip.
+        """
+        if not self._prefetches:
+            return self._add_now(TICKETS, 1)
+        claims = self._claims
+        if not claims or (not claims[0].is_done and len(claims) < MAX_PREFETCH):
+            claims.append(self._engine.start(self.add(TICKETS, 1)))
+        while claims:  # claims can overtake each other, so a later one may still be valid
+            number = self._engine.result(claims.popleft(), "a step number")
+            if number < self.budget:
+                claims.append(self._engine.start(self.add(TICKETS, 1)))
+                return number
+        return self.budget
+
+    def taken(self) -> int:
+        """Return how many step numbers have been claimed in this epoch."""
+        return self._add_now(TICKETS, 0)
 
     def updates(self, rank: int | None = None) -> int:
         """Return the update counter stored on `rank`; by default on the rank `self.home`."""
-        return self._counters.fetch(self.home if rank is None else rank, UPDATES)
+        return self._add_now(UPDATES, 0, rank)
 
     def count_update(self, rank: int | None = None) -> int:
         """Increment the update counter on `rank` (default: `self.home`); return its old value."""
-        return self._counters.fetch_and_add(self.home if rank is None else rank, UPDATES)
+        return self._add_now(UPDATES, 1, rank)
 
     def advance(self, by: int = 1) -> None:
         """Add `by` to this rank's count of finished steps (its clock)."""
-        self._counters.fetch_and_add(self.home, OWN + self.rank, by)
+        self._add_now(CLOCKS + self.rank, by)
 
     def slowest(self) -> int:
         """Return the number of steps that the slowest worker has finished."""
-        self._counters.get(self.home, self._clocks, OWN)
-        return int(self._clocks.min())
+        return self._engine.run(self.read_slowest(), "the workers' clocks")
+
+    def _add_now(self, counter: int, increment: int, rank: int | None = None) -> int:
+        return self._engine.run(self.add(counter, increment, rank), "a shared counter")
+
+    # --- nonblocking operations ---
+    def add(self, counter: int, increment: int, rank: int | None = None) -> Transfer[int]:
+        """Add to a counter on `rank` (default: `self.home`), and return its previous value."""
+        return self._counters.fetch_and_add(self.home if rank is None else rank, counter, increment)
+
+    def read_slowest(self) -> Transfer[int]:
+        """Return the smallest clock."""
+        clocks = np.empty(self._workers, np.int64)
+        yield from self._counters.access(GET, self.home, clocks, CLOCKS)
+        return int(clocks.min())

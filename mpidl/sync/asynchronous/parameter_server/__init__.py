@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any, Literal
 
 import numpy as np
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce, broadcast
-from mpidl.collectives.api import Window
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
+from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
+from mpidl.sync.asynchronous.parameter_server.one_sided import OneSidedWorker, await_update
 from mpidl.sync.asynchronous.parameter_server.protocol import GradientWorker, ShardServer
+from mpidl.sync.asynchronous.progress import ProgressEngine
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
 from mpidl.sync.strategy import RunInfo, StepScalars
@@ -27,10 +28,12 @@ class ServerOptions(Section, frozen=True):
     Attributes:
         servers: Number of ranks that act as parameter servers; these are the highest ranks.
         staleness: Maximum number of steps that a worker may be ahead of the slowest.
+        overlap: Push and pull during the next pass. This adds one step of staleness.
     """
 
     servers: Positive = 1
     staleness: NotNegative | Literal["unbounded"] = "unbounded"
+    overlap: bool = False
 
     @property
     def bound(self) -> int | None:
@@ -77,6 +80,8 @@ class ServerStrategy(AsynchronousStrategy):
         self.ranges = [block_range(index, servers, parameters.length) for index in range(servers)]
         self.serves = context.rank >= self.workers
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
+        self._engine = ProgressEngine(context, self.group, overlap=self.options.overlap)
+        self._overlaps = self.options.overlap and self._engine.is_threaded
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""
@@ -114,6 +119,12 @@ class ParameterServer(ServerStrategy):
     def check(cls, options: Any, run: RunInfo) -> None:
         """Also reject momentum schedules, and per-tensor optimizers on several servers."""
         super().check(options, run)
+        if options.overlap and options.bound == 0:
+            raise ConfigError(
+                "sync.overlap makes gradients stale, so it cannot be used with staleness = 0",
+                setting="sync.overlap",
+                remedy="set sync.overlap = false, or sync.staleness to at least 1",
+            )
         if run.changes_momentum:
             raise ConfigError(
                 "parameter_server does not support a schedule that changes the momentum",
@@ -141,10 +152,12 @@ class ParameterServer(ServerStrategy):
         self.worker: GradientWorker | None = None
         if self.serves:
             bound, factor = self.options.bound, self.options.delay_compensation
-            self.server = ShardServer(shard, self.group, self.workers, bound, factor)
+            self.server = ShardServer(shard, self._engine, self.workers, bound, factor)
             self.staleness = self.server.staleness
         else:
-            self.worker = GradientWorker(parameters, self.group, self.workers, self.ranges)
+            self.worker = GradientWorker(
+                parameters, self._engine, self.workers, self.ranges, self._overlaps
+            )
 
     def load_values(self, whole: Any) -> None:
         self.parameters.values[...] = whole
@@ -211,12 +224,8 @@ class ParameterServer(ServerStrategy):
         }
 
 
-FINISHED = 1 << 40  # on the clock of a worker that has finished the epoch
-POLL = 0.0002  # polling interval in seconds
-
-
 class OneSidedParameterServer(ServerStrategy):
-    """A parameter server that workers access by one-sided MPI; servers compute nothing.
+    """A parameter server that workers access one-sidedly; servers run no optimizer.
 
     Each worker has a local optimizer. It reads the parameters, takes a step with the learning rate
     divided by the number of workers, and atomically adds the difference on the servers. Workers
@@ -249,82 +258,60 @@ class OneSidedParameterServer(ServerStrategy):
         if self.serves:
             self.shard = parameters.make_shard([])  # no optimizer here
         start, stop = self.own
-        self._memory = Window(self.group.comm, stop - start, parameters.dtype)
-        self.tickets = Tickets(self.group.comm, self.workers, workers=self.workers)
-        self._before = np.empty_like(parameters.values)
-        self._clock = 0
-        self._seen = 0
+        self._memory = open_parameter_memory(self._engine, stop - start, parameters.dtype)
+        self.tickets = Tickets(self._engine, self.workers, workers=self.workers)
+        self._worker = OneSidedWorker(
+            parameters.ops.to_host(parameters.values),  # the same memory
+            self._engine,
+            self._memory,
+            self.tickets,
+            self.ranges,
+            self.options.bound,
+            self._overlaps,
+            self.staleness,
+        )
 
     def load_values(self, whole: Any) -> None:
         self.parameters.values[...] = whole
         self.context.barrier()
         if self.serves:
-            self._memory.replace(self.context.rank, whole[slice(*self.own)])
+            self._memory.fill(whole[slice(*self.own)])
         self.context.barrier()
-
-    def _read(self) -> None:
-        """Get the parameters from all servers."""
-        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
-        for server, (start, stop) in enumerate(self.ranges, self.workers):
-            self._memory.get(server, values[start:stop])
 
     # --- an epoch ---
     def begin_epoch(self, budget: int) -> None:
-        self._clock = 0
         self.tickets.open(budget)
+        self._engine.open()
 
     def serve(self) -> None:
-        """Drive MPI progress until all workers have finished."""
-        if self.serves:
-            self._wait_for_all()
+        """Answer the workers' accesses until all workers have finished."""
+        is_serving = self.serves
+        while is_serving:  # each update restarts the watchdog's timeout
+            waiting = await_update(self.tickets)
+            is_serving = self._engine.run(waiting, "updates from the workers")
 
     def end_epoch(self) -> None:
         if not self.serves:
-            self.tickets.advance(FINISHED)
-            self._wait_for_all()
-
-    def _wait_for_all(self) -> None:
-        done = self.group.comm.Ibarrier()
-        while not done.Test():
-            time.sleep(POLL)
+            self._worker.end_epoch()
+        self._engine.finish()
 
     def next_step(self) -> int | None:
-        if self.serves:
-            return None
-        self._keep_the_bound()
-        number = self.tickets.take()
-        if number >= self.tickets.budget:
-            return None
-        self._seen = self.tickets.updates()
-        self._read()
-        self._before[...] = self.parameters.values
-        return number
-
-    def _keep_the_bound(self) -> None:
-        """Wait while this worker is further ahead of the slowest than `staleness` allows."""
-        bound = self.options.bound
-        if bound is None:
-            return
-        with self.group.during("a slower worker", name="clocks"):
-            while self._clock - self.tickets.slowest() > bound:
-                time.sleep(POLL)
+        return None if self.serves else self._worker.next_step()
 
     def apply_gradients(self, lr: float, update: Update) -> None:
         update(lr / self.workers)
-        self._before -= self.parameters.values
-        self._before *= -1
-        for server, (start, stop) in enumerate(self.ranges, self.workers):
-            self._memory.accumulate(server, self._before[start:stop])
-            self.sent += 2 * (stop - start) * self._before.itemsize
-        self._clock += 1
-        self.tickets.advance()
-        self.staleness[self.tickets.count_update() - self._seen] += 1
+        self._worker.push()
+        self.sent += 2 * self.parameters.values.nbytes
 
     # --- consistency ---
     def synchronize(self) -> StepScalars:
         self.context.barrier()
-        self._read()
-        self.context.barrier()
+        values = self._worker.values
+        if self.serves:
+            reading = self._memory.access(GET, self.context.rank, values[slice(*self.own)])
+            self._engine.run(reading, "parameters")
+        for root, (start, stop) in enumerate(self.ranges, self.workers):
+            broadcast(values[start:stop], comm=self.group, root=root, name="parameters")
         return StepScalars()
 
     def gather_full(self, array: Array) -> Array:

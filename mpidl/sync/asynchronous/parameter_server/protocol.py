@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
+from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 
 TAG = 1  # of MPI
 HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
@@ -149,7 +149,7 @@ class ShardServer:
     """A server rank, which holds and updates one shard of the parameters.
 
     Args:
-        group: All ranks; the first `workers` of them are workers.
+        workers: Number of workers; these are the lowest ranks.
         staleness: Maximum lead of a worker over the slowest, in steps; None is unbounded.
         delay_compensation: Strength of the DC-ASGD correction of stale gradients; 0 disables it.
 
@@ -161,21 +161,23 @@ class ShardServer:
     def __init__(
         self,
         shard: ParameterShard,
-        group: Group,
+        engine: ProgressEngine,
         workers: int,
         staleness: int | None,
         delay_compensation: float,
     ) -> None:
         self.shard = shard
-        self.group = group
+        self.engine = engine
+        self.group = engine.group
         self.workers = workers
         self.delay_compensation = delay_compensation
         self.clocks = Clocks(staleness)
         self.staleness: Counter[int] = Counter()
         self.sent = 0
         self._version = 0  # updates so far
-        # version and, for compensation, parameters that each worker has
-        self._pulled: dict[int, tuple[int, NDArray[Any] | None]] = {}
+        # Per worker, the pulls whose gradients are outstanding (two with overlap): their version
+        # and, for compensation, their parameters
+        self._pulled: dict[int, deque[tuple[int, NDArray[Any] | None]]] = defaultdict(deque)
         self._sum = np.zeros(shard.length, shard.dtype)  # of the gradients of a round
         self._summed = 0  # gradients in it
         self._lr = 0.0  # of the round
@@ -183,6 +185,7 @@ class ShardServer:
         self._taken = 0
         self._incoming = ServerMessage(shard.length, shard.dtype)
         self._outgoing = ServerMessage(shard.length, shard.dtype)
+        self._answering: RunningTransfer[None] | None = None  # sends `_outgoing`
 
     def begin_epoch(self, budget: int) -> None:
         """Reset the clocks for an epoch of `budget` steps."""
@@ -198,6 +201,8 @@ class ShardServer:
         message = self._incoming
         while left:
             with self.group.during("gradients from the workers"):
+                if self.group.node_count > 1:  # sleep instead of spinning in Recv
+                    self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG))
                 self.group.comm.Recv(message.words, MPI.ANY_SOURCE, TAG, status)
             worker = status.Get_source()
             if message.kind is RequestKind.PUSH:
@@ -206,18 +211,21 @@ class ShardServer:
                 self.clocks.ask(worker)
             else:
                 self.clocks.leave(worker)
+                self._pulled[worker].clear()
                 if message.kind is RequestKind.DONE:
                     left.discard(worker)
             self._finish_round(optimizer)
             for free in self.clocks.release():
                 self._answer(free)
+        _wait(self.engine, self._answering, "a worker to take its parameters")
 
     def _use(self, worker: int, message: ServerMessage, optimizer: Optimizer) -> None:
         """Apply or accumulate a gradient, unless it is a duplicate."""
         if not self.clocks.accept(worker, message.number):
             return
         gradient = message.body
-        version, then = self._pulled.get(worker, (self._version, None))
+        pulls = self._pulled[worker]
+        version, then = pulls.popleft() if pulls else (self._version, None)
         self.staleness[self._version - version] += 1
         if self.clocks.staleness == 0:
             self._sum += gradient
@@ -244,14 +252,16 @@ class ShardServer:
 
     def _answer(self, worker: int) -> None:
         """Send a worker the parameters and its next step number, or the end of the epoch."""
+        _wait(self.engine, self._answering, "a worker to take its parameters")
         answer = self._outgoing
         answer.step = self._taken if self._taken < self._budget else None
         self._taken += 1
         values = self.shard.ops.to_host(self.shard.values)
         answer.body[...] = values
-        self._pulled[worker] = (self._version, values.copy() if self.delay_compensation else None)
-        with self.group.during(f"worker {worker} to take its parameters"):
-            self.group.comm.Send(answer.words, dest=worker, tag=TAG)
+        pulled = answer.body.copy() if self.delay_compensation else None
+        self._pulled[worker].append((self._version, pulled))
+        request = self.group.comm.Isend(answer.words, dest=worker, tag=TAG)
+        self._answering = self.engine.start(_complete([request]))  # overlaps the next receive
         self.sent += answer.words.nbytes
 
 
@@ -263,30 +273,40 @@ class GradientWorker:
         parameters: The model's parameters, which each pull overwrites.
         first: Rank of the first server; all higher ranks are servers too.
         ranges: The elements [start, stop) that each server holds.
+        overlap: Whether a push and its pull continue during the next pass.
     """
 
     parameters: FlatParameters
-    group: Group
+    engine: ProgressEngine
     first: int
     ranges: Sequence[tuple[int, int]]
+    overlap: bool = False
 
     def __post_init__(self) -> None:
-        self.sent, dtype = 0, self.parameters.dtype
+        self.group = self.engine.group
+        self.sent = 0
+        dtype = self.parameters.dtype
         self._outbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
         self._inbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
         self._gradients = 0  # sent so far: their numbers
         self._asked = False  # for parameters, in this epoch
-        self._expects_answer = False
+        self._exchange: RunningTransfer[None] | None = None  # a request and its responses
+        self._step: int | None = None  # from the latest response
 
     def begin_epoch(self) -> None:
         self._asked = False
+        self.engine.open()
 
     def next_step(self) -> int | None:
         """Wait for new parameters; return the next step's number, or None if the epoch is over."""
         if not self._asked:
             self._asked = True
             self._send(RequestKind.ASK)
-        return self._receive()
+            if self.overlap:  # from now on, one request is in flight during each pass
+                self._send(RequestKind.ASK)
+        if not self.overlap:
+            self._receive()
+        return self._step
 
     def push(self, lr: float) -> None:
         """Send the gradients, to be used at the learning rate `lr`."""
@@ -295,21 +315,25 @@ class GradientWorker:
 
     def end_epoch(self) -> None:
         """Notify the servers that this worker has finished the epoch."""
-        if self._expects_answer:  # stopped early: drain the responses, or the servers would block
-            self._receive()
         self._send(RequestKind.DONE)
+        self.engine.close()
 
     def pause(self) -> None:
         """Notify the servers not to wait for this worker until its next step."""
-        if self._expects_answer:
-            self._receive()
         self._send(RequestKind.PAUSE)
         self._asked = False
 
     def _send(self, kind: RequestKind, lr: float = 0.0) -> None:
-        """Send a request to all servers; PUSH includes the gradients."""
+        """Complete the previous request, and send one to all servers; PUSH has the gradients."""
+        self._receive()
+        comm = self.group.comm
+        expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK)
+        # Posted first, so that one server's response never waits for another server
+        receives = [
+            comm.Irecv(message.words, source=server, tag=TAG)
+            for server, message in enumerate(self._inbox if expects_answer else (), self.first)
+        ]
         requests = []
-        self._expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK)
         with host_view(self.parameters.gradients) as gradients:
             for index, (start, stop) in enumerate(self.ranges):
                 message = self._outbox[index]
@@ -317,22 +341,31 @@ class GradientWorker:
                 if kind is RequestKind.PUSH:
                     message.body[...] = gradients[start:stop]
                 outgoing = message.words if kind is RequestKind.PUSH else message.head
-                requests.append(self.group.comm.Isend(outgoing, dest=self.first + index, tag=TAG))
+                requests.append(comm.Isend(outgoing, dest=self.first + index, tag=TAG))
                 self.sent += outgoing.nbytes
-            for request in requests:
-                request.Wait()
+        if not (expects_answer and self.engine.is_open):
+            _wait(self.engine, self.engine.start(_complete(requests)), "the servers")
+            requests = []
+        if expects_answer:
+            self._exchange = self.engine.start(_complete(receives + requests))
 
-    def _receive(self) -> int | None:
-        """Receive the parameters from all servers, and return the step number."""
-        self._expects_answer = False
-        comm = self.group.comm
-        with self.group.during("parameters from the servers"):
-            requests = [
-                comm.Irecv(message.words, source=self.first + index, tag=TAG)
-                for index, message in enumerate(self._inbox)
-            ]
-            for request in requests:
-                request.Wait()
+    def _receive(self) -> None:
+        """Wait for the servers' outstanding responses, if any, and use their parameters."""
+        if self._exchange is None:
+            return
+        _wait(self.engine, self._exchange, "parameters from the servers")
+        self._exchange = None
         for message, (start, stop) in zip(self._inbox, self.ranges, strict=True):
             self.parameters.values[start:stop] = self.parameters.ops.to_device(message.body)
-        return self._inbox[0].step  # servers may number steps differently; use the first
+        self._step = self._inbox[0].step  # servers may number steps differently; use the first
+
+
+def _complete(requests: list[Any]) -> Transfer[None]:
+    yield requests
+
+
+def _wait(engine: ProgressEngine, running: RunningTransfer[None] | None, what: str) -> None:
+    """Wait for a transfer. On one node, a response can take less time than the shortest sleep."""
+    if running is not None and not running.is_done:
+        with engine.group.during(what):
+            engine.wait(lambda: running.is_done, spin=engine.group.node_count == 1)
