@@ -1,0 +1,30 @@
+"""The programs of earlier releases give the results of these releases, up to rounding."""
+
+import pytest
+
+from tests.jobs.helpers import require
+from tests.promise.programs import PROGRAMS, RANKS, SCRIPTS, read_results
+from tests.promise.rounding import approximately
+
+RESULTS = read_results()
+PACKAGES = {"torch": "torch", "state": "torch", "transformers": "transformers"}  # by name prefix
+
+
+def needed_package(name):
+    return PACKAGES.get(name.split("_")[0])
+
+
+def test_the_programs_are_those_that_were_recorded():
+    assert {name for results in RESULTS.values() for name in results} == set(PROGRAMS)
+
+
+@pytest.mark.quick(*[name for name in PROGRAMS if not needed_package(name)])
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_path, monkeypatch):
+    if package := needed_package(name):
+        require(package)
+    monkeypatch.chdir(tmp_path)
+    job = run_on_ranks(RANKS, str(SCRIPTS / f"{name}.py"), XDG_CONFIG_HOME=f"{tmp_path}/config")
+    for release, results in RESULTS.items():
+        if name in results:
+            assert job.result == approximately(results[name], 2e-4), release
