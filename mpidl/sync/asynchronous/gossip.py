@@ -96,7 +96,7 @@ class AsyncGossip(AsynchronousStrategy):
         return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
-        update(lr)
+        update(lr * self._corrections.rate_factor(self.optimizer))
         values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
         np.subtract(values, self._before, out=self._before)
         self._access_own(ADD)

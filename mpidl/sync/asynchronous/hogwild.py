@@ -130,7 +130,8 @@ class Hogwild(AsynchronousStrategy):
         return number * self.workers // self._sharers
 
     def apply_gradients(self, lr: float, update: Update) -> None:
-        rate = lr * self.group.node_count / self.workers
+        nodes = self.group.node_count if self._corrections.is_enabled else 1
+        rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers
         if self.options.sparse:
             self.parameters.ops.sparse_sgd(self.parameters.values, self.parameters.gradients, rate)
         else:

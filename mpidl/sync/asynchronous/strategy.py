@@ -10,10 +10,13 @@ from typing import Any, ClassVar
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
+from mpidl.optim import RunState
 from mpidl.options import Section
+from mpidl.sync.asynchronous.corrections import UpdateCorrections
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
 
 Update = Callable[[float], None]
+LEGACY = "legacy_updates"  # in the state of a run that mpidl 0.5.0 or earlier has started
 
 
 class AsynchronousStrategy(Strategy):
@@ -48,6 +51,7 @@ class AsynchronousStrategy(Strategy):
         super().__init__(parameters, context, options, run)
         self.workers = self.training_ranks(self.options, context.size)
         self.staleness: Counter[int] = Counter()
+        self._corrections = UpdateCorrections(self.workers)
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
@@ -88,6 +92,16 @@ class AsynchronousStrategy(Strategy):
     def start(self) -> None:
         super().start()
         self.load_values(self.parameters.values)
+
+    def state(self) -> RunState:
+        state = super().state()
+        if not self._corrections.is_enabled:
+            state.set_numbers(own=False, **{LEGACY: 1.0})
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        super().load_state(state)
+        self._corrections.is_enabled = not state.take_number(LEGACY, 0)
 
     # --- an epoch ---
     @abstractmethod

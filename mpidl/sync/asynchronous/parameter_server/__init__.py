@@ -82,6 +82,7 @@ class ServerStrategy(AsynchronousStrategy):
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
         self._engine = ProgressEngine(context, self.group, overlap=self.options.overlap)
         self._overlaps = self.options.overlap and self._engine.is_threaded
+        self._corrections.overlap = self._overlaps
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""
@@ -92,8 +93,8 @@ class ParameterServer(ServerStrategy):
     """Workers send gradients to servers, which hold the parameters and the optimizer state.
 
     With staleness 0, the gradients of a round are averaged and applied once. Otherwise each is
-    applied on arrival, with the learning rate divided by the number of workers. Stale gradients can
-    be corrected by delay compensation (DC-ASGD: Zheng et al., 2017).
+    applied on arrival, with the learning rate divided by the number of workers, and with a separate
+    momentum for each worker. Delay compensation (DC-ASGD: Zheng et al., 2017) is optional.
 
     Attributes:
         server: The server loop; None on workers.
@@ -152,7 +153,7 @@ class ParameterServer(ServerStrategy):
         self.worker: GradientWorker | None = None
         if self.serves:
             bound, factor = self.options.bound, self.options.delay_compensation
-            self.server = ShardServer(shard, self._engine, self.workers, bound, factor)
+            self.server = ShardServer(shard, self._engine, self._corrections, bound, factor)
             self.staleness = self.server.staleness
         else:
             self.worker = GradientWorker(
@@ -299,8 +300,8 @@ class OneSidedParameterServer(ServerStrategy):
         return None if self.serves else self._worker.next_step()
 
     def apply_gradients(self, lr: float, update: Update) -> None:
-        update(lr / self.workers)
-        self._worker.push()
+        update(lr * self._corrections.rate_factor(self.optimizer) / self.workers)
+        self._worker.push(self._corrections.look_ahead(self.optimizer))
         self.sent += 2 * self.parameters.values.nbytes
 
     # --- consistency ---

@@ -49,12 +49,15 @@ class OneSidedWorker:
     staleness: Counter[int]
 
     def __post_init__(self) -> None:
-        self._before = np.empty_like(self.values)  # the parameters of the current pass
+        self._before = np.empty_like(
+            self.values
+        )  # the parameters of a pass; after it, their change
         # An exchange sends a change from this buffer, and receives the parameters into it.
-        self._buffer = np.empty_like(self.values) if self.overlap else self._before
+        self._buffer = np.empty_like(self.values)
         self._exchange: RunningTransfer[int] | None = None
         self._version = 0  # updates that the parameters of the current pass include
         self._clock = 0
+        self._look_ahead = 0.0
         self._slowest = 0  # a lower bound
 
     def next_step(self) -> int | None:
@@ -63,19 +66,26 @@ class OneSidedWorker:
             self._exchange = self.engine.start(self._pull())
         if not (self.overlap and self._clock):
             self._receive()
-        if self.overlap:
-            self._before[...] = self.values
+        if self._look_ahead:
+            self._before *= self._look_ahead
+            self.values += self._before
+            self._look_ahead = 0.0
+        self._before[...] = self.values
         number = self.tickets.take()
         return number if number < self.tickets.budget else None
 
-    def push(self) -> None:
-        """Start to send the change of the parameters since `next_step`."""
+    def push(self, look_ahead: float) -> None:
+        """Start to send the change of the parameters since `next_step`.
+
+        Args:
+            look_ahead: The multiple of this change to add to the parameters of the next pass.
+        """
+        self._look_ahead = look_ahead
         version = self._version
         np.subtract(self.values, self._before, out=self._before)
         if self.overlap:
             self._receive()
-            self.values += self._before
-            self._buffer[...] = self._before
+        self._buffer[...] = self._before
         self._clock += 1
         self._exchange = self.engine.start(self._push_and_pull(version))
 
@@ -85,6 +95,7 @@ class OneSidedWorker:
             self._receive()
         self.tickets.advance(FINISHED)
         self._exchange = None
+        self._look_ahead = 0.0
         self._clock = 0
         self._slowest = 0
 

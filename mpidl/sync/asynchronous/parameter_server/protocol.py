@@ -15,6 +15,7 @@ from mpidl.comm import mpi
 from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
+from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentum
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 
 TAG = 1  # of MPI
@@ -149,7 +150,6 @@ class ShardServer:
     """A server rank, which holds and updates one shard of the parameters.
 
     Args:
-        workers: Number of workers; these are the lowest ranks.
         staleness: Maximum lead of a worker over the slowest, in steps; None is unbounded.
         delay_compensation: Strength of the DC-ASGD correction of stale gradients; 0 disables it.
 
@@ -162,14 +162,16 @@ class ShardServer:
         self,
         shard: ParameterShard,
         engine: ProgressEngine,
-        workers: int,
+        corrections: UpdateCorrections,
         staleness: int | None,
         delay_compensation: float,
     ) -> None:
         self.shard = shard
         self.engine = engine
         self.group = engine.group
-        self.workers = workers
+        self.workers = corrections.workers
+        self._corrections = corrections
+        self._momentum: WorkerMomentum | None = None  # during an epoch with stale gradients
         self.delay_compensation = delay_compensation
         self.clocks = Clocks(staleness)
         self.staleness: Counter[int] = Counter()
@@ -199,6 +201,8 @@ class ShardServer:
         status = MPI.Status()
         left = set(range(self.workers))
         message = self._incoming
+        if self.clocks.staleness != 0:
+            self._momentum = WorkerMomentum(optimizer, self._corrections)
         while left:
             with self.group.during("gradients from the workers"):
                 if self.group.node_count > 1:  # sleep instead of spinning in Recv
@@ -206,7 +210,7 @@ class ShardServer:
                 self.group.comm.Recv(message.words, MPI.ANY_SOURCE, TAG, status)
             worker = status.Get_source()
             if message.kind is RequestKind.PUSH:
-                self._use(worker, message, optimizer)
+                self._use(worker, message)
             elif message.kind is RequestKind.ASK:
                 self.clocks.ask(worker)
             else:
@@ -218,8 +222,11 @@ class ShardServer:
             for free in self.clocks.release():
                 self._answer(free)
         _wait(self.engine, self._answering, "a worker to take its parameters")
+        if self._momentum is not None:
+            self._momentum.merge()
+            self._momentum = None
 
-    def _use(self, worker: int, message: ServerMessage, optimizer: Optimizer) -> None:
+    def _use(self, worker: int, message: ServerMessage) -> None:
         """Apply or accumulate a gradient, unless it is a duplicate."""
         if not self.clocks.accept(worker, message.number):
             return
@@ -227,7 +234,7 @@ class ShardServer:
         pulls = self._pulled[worker]
         version, then = pulls.popleft() if pulls else (self._version, None)
         self.staleness[self._version - version] += 1
-        if self.clocks.staleness == 0:
+        if self._momentum is None:
             self._sum += gradient
             self._summed += 1
             self._lr = message.lr
@@ -235,19 +242,21 @@ class ShardServer:
         if then is not None:
             moved = self.shard.ops.to_host(self.shard.values) - then
             gradient += gradient.dtype.type(self.delay_compensation) * gradient * gradient * moved
-        self._update(gradient, message.lr / self.workers, optimizer)
+        self._stage(gradient)
+        self._momentum.step(worker, message.lr / self.workers)
 
     def _finish_round(self, optimizer: Optimizer) -> None:
         """With staleness 0, apply the mean gradient once all workers have sent their gradients."""
         if self._summed and self.clocks.complete:
             self._sum *= self._sum.dtype.type(1 / self._summed)
-            self._update(self._sum, self._lr, optimizer)
+            self._stage(self._sum)
+            optimizer.step(self._lr)
             self._sum[...] = 0
             self._summed = 0
 
-    def _update(self, gradient: NDArray[Any], lr: float, optimizer: Optimizer) -> None:
+    def _stage(self, gradient: NDArray[Any]) -> None:
+        """Copy the gradient of the next update into the shard."""
         self.shard.gradients[...] = self.shard.ops.to_device(gradient)
-        optimizer.step(lr)
         self._version += 1
 
     def _answer(self, worker: int) -> None:
@@ -256,8 +265,7 @@ class ShardServer:
         answer = self._outgoing
         answer.step = self._taken if self._taken < self._budget else None
         self._taken += 1
-        values = self.shard.ops.to_host(self.shard.values)
-        answer.body[...] = values
+        answer.body[...] = self.shard.ops.to_host((self._momentum or self.shard).values)
         pulled = answer.body.copy() if self.delay_compensation else None
         self._pulled[worker].append((self._version, pulled))
         request = self.group.comm.Isend(answer.words, dest=worker, tag=TAG)
