@@ -35,7 +35,7 @@ from mpidl.nn import Dropout
 from mpidl.task import AUTO
 from mpidl.task.custom import CustomTask
 from mpidl.train.assemble import Parts
-from mpidl.train.optimization.module_optimizers import PhasedStep
+from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class JobFacts:
             loss=next(iter(parts.task.losses), "") if loss == AUTO else loss,
             is_plain=is_plain_step(parts),
             is_custom=isinstance(parts.task, CustomTask),
-            has_optimizers=isinstance(parts.step, PhasedStep),
+            has_optimizers=isinstance(parts.rate, ModuleOptimizers),
             is_on_gpu=model.ops.name != "numpy",
             transport=parts.strategy.transport,
         )

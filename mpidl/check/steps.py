@@ -16,7 +16,7 @@ from mpidl.nn import Model
 from mpidl.nn.specs import Slot
 from mpidl.optim import EMA
 from mpidl.train.assemble import Parts
-from mpidl.train.optimization.module_optimizers import PhasedStep
+from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 from mpidl.train.state.saver import Saver
 
 Tensors = dict[str, NDArray[Any]]
@@ -111,8 +111,9 @@ class StepCapture:
         self._parts = parts
         self._saver = saver
         self._used: Tensors | None = None
-        if isinstance(parts.step, PhasedStep):
-            self._used, parts.step.on_gradients = {}, self._note_phase
+        if isinstance(parts.rate, ModuleOptimizers):
+            self._used = {}
+            parts.rate.on_gradients = self._note_phase
 
     def _note_phase(self, phase: int, gradients: Mapping[str, Array]) -> None:
         assert self._used is not None
@@ -125,8 +126,8 @@ class StepCapture:
 
     def group_rates(self) -> list[list[Any]]:
         """Return the current learning rates of the module's own optimizers."""
-        engine = self._parts.step
-        optimizers = engine.rates.bound.optimizers if isinstance(engine, PhasedStep) else ()
+        rate = self._parts.rate
+        optimizers = rate.bound.optimizers if isinstance(rate, ModuleOptimizers) else ()
         return [[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]
 
     def parameters(self) -> Tensors:

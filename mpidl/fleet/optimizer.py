@@ -24,7 +24,7 @@ from mpidl.optim import Optimizer, Stateful
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
-from mpidl.train.step.engine import OptimizerStep
+from mpidl.train.step.optimizer_step import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
 
 

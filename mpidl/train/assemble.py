@@ -24,7 +24,6 @@ from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.modeling.build import (
-    build_chosen_loss,
     build_for_data,
     build_strategy,
     check_same_activations,
@@ -32,25 +31,20 @@ from mpidl.modeling.build import (
     create_model_ops,
     note_small_batch_norm,
     shard_modules,
-    try_loss,
 )
 from mpidl.modeling.custom_loss import (
-    choose_trial_rows,
-    describe_split,
-    loss_of_model,
     parameter_layers,
-    read_trial_samples,
     reject_conflicts,
 )
 from mpidl.modeling.inputs import Inputs, choose_task
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.models.summary import say_remarks
-from mpidl.nn import FlatParameters, Forward, Loss, Model
-from mpidl.optim import Optimizer
+from mpidl.nn import FlatParameters, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
-from mpidl.train.evaluator import Evaluator, open_evaluator
+from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
+from mpidl.train.evaluator import Evaluator
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets, choose_verification
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
@@ -58,9 +52,8 @@ from mpidl.train.micro_batches import choose_micro_batches, try_large_module
 from mpidl.train.observers.events import Observers
 from mpidl.train.optimization.build import (
     Rates,
-    build_rates_and_ema,
+    build_ema,
     build_run_optimizer,
-    find_configuring_layer,
 )
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
@@ -233,14 +226,14 @@ def assemble_on(
     if shares is not None:
         observers = (*observers, shares.speedometer)
     optimizer = build_run_optimizer(config, model, strategy, context)
-    pieces = _Pieces(data, task, feed, strategy, optimizer, options, observers)
+    pieces = StepPieces(data, task, feed, strategy, optimizer, options, observers)
     if has_step:
-        step, evaluator = _build_custom(config, pieces)
+        step, evaluator, rate = build_custom_step(config, pieces)
     else:
-        step, evaluator = _build_standard(config, pieces, teacher, division)
+        step, evaluator, rate = build_standard_step(config, pieces, teacher, division)
     _track_python_state(step, evaluator, private is not None)
     with context.fail_together("building the optimizer"):
-        rate, ema = build_rates_and_ema(config, step, task, evaluator)
+        ema = build_ema(config, step, evaluator)
     return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema, reason)
 
 
@@ -251,109 +244,6 @@ def _divide_ranks(config: Config, context: Context) -> Division | None:
     from mpidl.parallel.ranks import divide_ranks
 
     return divide_ranks(config.parallel, context)
-
-
-@dataclass(frozen=True)
-class _Pieces:
-    """The components from which the training step and the evaluator are built."""
-
-    data: DataSets
-    task: Task
-    feed: Feed
-    strategy: AnyStrategy
-    optimizer: Optimizer
-    options: StepOptions
-    observers: Observers
-
-    @property
-    def are_queued(self) -> bool:
-        """Return whether steps can run on a GPU without host synchronization."""
-        ops = self.feed.inputs.model.ops
-        if ops.name == "numpy":
-            return False
-        from mpidl.train.step.device_step import DeviceStep
-
-        return DeviceStep.serves(ops, self.strategy, self.optimizer, self.options)
-
-
-def _build_standard(
-    config: Config, pieces: _Pieces, teacher: Teacher | None, division: Division | None
-) -> tuple[TrainingStep, Evaluator | None]:
-    """Build the step and the evaluator of a model with a loss and a built-in task. Collective."""
-    data, task, options = pieces.data, pieces.task, pieces.options
-    inputs, context = pieces.feed.inputs, data.context
-    model, through = inputs.model, options.through or inputs.model
-    chosen = _build_loss(config, inputs, through, data.train, context)
-    loss = task.loss_of_sample(chosen)
-    data_ranks = division.data_ranks if division else context
-    evaluator = open_evaluator(data, task, loss, inputs, config.model, data_ranks, division)
-    if teacher is not None:
-        through, loss = teacher.teach(through, loss, task, config.task.distill)
-        options = replace(options, through=through)
-    loss.check_outputs((model.ends if division else through).output_shape)
-    strategy, optimizer = pieces.strategy, pieces.optimizer
-    kind: Callable[..., TrainingStep] = TrainingStep
-    if division is not None:
-        from mpidl.train.step.divided import DividedStep
-
-        kind = DividedStep
-    elif find_configuring_layer(model) is not None:
-        from mpidl.train.optimization.module_optimizers import DevicePhasedStep, PhasedStep
-
-        kind = DevicePhasedStep if pieces.are_queued else PhasedStep
-    elif pieces.are_queued:
-        from mpidl.train.step.device_step import DeviceStep
-
-        kind = DeviceStep
-    step = kind(model, loss, strategy, optimizer, division or context, options, pieces.observers)
-    step.shared.python.add_loss(chosen)
-    return step, evaluator
-
-
-def _build_custom(config: Config, pieces: _Pieces) -> tuple[TrainingStep, Evaluator | None]:
-    """Build the step and the evaluator of a module with `training_step`. Collective."""
-    from mpidl.modeling.custom.batches import BatchSource
-    from mpidl.train.optimization.module_optimizers import GradientRecorder
-    from mpidl.train.step.custom.device import DeviceCustomStep, DevicePhasedCustomStep
-    from mpidl.train.step.custom.engine import CustomStep, PhasedCustomStep
-    from mpidl.train.step.custom.evaluation import describe_run, open_step_evaluator
-    from mpidl.train.step.custom.probe import SplitProbe
-
-    inputs, steps, context = pieces.feed.inputs, pieces.feed.loader.steps, pieces.data.context
-
-    kinds: tuple[type[CustomStep], ...] = CustomStep, PhasedCustomStep
-    if pieces.are_queued:
-        kinds = DeviceCustomStep, DevicePhasedCustomStep
-    kind = kinds[isinstance(pieces.optimizer, GradientRecorder)]
-    step = kind(
-        inputs.model, pieces.strategy, pieces.optimizer, context, pieces.options, pieces.observers
-    )
-    step.position = describe_run(config, steps, step.context)
-    source = BatchSource(config, pieces.data.train)
-    step.probe = SplitProbe(step.layer, source, config.train, step.position).run
-    return step, open_step_evaluator(config, pieces.data, inputs, steps)
-
-
-def _build_loss(
-    config: Config, inputs: Inputs, through: Forward, reader: Reader | Mixture, context: Context
-) -> Loss:
-    """Build the configured loss and test it on a small batch. Collective."""
-    task, model, shape = inputs.task, inputs.model, through.output_shape
-    with context.fail_together("trying the loss"):
-        loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
-        is_combined = config.task.distill.run or config.parallel.sequence > 1
-        loss.has_weights &= not (is_combined or config.privacy.is_on)
-        # With differential privacy, nothing may depend on the samples without noise.
-        is_read = loss.is_own and inputs.rows is None and not config.privacy.is_on
-    if is_read:
-        reader.verify_together(choose_trial_rows(len(reader), task, shape))
-    with context.fail_together("trying the loss"):
-        samples = read_trial_samples(reader, task, shape) if is_read else None
-        try_loss(loss, task, shape, reader.fields, samples)
-    if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
-        logger.warning(f"{config.loss.name}: {text}")
-    loss.runtime = model.runtime
-    return loss
 
 
 def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_private: bool) -> None:

@@ -56,8 +56,9 @@ from mpidl.train.state.former_release import follow_resumed_run
 from mpidl.train.state.frozen_fallback import with_fallback
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
-from mpidl.train.step.asynchronous import AsynchronousEpoch, PendingSteps
+from mpidl.train.step.asynchronous import AsynchronousEpoch
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
+from mpidl.train.step.results import PendingSteps
 from mpidl.train.torch_flags import torch_flags
 from mpidl.train.trial_batches import fits_memory, try_last_batches
 from mpidl.usercode.construction import constructing

@@ -7,10 +7,8 @@ Runs with model parallelism, ZeRO stage 3 or differential privacy are not tried.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,6 +16,7 @@ from mpidl.errors import MpidlError, NumericsError
 from mpidl.modeling.python_state import modules_of
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
+from mpidl.train.step.engine import passes_of
 from mpidl.train.step.full_memory import is_out_of_memory
 from mpidl.usercode.python_state import PythonState
 
@@ -108,7 +107,7 @@ def _leaving_no_trace(parts: Parts) -> Iterator[None]:
 def _train(parts: Parts, index: int, *, with_backward: bool = False) -> None:
     """Run the micro-batches of the first (0) or the last (-1) step of an epoch. Collective."""
     context, model, activity = parts.data.context, parts.model, "trying a training batch"
-    run = _run_custom if parts.task.spec.task == CUSTOM else _run_standard
+    passes = passes_of(parts.step)
     with closing(parts.feed.epoch(0, index % parts.steps)) as batches:
         with context.fail_together(activity):
             micro_batches = iter(next(batches).micro_batches)
@@ -123,38 +122,9 @@ def _train(parts: Parts, index: int, *, with_backward: bool = False) -> None:
             # These statistics have too little variance, which may make the loss NaN.
             ignored = (NumericsError,) if is_shared else ()
             with context.fail_together(activity), suppress(*ignored):
-                if size:
-                    run(parts.step, pair, with_backward)
+                if pair is not None and size:
+                    passes.try_pass(pair, with_backward=with_backward)
 
 
 def _scale(factor: float, sums: Any) -> None:
     sums *= factor
-
-
-def _run_standard(step: Any, pair: Any, with_backward: bool) -> None:
-    inputs, targets = pair
-    outputs, backward = step.through.forward(inputs, train=True)
-    result = step.loss(outputs, targets, len(targets))
-    if not math.isfinite(result.total):
-        remedy = f"make the loss finite for a micro-batch of {len(targets)} sample(s)"
-        raise NumericsError("the loss is not finite", remedy=remedy)
-    if with_backward:
-        backward(result.gradient, None)
-
-
-def _run_custom(step: Any, pair: Any, with_backward: bool) -> None:
-    from mpidl.data.custom.dropping import unmarked
-    from mpidl.modeling.custom.forward import GatherPending
-    from mpidl.nn.torch.step.layer import TRAINING
-    from mpidl.nn.torch.step.terms import parse_result
-
-    def abandon(tensors: Any) -> Any:
-        raise GatherPending([])
-
-    with suppress(GatherPending):
-        context = replace(step.position, samples=pair[1])
-        this = step.layer.run(TRAINING, unmarked(pair[0]), context, abandon)
-        terms = parse_result(this.result, pair[1], this.where).loss
-        roots = [term.value for term in terms if getattr(term.value, "requires_grad", False)]
-        if with_backward:
-            step.layer.backward(this, roots, [root.new_ones(root.shape) for root in roots], None)

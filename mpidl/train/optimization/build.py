@@ -140,30 +140,41 @@ def build_run_optimizer(
         return optimizer
 
 
-def build_rates_and_ema(
-    config: Config, engine: TrainingStep, task: Task, evaluator: Evaluator | None
-) -> tuple[Rates | ModuleOptimizers, WeightAverage | None]:
-    """Return the learning rate scheduler, and the weight EMA if `optim.ema` is set."""
-    ema = None
-    if config.optim.ema:
-        from mpidl.train.optimization.ema import WeightAverage
-
-        ema = WeightAverage(config.optim.ema, engine, evaluator)
-    steps = engine.strategy.run.epoch_steps
-    layer = find_configuring_layer(engine.model)
+def build_rates(
+    config: Config,
+    model: Model,
+    strategy: AnyStrategy,
+    optimizer: Optimizer,
+    task: Task,
+    evaluator: Evaluator | None,
+) -> Rates | ModuleOptimizers:
+    """Return the learning rate scheduler, or the module's own optimizers and schedulers."""
+    steps = strategy.run.epoch_steps
+    layer = find_configuring_layer(model)
     if layer is None:
-        return Rates(config.optim, config.train, steps, engine.optimizer, task), ema
-    from mpidl.train.optimization.module_optimizers import ModuleOptimizers, PhasedStep
+        return Rates(config.optim, config.train, steps, optimizer, task)
+    from mpidl.train.optimization.module_optimizers import ModuleOptimizers
     from mpidl.train.step.custom.evaluation import describe_run  # imports PyTorch
 
-    assert isinstance(engine, PhasedStep)
     logger.info("the optimizer and the learning rate come from the module's configure_optimizers")
-    engine.strategy.replicated = False  # a rank may be lost after some of a step's updates
-    position = describe_run(config, steps, engine.context)
-    engine.rates = ModuleOptimizers(layer, engine.context, position, evaluator)
-    while evaluator is not None and ema is None:
-        evaluator.weights, evaluator = engine.rates.applied, evaluator.final_test
-    return engine.rates, ema
+    strategy.replicated = False  # a rank may be lost after some of a step's updates
+    position = describe_run(config, steps, strategy.context)
+    optimizers = ModuleOptimizers(layer, strategy.context, position, evaluator)
+    while evaluator is not None and not config.optim.ema:
+        evaluator.weights = optimizers.applied
+        evaluator = evaluator.final_test
+    return optimizers
+
+
+def build_ema(
+    config: Config, step: TrainingStep, evaluator: Evaluator | None
+) -> WeightAverage | None:
+    """Return the moving average of the weights, or None if `optim.ema` is not set."""
+    if not config.optim.ema:
+        return None
+    from mpidl.train.optimization.ema import WeightAverage
+
+    return WeightAverage(config.optim.ema, step, evaluator)
 
 
 def _configures_optimizers(modules: list[Any]) -> bool:

@@ -1,40 +1,30 @@
-"""Training with the optimizers and schedulers of a module's `configure_optimizers`.
-
-A step has one phase for each optimizer, all on the same batch.
-"""
+"""The optimizers and schedulers of a module's `configure_optimizers`."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, StepRate
 from mpidl.checkpoint.file.format import EVALUATION_WEIGHTS
-from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import logger
 from mpidl.modeling.evaluate import TermSums
 from mpidl.optim import Optimizer, RunState
 from mpidl.step import EPOCH_MEAN, StepContext, activate
-from mpidl.sync import AnyStrategy, StepScalars
+from mpidl.sync import AnyStrategy
 from mpidl.task import Evaluation
 from mpidl.train.evaluator import Evaluator
-from mpidl.train.step.device_step import DeviceStep
-from mpidl.train.step.engine import MicroBatch, PendingResult, StepBatch, TrainingStep
 from mpidl.usercode.python_state import list_names
 
 if TYPE_CHECKING:
-    from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, Evaluated, SchedulerConfig
+    from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, SchedulerConfig
 
 _CONFIGURING = ("model.", "checkpoint.accept_changes")  # may change `configure_optimizers`
 _LENGTH = {"train.epochs", "data.epoch_samples", "data.weights", "data.balance"}
 ReportError = Callable[[Exception | None, str], None]
-PhaseResult = Callable[[], tuple[StepScalars, TermSums]]  # waits for the passes of one phase
 
 
 class GradientRecorder(Optimizer):
@@ -66,9 +56,13 @@ class ModuleOptimizers:
         layer: The `TorchModule`.
         position: What `step.current()` returns in `configure_optimizers`.
         evaluator: None if the run has no validation set.
+
+    Attributes:
+        on_gradients: Called with the phase and its gradients by name before each optimizer step.
     """
 
     warmup = 0
+    on_gradients: Callable[[int, Mapping[str, Array]], None] | None = None
 
     def __init__(
         self, layer: Any, context: Context, position: StepContext, evaluator: Evaluator | None
@@ -305,165 +299,3 @@ def _check_monitor(config: SchedulerConfig, known: list[str]) -> None:
 
 def _validation_names(names: list[str]) -> set[str]:
     return {*names, *(f"val_{name}" for name in names)}
-
-
-class PhasedStep(TrainingStep):
-    """A training step for a module with its own optimizers, which are stepped one by one.
-
-    The gradients are computed, all-reduced and clipped once for each optimizer, and again whenever
-    an optimizer calls its closure.
-
-    Attributes:
-        rates: Holds the optimizers. Set before the first step.
-        on_gradients: Called with the phase and its gradients by name before each optimizer step.
-        phase: Index of the current optimizer. See `CustomStep` for the related flags.
-    """
-
-    optimizer: GradientRecorder
-    rates: ModuleOptimizers
-    on_gradients: Callable[[int, Mapping[str, Array]], None] | None = None
-    phase = 0
-    may_skip = reuses_batch = is_skipped = False
-    _has_checked_monitors = False
-    _used_rate: float | None = None
-
-    def run(
-        self,
-        batches: Iterator[StepBatch],
-        lr: float,
-        *,
-        step: int = 0,
-        flags: StepScalars | None = None,
-    ) -> StepScalars:
-        """Take one step with each optimizer, and wait for the result; see `take`."""
-        return self.take(batches, lr, step=step, flags=flags)()
-
-    def take(
-        self,
-        batches: Iterator[StepBatch],
-        lr: float,
-        *,
-        step: int = 0,
-        flags: StepScalars | None = None,
-    ) -> PendingResult:
-        """Take one step with each optimizer. The result has the sum of their losses.
-
-        `lr` is ignored, because each optimizer has its own learning rate.
-        """
-        bound = self.rates.bound
-        self.may_skip, self.reuses_batch = len(bound.optimizers) > 1, bound.may_repeat
-        if self.may_skip:
-            self._require_plain_sums("several optimizers")
-        needs_results = bound.reads_loss or self.rates.monitors_training
-        is_late = bool(self.lag) and self._has_checked_monitors and not needs_results
-        report = self.defer_error if is_late else None
-        batches = self._replay(batches) if self.reuses_batch else batches
-        results: list[PhaseResult] = []
-        rates: dict[int, float] = {}  # of the phases that were not skipped
-        for phase in range(len(bound.optimizers)):
-            self.phase, rate = phase, bound.learning_rate(phase)
-            self.dynamic.optimized = bound.tensors(phase)
-            results.append(self._evaluate(batches, step, flags if phase == 0 else None))
-            loss = math.nan if is_late else results[phase]()[0].mean_loss
-            if not self.is_skipped:
-                rates[phase] = rate
-                if self.optimizer.gradients:  # none after an overflow in float16
-                    self._update_phase(batches, step, loss, report)
-        self._used_rate = next(iter(rates.values()), None)
-        combined = cache(lambda: self._combine(results, rates, step))
-
-        def read() -> StepScalars:
-            sums, self.terms = combined()
-            return sums
-
-        if not is_late:
-            read()
-        self.rates.finish_step(step, set(rates), report)
-        if len(rates) == len(bound.optimizers) and not self._has_checked_monitors:
-            self._has_checked_monitors = True
-            self.rates.check_monitors(step + 1)
-        return read
-
-    def _combine(
-        self, results: list[PhaseResult], rates: Mapping[int, float], step: int
-    ) -> tuple[StepScalars, TermSums]:
-        """Wait for the phases of a step, and return its scalars and metrics."""
-        result, loss, terms = StepScalars(), 0.0, dict[str, tuple[float, float]]()
-        for phase, (sums, named) in enumerate(read() for read in results):
-            result = sums if phase == 0 else replace(result, count=result.count or sums.count)
-            terms |= named
-            if phase in rates:
-                loss += sums.mean_loss
-                if self.may_skip:
-                    terms[f"phase{phase}_loss"] = sums.mean_loss, 1.0
-                    terms[f"phase{phase}_lr"] = rates[phase], 1.0
-        self.rates.record(step, terms | {"loss": (loss, 1.0)})
-        if self.may_skip:
-            result = replace(result, loss=loss * result.count, present=0.0)
-        return result, terms
-
-    def used_rate(self, lr: float) -> float:
-        """Return the learning rate of the first optimizer that was not skipped in the last step."""
-        return lr if self._used_rate is None else self._used_rate
-
-    def _replay(self, batches: Iterator[StepBatch]) -> Iterator[StepBatch]:
-        """Take the next batch, and yield copies of that batch indefinitely."""
-        batch = next(batches)
-        kept = list(self._copies(batch))
-        batch = replace(batch, micro_batches=kept)
-        while True:
-            yield replace(batch, micro_batches=self._copies(batch))
-
-    def _copies(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
-        """Copy the micro-batches, because they share a buffer and the module may modify them."""
-        return (item and (item[0].copy(), item[1].copy()) for item in batch.micro_batches)
-
-    def _evaluate(
-        self, batches: Iterator[StepBatch], step: int, flags: StepScalars | None = None
-    ) -> PhaseResult:
-        self.optimizer.gradients.clear()
-        if self.is_queued:
-            wait = super().take(batches, 0.0, step=step, flags=flags)
-            return cache(lambda: (wait(), self.terms))
-        result = super().run(batches, 0.0, step=step, flags=flags), self.terms
-        return lambda: result
-
-    def _update_phase(
-        self, batches: Iterator[StepBatch], step: int, loss: float, report: ReportError | None
-    ) -> None:
-        """Step the current optimizer, once its loss and gradients have been computed."""
-        bound, gradients = self.rates.bound, self.optimizer.gradients
-        name = type(bound.optimizers[self.phase]).__name__
-        activity = f"{name}.step"
-
-        def evaluate() -> Evaluated:
-            self.context.raise_on_all(None, activity)  # matches `together` on a failed rank
-            self._require_plain_sums(f"{name}, which calls its closure several times,")
-            if self.scaler.dynamic:
-                what = f"{name} calls its closure several times, which float16 does not support"
-                raise _unsupported(what, "train.precision", 'use "bfloat16" or "float32"')
-            return self._evaluate(batches, step)()[0].mean_loss, gradients
-
-        if self.on_gradients is not None:
-            optimized = gradients.keys() & bound.tensors(self.phase)
-            self.on_gradients(self.phase, {name: gradients[name] for name in optimized})
-        phases.enter("update")
-        with self.rates.together(activity, step, self.phase, report):
-            bound.step(self.phase, (loss, gradients), evaluate)
-
-    def _require_plain_sums(self, feature: str) -> None:
-        """Reject strategies that do more than sum the gradients, such as compression."""
-        if not self.strategy.sums_gradients(self.strategy.options):
-            what = f"{feature} cannot be used with the current [sync] settings"
-            remedy = 'use "allreduce" without sync.compression and sync.noise_scale'
-            raise _unsupported(what, "sync.strategy", remedy)
-
-
-class DevicePhasedStep(PhasedStep, DeviceStep):
-    """A `PhasedStep` that is enqueued like a `DeviceStep`."""
-
-
-def _unsupported(what: str, setting: str, remedy: str) -> ConfigError:
-    return ConfigError(
-        what, where="configure_optimizers", setting=setting, remedy=remedy, agreed=True
-    )

@@ -1,9 +1,8 @@
-"""The step loop of asynchronous strategies, and a queue for the results of GPU steps."""
+"""The step loop of asynchronous strategies."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -13,9 +12,7 @@ from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
-from mpidl.train.step.engine import PendingResult
-
-Report = Callable[[int, StepScalars, float, int], None]
+from mpidl.train.step.results import Report
 
 
 class RoundCallbacks(Protocol):
@@ -106,40 +103,3 @@ class AsynchronousEpoch:
             done += 1
             report(step + 1, scalars, lr, int(scalars.count) * strategy.workers)
         return sums, done
-
-
-class PendingSteps:
-    """A queue of training steps whose results the host has not yet read from the GPU.
-
-    Args:
-        report: Called for each step read, with (step number, scalars, learning rate, samples).
-        lag: Number of steps that may stay unread.
-    """
-
-    def __init__(self, report: Report, lag: int) -> None:
-        self._report = report
-        self._lag = lag
-        self._waiting: deque[tuple[int, PendingResult, float, int]] = deque()
-
-    def add(self, step: int, result: PendingResult, lr: float, samples: int) -> StepScalars:
-        """Append a step, and read all but the last `lag` steps.
-
-        Args:
-            step: One-based number of the step.
-            samples: Size of its global batch.
-
-        Returns:
-            The sum of the scalars of the steps that were read.
-        """
-        self._waiting.append((step, result, lr, samples))
-        return self.read(self._lag)
-
-    def read(self, left: int = 0) -> StepScalars:
-        """Wait for all but the last `left` steps, and return the sum of their scalars."""
-        total = StepScalars()
-        while len(self._waiting) > left:
-            step, result, lr, samples = self._waiting.popleft()
-            sums = result()
-            self._report(step, sums, lr, samples)
-            total.add(sums)
-        return total

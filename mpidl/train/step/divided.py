@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
+from typing import Any
 
 from numpy.typing import DTypeLike
 
@@ -24,7 +26,9 @@ from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.task import Task
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import GradientAccumulator
-from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
+from mpidl.train.step.batch_passes import BatchPasses
+from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
+from mpidl.train.step.engine import StepParts, TrainingStep
 
 
 def check_divisible(config: Config, task: Task) -> None:
@@ -66,53 +70,28 @@ class _Flight:
     later: list[Callable[[], None]] = field(default_factory=list)
 
 
-@with_former_names
-class DividedStep(TrainingStep):
-    """Run training steps on this rank's part of a model-parallel model.
-
-    Micro-batch gradients are summed in the same order as in `TrainingStep`, so a pipeline gives
-    bitwise the same result as one rank with the same number of micro-batches.
-
-    Args:
-        model: This rank's part of the model.
-        loss: The loss function, applied to the outputs of the last stage.
-        strategy: Synchronizes gradients among the ranks that hold the same part of the model.
-        optimizer: The optimizer, created for `strategy.shard`.
-        division: The model-parallel layout of the ranks.
-        options: As in `TrainingStep`. `micro_batches` counts those of one model replica.
-    """
-
-    division: Division
+class PipelinePasses(BatchPasses):
+    """Runs the passes of this rank's part of a model, in the order of the pipeline schedule."""
 
     def __init__(
-        self,
-        model: Model,
-        loss: Loss,
-        strategy: AnyStrategy,
-        optimizer: Optimizer,
-        division: Division,
-        options: StepOptions | None = None,
-        observers: Observers = (),
+        self, step: StepComponents, options: StepOptions, division: Division, samples: RankSamples
     ) -> None:
-        samples = RankSamples(model, division)
-        if division.is_last:
-            loss = divide_loss(loss, model.layers[-1], division.tensor)
-        loss = samples.divide_loss(loss)
-        super().__init__(model, loss, strategy, optimizer, division.data_ranks, options, observers)
-        self.context = division.context  # the scalars of a step reach all ranks
+        super().__init__(step, options)
+        model = step.model
         self.division = division
-        self.dynamic.divide([division.sequence, division.expert], division.context.rank)
+        step.dynamic.divide([division.sequence, division.expert], division.context.rank)
         stages = self.stages = division.stages
         self.samples = samples
         self.neighbors = division.neighbors(model.ops)
         self.tied_copies = division.copy_tied_parameters(model)
-        place = stages.rank, stages.size, self.micro_batches, len(model.chunks)
+        place = stages.rank, stages.size, step.micro_batches, len(model.chunks)
         self.plan = plan_passes(division.schedule, *place)
         self.apart = any(action.what == "weights" for action in self.plan)
         # Whether gradients are sent only at the schedule's "exchange" actions.
-        self._waits = self.apart and not strategy.reduces_micro_batches
+        self._waits = self.apart and not step.strategy.reduces_micro_batches
         self._check_passes()
-        self._send, self._accumulator.send = self._accumulator.send, self._complete_and_send
+        self._send = self.accumulator.send
+        self.accumulator.send = self._complete_and_send
         self._accumulators = self._make_accumulators()
         self._kept = most_in_flight(self.plan)
         self._micro_batch = 0  # the micro-batch whose gradients are computed
@@ -120,7 +99,7 @@ class DividedStep(TrainingStep):
         model.runtime.seed += division.sequence.rank << 32  # different dropout masks per position
 
     @property
-    def waits_in_passes(self) -> bool:
+    def has_collectives(self) -> bool:
         """True, because model-parallel ranks communicate in every pass."""
         return True
 
@@ -129,29 +108,31 @@ class DividedStep(TrainingStep):
         with self.division.context.fail_together("checking the schedule"):
             check_plan(
                 self.plan,
-                len(self.model.chunks),
-                defers=self.model.defers_gradients,
-                reduces=self.strategy.reduces_micro_batches,
-                gathers=self.model.parameters.gathers_in_passes,
+                len(self.step.model.chunks),
+                defers=self.step.model.defers_gradients,
+                reduces=self.step.strategy.reduces_micro_batches,
+                gathers=self.step.model.parameters.gathers_in_passes,
             )
 
     def _make_accumulators(self) -> list[GradientAccumulator]:
         """Return one gradient accumulator per local pipeline stage, as each runs separately."""
-        if len(self.model.chunks) == 1:
-            return [self._accumulator]
-        parameters, edges = self.model.parameters, []
-        for chunk in self.model.chunks:
-            named = [names for names in self.model.ranges[slice(*chunk.layers)] if names]
+        if len(self.step.model.chunks) == 1:
+            return [self.accumulator]
+        parameters, edges = self.step.model.parameters, []
+        for chunk in self.step.model.chunks:
+            named = [names for names in self.step.model.ranges[slice(*chunk.layers)] if names]
             edges.append(parameters.slots[named[0][0]].start)
         parts = pairwise([*edges, parameters.length])
-        count, send = self.micro_batches, self._complete_and_send
-        return [GradientAccumulator(parameters, count, send, self.scaler, part) for part in parts]
+        count, send = self.step.micro_batches, self._complete_and_send
+        return [
+            GradientAccumulator(parameters, count, send, self.step.scaler, part) for part in parts
+        ]
 
-    def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
-        self.loss.gradient_scale = self.scaler.scale
-        divisor = batch.count if self.strategy.averages_locally else batch.global_count
+    def run_passes(self, batch: StepBatch, step: int) -> StepScalars:
+        self.step.loss.gradient_scale = self.step.scaler.scale
+        divisor = self.divisor(batch)
         parts = self.division.sequence.size
-        self.model.runtime.sample_weight = self.scaler.scale / max(divisor * parts, 1)
+        self.step.model.runtime.sample_weight = self.step.scaler.scale / max(divisor * parts, 1)
         staged, samples = iter(batch.micro_batches), dict[int, MicroBatch | None]()
         forwards = (action for action in self.plan if action.what == "forward")
         self._prepare(next(forwards), staged, samples)
@@ -164,7 +145,7 @@ class DividedStep(TrainingStep):
                 self._exchange(chunk)
                 continue
             if what == "forward":
-                self.shared.begin(step, index, self.micro_batches)
+                self.step.shared.begin(step, index, self.step.micro_batches)
                 given = samples[index]
                 flights[index, chunk] = given and self._forward(*given, action, divisor)
                 self._prepare(next(forwards, None), staged, samples)
@@ -180,7 +161,7 @@ class DividedStep(TrainingStep):
         self.neighbors.finish()
         self.tied_copies.finish()
         self.tied_copies.outdated = True  # once the optimizer has stepped
-        return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
+        return StepScalars.tree_sum(leaves, self.step.model.parameters.dtype)
 
     def _prepare(
         self,
@@ -197,7 +178,7 @@ class DividedStep(TrainingStep):
         given, (stage, _) = samples[index], self._stage(chunk)
         if given is not None and stage:
             shape = (len(given[1]), *self.samples.input_shapes[chunk])
-            dtype, before = self.model.parameters.compute_dtype, (stage - 1) % self.stages.size
+            dtype, before = self.step.model.parameters.compute_dtype, (stage - 1) % self.stages.size
             self.neighbors.expect(shape, dtype, before, ACTIVATIONS, self._message_id(stage, index))
 
     def _keep(self, given: MicroBatch | None) -> MicroBatch | None:
@@ -213,7 +194,7 @@ class DividedStep(TrainingStep):
 
     def _message_id(self, stage: int, micro_batch: int) -> int:
         """Return the id of the message that carries a micro-batch to a stage."""
-        return stage * self.micro_batches + micro_batch
+        return stage * self.step.micro_batches + micro_batch
 
     def _forward(self, x: Array, targets: Array, action: Action, divisor: int) -> _Flight:
         """Run a forward pass; send the activations on, or compute the loss in the last stage."""
@@ -226,7 +207,7 @@ class DividedStep(TrainingStep):
             self.neighbors.take(inputs, (stage - 1) % ranks, ACTIVATIONS, number)
         else:  # layers keep their inputs, and the next micro-batch comes into the loader's memory
             inputs[...] = self.samples.take_inputs(x)
-        outputs, backward = self.model.forward(inputs, train=True, chunk=chunk)
+        outputs, backward = self.step.model.forward(inputs, train=True, chunk=chunk)
         gradient = self._buffer("gradient", action, outputs.shape)
         if stage < last:
             after, number = (stage + 1) % ranks, self._message_id(stage, index)
@@ -234,7 +215,7 @@ class DividedStep(TrainingStep):
             self.neighbors.expect(gradient.shape, gradient.dtype, after, GRADIENTS, number)
             return _Flight(backward, gradient, StepScalars())
         parts = self.division.sequence.size
-        result = self.loss(outputs, self.samples.take_targets(targets), divisor * parts)
+        result = self.step.loss(outputs, self.samples.take_targets(targets), divisor * parts)
         gradient[...] = result.gradient
         return _Flight(backward, gradient, self._scalars(result, len(targets)))
 
@@ -260,7 +241,7 @@ class DividedStep(TrainingStep):
             number = self._message_id(stage, index)
             self.neighbors.take(flight.gradient, (stage + 1) % ranks, GRADIENTS, number)
         ready = None if self.apart else self._accumulators[chunk].callback
-        runtime = self.model.runtime
+        runtime = self.step.model.runtime
         runtime.later = flight.later if self.apart else None
         try:
             gradient = flight.backward(flight.gradient, ready)
@@ -275,7 +256,7 @@ class DividedStep(TrainingStep):
         accumulator = self._accumulators[chunk]
         start, stop = accumulator.start, accumulator.stop
         if flight is None:  # a replica without samples
-            self.model.parameters.gradients[start:stop] = 0
+            self.step.model.parameters.gradients[start:stop] = 0
         for work in flight.later if flight is not None else ():
             work()
         if self._waits or not accumulator.is_last:
@@ -286,31 +267,85 @@ class DividedStep(TrainingStep):
 
     def _exchange(self, chunk: int) -> None:
         """Start the all-reduce of a stage's gradients, unless its backward pass has done so."""
-        self.tied_copies.give_back(chunk, self.scaler.unscale)
+        self.tied_copies.give_back(chunk, self.step.scaler.unscale)
         if self._waits:
             accumulator = self._accumulators[chunk]
             self._complete_and_send(accumulator.start, accumulator.stop)
 
     def _complete_and_send(self, start: int, stop: int) -> None:
         """Sum the gradients [start, stop) over model-parallel ranks, and start their all-reduce."""
-        if self._micro_batch == self.micro_batches - 1:
+        if self._micro_batch == self.step.micro_batches - 1:
             self.tied_copies.collect(start, stop)
-        self.division.sum_gradients(self.model.parameters, start, stop)
+        self.division.sum_gradients(self.step.model.parameters, start, stop)
         self._send(start, stop)
 
     def _buffer(
         self, name: str, action: Action, shape: tuple[int, ...], dtype: DTypeLike | None = None
     ) -> Array:
         """Return a buffer for a micro-batch. It is reused once that micro-batch is finished."""
-        wanted = self.model.parameters.compute_dtype if dtype is None else dtype
+        wanted = self.step.model.parameters.compute_dtype if dtype is None else dtype
         place = action.micro_batch % self._kept
         return self._space.get(f"{name}{action.chunk}.{place}", shape, wanted)
 
-    def _replica_scalars(self, local: StepScalars) -> StepScalars:
+    def replica_scalars(self, local: StepScalars) -> StepScalars:
         """Sum the loss, counts and flags over the ranks that hold one model replica."""
-        row = local.row(self.model.parameters.dtype)
+        row = local.row(self.step.model.parameters.dtype)
         all_reduce(row, comm=self.division.replica, name="scalars of the replica")
         return StepScalars(*row.tolist())
+
+
+def _forwarded(name: str, doc: str) -> Any:
+    """Return a property that reads and assigns an attribute of a step's passes."""
+    return property(
+        lambda step: getattr(step._passes, name),
+        lambda step, value: setattr(step._passes, name, value),
+        doc=doc,
+    )
+
+
+@with_former_names
+class DividedStep(TrainingStep):
+    """Run training steps on this rank's part of a model-parallel model.
+
+    Micro-batch gradients are summed in the same order as in `TrainingStep`, so a pipeline gives
+    bitwise the same result as one rank with the same number of micro-batches.
+
+    Args:
+        model: This rank's part of the model.
+        loss: The loss function, applied to the outputs of the last stage.
+        strategy: Synchronizes gradients among the ranks that hold the same part of the model.
+        optimizer: The optimizer, created for `strategy.shard`.
+        division: The model-parallel layout of the ranks.
+        options: As in `TrainingStep`. `micro_batches` counts those of one model replica.
+    """
+
+    division: Division
+    stages = _forwarded("stages", "The ranks of this rank's pipeline.")
+    samples = _forwarded("samples", "Selects this rank's part of each sample.")
+    neighbors = _forwarded("neighbors", "Exchanges activations and gradients between stages.")
+    tied_copies = _forwarded("tied_copies", "The copies of weights that are tied across stages.")
+    plan = _forwarded("plan", "This rank's actions in one step, in schedule order.")
+    apart = _forwarded("apart", "Whether weight gradients are computed in separate actions.")
+
+    def __init__(
+        self,
+        model: Model,
+        loss: Loss,
+        strategy: AnyStrategy,
+        optimizer: Optimizer,
+        division: Division,
+        options: StepOptions | None = None,
+        observers: Observers = (),
+    ) -> None:
+        samples = RankSamples(model, division)
+        if division.is_last:
+            loss = divide_loss(loss, model.layers[-1], division.tensor)
+        loss = samples.divide_loss(loss)
+        parts = StepParts(passes=partial(PipelinePasses, division=division, samples=samples))
+        ranks = division.data_ranks
+        super().__init__(model, loss, strategy, optimizer, ranks, options, observers, _parts=parts)
+        self.context = division.context  # the scalars of a step reach all ranks
+        self.division = division
 
 
 ModelParallelStep = DividedStep

@@ -14,8 +14,8 @@ from mpidl.models import MODELS
 from mpidl.nn import CrossEntropy, Model, MSELoss
 from mpidl.optim import SGD
 from mpidl.sync import StepScalars, SynchronousStrategy
-from mpidl.train.step.device_step import DeviceStep
-from mpidl.train.step.engine import StepBatch, StepOptions
+from mpidl.train.step.device_step import QueuedModelResults
+from mpidl.train.step.engine import StepBatch, StepOptions, StepParts, TrainingStep
 
 MOMENTUM = 0.9
 RATE = 1e-3
@@ -134,7 +134,9 @@ def stepper(
     strategy = Alone(model.parameters)
     optimizer = SGD(model.parameters, ops, momentum=MOMENTUM)
     loss = MSELoss(ops) if example.regression else CrossEntropy(ops)
-    step = DeviceStep(model, loss, strategy, optimizer, ONE, StepOptions(graphs=graphs))  # type: ignore[arg-type]
+    options = StepOptions(graphs=graphs)
+    parts = StepParts(results=QueuedModelResults)
+    step = TrainingStep(model, loss, strategy, optimizer, ONE, options, _parts=parts)  # type: ignore[arg-type]
     x, y = draw(example, model)
 
     def take(number: list[int] = [0]) -> Callable[[], Any]:  # noqa: B006

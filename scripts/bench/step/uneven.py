@@ -21,6 +21,7 @@ from mpidl.config import Config, load_config
 from mpidl.observe.table import markdown_table
 from mpidl.train.feed.shares import Speedometer
 from mpidl.train.observers.events import Observer, StepRecord
+from mpidl.train.step.engine import passes_of
 from mpidl.train.trainer import Trainer
 
 
@@ -67,7 +68,8 @@ def train(
     slow_down(trainer, args.slower if context.rank == context.size - 1 else 1, args.sample_ms / 1e3)
     meter, step = Speedometer(trainer.parts.strategy), trainer.parts.step
     step.observers = [*step.observers, meter]
-    step._accumulator.send = meter.time(step._accumulator.send)
+    accumulator = passes_of(step).accumulator
+    accumulator.send = meter.time(accumulator.send)
     trainer.prepare(overwrite=True)
     trainer.run()
     trainer.close()
@@ -85,7 +87,7 @@ def train(
 
 def slow_down(trainer: Trainer, times: float, seconds: float) -> None:
     """Let each pass of this rank take `times` as long, or as `seconds` a sample."""
-    passes = trainer.parts.step._passes
+    passes = passes_of(trainer.parts.step).runner
     run = passes.run
 
     def slow(x: Any, *rest: Any) -> Any:

@@ -228,7 +228,7 @@ def test_resuming_with_another_model_or_order_of_data(run_folder: Path) -> None:
 
 CRASH = """
 import sys, mpidl.cli.main
-from mpidl.train.step.engine import TrainingStep
+from mpidl.train.step.batch_passes import ModelPasses
 from mpidl.train.trainer import Trainer
 from mpidl.comm.context import init
 original, calls = {method}, []
@@ -253,12 +253,12 @@ STRATEGIES = [
 @pytest.mark.parametrize(
     ("method", "error", "strategy"),
     [
-        ("TrainingStep._run_pass", "ValueError('a bug')", "allreduce"),
+        ("ModelPasses.run_pass", "ValueError('a bug')", "allreduce"),
         ("Trainer._report", "MemoryError()", "allreduce"),
-        *(("TrainingStep._run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
+        *(("ModelPasses.run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
     ],
 )
-@pytest.mark.quick("TrainingStep._run_pass-ValueError('a bug')-allreduce")
+@pytest.mark.quick("ModelPasses.run_pass-ValueError('a bug')-allreduce")
 def test_an_exception_on_one_rank_ends_the_job(
     run_folder: Path, method: str, error: str, strategy: str
 ) -> None:

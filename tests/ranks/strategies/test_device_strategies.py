@@ -19,8 +19,9 @@ from mpidl.nn import CrossEntropy, Model
 from mpidl.optim import SGD
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
-from mpidl.train.step.device_step import DeviceStep
+from mpidl.train.step.device_step import QueuedModelResults, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from tests.queued import queued_step
 from tests.ranks.gpus import fresh_gpus, only_gpu
 from tests.standin.counters import counted
 
@@ -78,7 +79,7 @@ def train(
     strategy.initialize(0)
     strategy.start()
     made = StepOptions(micro_batches, clip_norm=0.5, graphs="auto")
-    step_kind = DeviceStep if DeviceStep.serves(ops, strategy, optimizer, made) else TrainingStep
+    step_kind = queued_step if can_queue(ops, strategy, optimizer, made) else TrainingStep
     training = step_kind(model, CrossEntropy(ops), strategy, optimizer, context, made)
     held = ops.workspace()  # a graph finds its inputs in the same memory
     for step in range(STEPS):
@@ -135,7 +136,7 @@ def test_a_step_of_zero_is_one_graph(
     from mpidl.backend.cupy_ops import CupyOps
 
     launched = []
-    launch = DeviceStep._launch
+    launch = QueuedModelResults._launch
     monkeypatch.setenv("MPIDL_NCCL", "1")
 
     def count(self: Any, *args: Any) -> None:
@@ -143,7 +144,7 @@ def test_a_step_of_zero_is_one_graph(
             launch(self, *args)
         launched.append((asked.graphs, asked.launches))
 
-    monkeypatch.setattr(DeviceStep, "_launch", count)
+    monkeypatch.setattr(QueuedModelResults, "_launch", count)
     settings = {"stage": stage}
     wanted, _ = train(context, NumpyOps(), "zero", settings, 2)
     got, _ = train(context, CupyOps(context.rank + 1), "zero", settings, 2)

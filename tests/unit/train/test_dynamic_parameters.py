@@ -8,8 +8,8 @@ import pytest
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.optim import AdamW
-from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.dynamic_parameters import DeferredGradients, DynamicParameters
+from tests.queued import queued_step
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -33,7 +33,7 @@ def test_scaled_and_unscaled_steps_equal_pytorch(make_step, name, scale_loss):
 @pytest.mark.parametrize("name", ["Branches", "Staged", "Constrained", "Tables"])
 def test_queued_device_steps_equal_pytorch(make_step, torch_ops, name):
     kind = getattr(modules, name)
-    actual = modules.train(make_step(kind, ops=torch_ops, step=DeviceStep, scale_loss=True))
+    actual = modules.train(make_step(kind, ops=torch_ops, step=queued_step, scale_loss=True))
     modules.assert_close(actual, modules.train_with_pytorch(kind))
 
 

@@ -11,8 +11,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import CrossEntropy, Dense, Loss, Model
 from mpidl.optim import OPTIMIZERS
 from mpidl.sync import STRATEGIES
-from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.engine import StepOptions, TrainingStep
+from tests.queued import queued_step
 from tests.unit.train.step.test_device_step import batch, train
 
 torch = pytest.importorskip("torch")
@@ -57,7 +57,7 @@ def make(
 def test_gpu_steps_are_those_of_processors(ops: Any, context: Any, loss: Any) -> None:
     options = {"loss": loss, "graphs": "auto", "micro_batches": 2}
     wanted, expected = train(make(TrainingStep, NumpyOps(), context, **options))
-    losses, values = train(make(DeviceStep, ops, context, **options))
+    losses, values = train(make(queued_step, ops, context, **options))
     np.testing.assert_allclose(losses, wanted, rtol=1e-4)
     np.testing.assert_allclose(values, expected, rtol=1e-3, atol=1e-5)
 
@@ -66,7 +66,7 @@ def test_gpu_steps_draw_the_same_whoever_takes_them(ops: Any, context: Any) -> N
     """Each micro-batch has masks of its own, which follow from the step."""
     taken = [
         train(make(kind, ops, context, dropout=0.5, micro_batches=2))
-        for kind in (TrainingStep, DeviceStep)
+        for kind in (TrainingStep, queued_step)
     ]
     np.testing.assert_allclose(taken[0][0], taken[1][0], rtol=1e-5)
 
@@ -74,8 +74,9 @@ def test_gpu_steps_draw_the_same_whoever_takes_them(ops: Any, context: Any) -> N
 def test_gpu_graphs_are_left_out_where_pytorch_computes(ops: Any, context: Any) -> None:
     """Also where it only computes the loss."""
     for dropout in (0.0, -1.0):
-        for kind in (TrainingStep, DeviceStep):
+        for kind in (TrainingStep, queued_step):
             step = make(kind, ops, context, dropout=dropout, graphs="on")
             for number in range(3):
                 step.run(iter([batch(step, number)]), 0.01, step=number)
-            assert not step._passes.graphs and not getattr(step, "_graphs", {})
+            assert not step._passes.runner.graphs
+            assert not (step.is_queued and step._TrainingStep__results._graphs)

@@ -1,4 +1,4 @@
-"""The training step of a module that defines `training_step`.
+"""The passes of a module that defines `training_step`.
 
 If the loss has one term, each backward pass divides it by the global batch size, and the summed
 gradient is corrected for the true count afterwards. Micro-batches can then run one after another. A
@@ -9,6 +9,7 @@ their autograd graphs are kept until then.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -17,7 +18,7 @@ import numpy as np
 import torch
 
 from mpidl.comm import phases
-from mpidl.comm.context import Context
+from mpidl.data.custom.dropping import unmarked
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.forward import (
@@ -30,18 +31,17 @@ from mpidl.modeling.custom.forward import (
     PeerFailure,
     diverged,
 )
-from mpidl.nn import Model
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.step.gather import GatheredTensor
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
-from mpidl.nn.torch.step.terms import divide_or_zero, step_error
-from mpidl.optim import Optimizer, RunState
+from mpidl.nn.torch.step.terms import divide_or_zero, parse_result, step_error
+from mpidl.optim import RunState
 from mpidl.step import StepContext
-from mpidl.sync import AnyStrategy, StepScalars
+from mpidl.sync import StepScalars
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
-from mpidl.train.observers.events import Observers
-from mpidl.train.optimization.module_optimizers import PhasedStep
-from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
+from mpidl.train.step.batch_passes import BatchPasses, SkippedStep
+from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
+from mpidl.train.step.custom.sums import DeviceTermReducer, TermReducer
 
 
 @dataclass
@@ -127,50 +127,27 @@ def _sum_gradients(exchange: BatchPeers, values: Any, gradients: list[Any]) -> A
     return torch.from_numpy(total[:-1]).reshape(values.shape) if total[-1] else None
 
 
-class _Skipped(BaseException):
-    """Ends a step early if `training_step` returned no loss and no all-reduce is needed."""
+class CustomPasses(BatchPasses):
+    """Runs a PyTorch module's `training_step` and its backward pass on each micro-batch.
 
-
-class CustomStep(TrainingStep):
-    """Run training steps for a PyTorch module that defines `training_step`.
-
-    Attributes:
+    Args:
         position: The fields of `step.current()` that are constant throughout the run.
-        phase: Index of the optimizer that the next `run` computes gradients for.
-        may_skip: Whether `training_step` may return no loss for a whole global batch.
-        reuses_batch: Whether the caller passes the same batch to `run` several times.
-        is_skipped: Whether `training_step` returned no loss in the last `run`. Such a step performs
-            no gradient all-reduce, unless there are flags to exchange.
     """
 
-    def __init__(
-        self,
-        model: Model,
-        strategy: AnyStrategy,
-        optimizer: Optimizer,
-        context: Context,
-        options: StepOptions,
-        observers: Observers = (),
-    ) -> None:
-        no_loss: Any = None
-        super().__init__(model, no_loss, strategy, optimizer, context, options, observers)
-        self.layer = step_layer(model)
-        self.position = StepContext(epoch_steps=strategy.run.epoch_steps)
-        self.phase = 0
-        self.may_skip = self.reuses_batch = self.is_skipped = False
-        peers = None if strategy.averages_locally else context
+    def __init__(self, step: StepComponents, options: StepOptions, position: StepContext) -> None:
+        super().__init__(step, options)
+        self.layer = step_layer(step.model)
+        self.position = position
+        peers = None if step.strategy.averages_locally else step.context
         before = self.layer.before_collective
-        self._exchange = BatchPeers(peers, exact=strategy.run.exact, before=before)
+        self._exchange = BatchPeers(peers, exact=step.strategy.run.exact, before=before)
+        self.reducer = (DeviceTermReducer if step.is_queued else TermReducer)(step, self._exchange)
         self._where = f"{self.layer.title}, {TRAINING}"
-        self._shares_norms = model.needs_collective and context.size > 1
-        self._names: list[str] = []  # of all terms so far, in the same order on all ranks
-        self._named: list[dict[str, tuple[float, float]]] = []  # terms of each micro-batch
-        self._has_flags = False
-        self._has_gathered = self._is_reported = False
-        self.stateful = {"custom": self}
-
-    def _make_passes(self, options: StepOptions) -> Any:
-        return None
+        self._shares_norms = step.model.needs_collective and step.context.size > 1
+        self._needs_all_reduce = False
+        self._has_gathered = False
+        self._is_reported = False
+        step.stateful = {"custom": self}
 
     def state(self) -> RunState:
         """Return a state that records whether `training_step` has called `step.gather`.
@@ -187,36 +164,36 @@ class CustomStep(TrainingStep):
         self._has_gathered = bool(state.take_number("has_gathered", 0))
 
     @property
-    def waits_in_passes(self) -> bool:
+    def has_collectives(self) -> bool:
         """Whether a failure on this rank would leave other ranks blocked in a collective."""
         is_unaware = self._shares_norms and not self._is_reported
-        return self.model.parameters.gathers_in_passes or is_unaware
+        return self.step.model.parameters.gathers_in_passes or is_unaware
 
-    def _run(
-        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
-    ) -> StepScalars:
-        self._has_flags, self._is_reported = flags is not None, False
-        self.is_skipped, self._named = False, []
-        try:
-            sums = super()._run(batches, lr, step, flags)
-        except _Skipped:
-            sums = StepScalars()
-        self.terms = self._sum_terms()
-        return sums
+    def begin_step(self, *, needs_all_reduce: bool) -> None:
+        self._needs_all_reduce = needs_all_reduce
+        self._is_reported = False
+        self.is_skipped = False
+        self.reducer.begin_step()
 
-    def _compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
+    def end_step(self) -> None:
+        self.step.terms = self.reducer.sum_metrics()
+
+    def copy_micro_batches(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
+        return iter(batch.micro_batches)  # `reuses_batch` gives the module copies
+
+    def compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
         exchange = self._exchange
         exchange.is_expected = True
         try:
-            with self.model.parameters.storage.serving("training"):
-                return super()._compute(batches, step)
+            with self.step.model.parameters.storage.serving("training"):
+                return super().compute(batches, step)
         except PeerFailure:
-            self._accumulator.reset()
+            self.accumulator.reset()
             return StepScalars(failed=1.0)
         except Exception as error:
             if isinstance(error, MpidlError) and error.agreed:
                 self._is_reported = True
-            elif exchange.is_expected and not self.model.parameters.gathers_in_passes:
+            elif exchange.is_expected and not self.step.model.parameters.gathers_in_passes:
                 exchange.fail()
                 self._is_reported = exchange.is_shared
             raise
@@ -224,7 +201,7 @@ class CustomStep(TrainingStep):
             self.layer.before_norm = None
             self.layer.discard_passes()
 
-    def _run_passes(self, batch: StepBatch, step: int) -> StepScalars:
+    def run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         calls = self._list_calls(batch, step)
         forward = self._begin_forward(step)
         passes, terms = forward.run_all(calls, may_defer=self._has_local_backward)
@@ -234,9 +211,9 @@ class CustomStep(TrainingStep):
             self._note_gather()
         if not terms:
             self._skip(passes)
-        samples = max(batch.count if self.strategy.averages_locally else batch.global_count, 1)
-        counts = self._count_terms(passes, terms) if terms > 1 else [samples] * terms
-        factors = [divide_or_zero(self.scaler.scale, count) for count in counts]
+        samples = max(self.divisor(batch), 1)
+        counts = self.reducer.count_terms(passes, terms) if terms > 1 else [samples] * terms
+        factors = [divide_or_zero(self.step.scaler.scale, count) for count in counts]
         with self.layer.working():
             roots = [Roots.of_loss(micro_pass, factors) for micro_pass in passes]
             if forward.gathers:
@@ -253,21 +230,18 @@ class CustomStep(TrainingStep):
         if forward.is_deferred:
             forward.finish()
             self._end_forward()
-        return self._sum_scalars(leaves)
+        return self.reducer.sum_scalars(leaves)
 
     @property
     def _has_local_backward(self) -> bool:
         """Whether the step has one backward pass, during which this rank does not communicate."""
-        sends_later = type(self.strategy) is AllReduce and self.strategy.overlap == "off"
-        return sends_later and self.micro_batches == 1 and not self._shares_norms
-
-    def _sum_scalars(self, leaves: Sequence[StepScalars]) -> StepScalars:
-        return StepScalars.tree_sum(leaves, self.model.parameters.dtype)
+        sends_later = type(self.step.strategy) is AllReduce and self.step.strategy.overlap == "off"
+        return sends_later and self.step.micro_batches == 1 and not self._shares_norms
 
     def _list_calls(self, batch: StepBatch, step: int) -> list[Call | None]:
         """Pair each micro-batch with the value that `step.current()` returns while it runs."""
-        self.shared.begin(step, 0, self.micro_batches)
-        first = self.model.runtime.micro_batch
+        self.step.shared.begin(step, 0, self.step.micro_batches)
+        first = self.step.model.runtime.micro_batch
         epoch, index = divmod(step, self.position.epoch_steps)
         place = partial(replace, self.position, step=step, epoch=epoch, batch=index)
         micro_batches: Any = batch.micro_batches
@@ -280,8 +254,8 @@ class CustomStep(TrainingStep):
         self._expect_forward()
         # State that ignores the samples is copied from a rank that has run the latest step.
         self.layer.has_trained = False
-        is_alone = self.micro_batches == 1
-        device = device_of(self.model.ops).kind if self.is_queued else ""
+        is_alone = self.step.micro_batches == 1
+        device = device_of(self.step.model.ops).kind if self.step.is_queued else ""
         place = self.layer, TRAINING, self._exchange
         forward = ForwardPasses(*place, is_alone=is_alone, clone=self.reuses_batch, device=device)
         if self._has_gathered or step == 0:
@@ -320,7 +294,7 @@ class CustomStep(TrainingStep):
 
     def _note_gather(self) -> None:
         self._has_gathered = True
-        if self.strategy.averages_locally and self.context.size > 1:
+        if self.step.strategy.averages_locally and self.step.context.size > 1:
             raise ConfigError(
                 "step.gather needs a global batch, but with this sync.strategy each rank trains on "
                 "its own batch",
@@ -334,65 +308,40 @@ class CustomStep(TrainingStep):
             error = step_error("training_step must return a loss, but returned none", self._where)
             raise error.replace(agreed=self._exchange.is_shared)
         self.is_skipped = True
-        if not self._has_flags and not self.strategy.averages_locally:
-            self._named = [_named_terms(micro_pass) for micro_pass in passes]
-            raise _Skipped
-
-    def _count_terms(self, passes: Sequence[MicroPass | None], terms: int) -> list[float]:
-        """Return the denominator of each term of the loss in the global batch. Collective."""
-        rows = [
-            np.array([term.count for term in item.terms.loss] if item else [0.0] * terms)
-            for item in passes
-        ]
-        return list(self._exchange.sum(rows).tolist())
+        if not self._needs_all_reduce and not self.step.strategy.averages_locally:
+            for micro_pass in passes:
+                self.reducer.record(micro_pass)
+            raise SkippedStep
 
     def _backward(
         self, micro_pass: MicroPass | None, roots: Roots, counts: Sequence[float], samples: int
     ) -> StepScalars:
         """Run the backward pass of a micro-batch, and return its loss and sample count."""
-        ready = self._accumulator.callback
+        ready = self.accumulator.callback
         phases.enter("backward")
         scalars = StepScalars()
         if micro_pass is None:
-            self._run_pass(None, samples, ready)
+            self.zero_gradients()
         else:
             scalars = _scalars(micro_pass, counts, samples)
             self.layer.backward(micro_pass.step_pass, roots.tensors, roots.slopes, ready)
-        self._accumulator.end_micro_batch()
-        self._record_terms(micro_pass)
+        self.accumulator.end_micro_batch()
+        self.reducer.record(micro_pass)
         return scalars
 
-    def _record_terms(self, micro_pass: MicroPass | None) -> None:
-        self._named.append(_named_terms(micro_pass))
+    def try_pass(self, micro_batch: Any, *, with_backward: bool) -> None:
+        def abandon(tensors: Any) -> Any:
+            raise GatherPending([])
 
-    def _sum_terms(
-        self, error: Exception | None = None, step: int = 0
-    ) -> dict[str, tuple[float, float]]:
-        """Sum the named metrics of the step over micro-batches and ranks. Collective.
-
-        Args:
-            error: An error of this rank in the zero-based `step`, to be raised on all ranks.
-        """
-        named = self._named + [{}] * (self.micro_batches - len(self._named))
-        while True:
-            new = sorted({name for terms in named for name in terms}.difference(self._names))
-            flags = len(new), float(error is not None)
-            rows = [
-                np.array([flags, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
-                for terms in named
-            ]
-            flag, *sums = self._exchange.sum([row.ravel() for row in rows]).reshape(-1, 2).tolist()
-            if flag[1]:
-                self.context.raise_on_all(error, f"training step {step + 1}")
-            if not flag[0]:
-                pairs = zip(self._names, sums, strict=True)
-                return {name: (total, count) for name, (total, count) in pairs if count}
-            self._names = sorted({*self._names, *self._exchange.collect(new, str)[0]})
-
-
-def _named_terms(micro_pass: MicroPass | None) -> dict[str, tuple[float, float]]:
-    named = micro_pass.terms.named if micro_pass else {}
-    return {name: (term.total, term.count) for name, term in named.items()}
+        batch, samples = micro_batch
+        with suppress(GatherPending):
+            context = replace(self.position, samples=samples)
+            step_pass = self.layer.run(TRAINING, unmarked(batch), context, abandon)
+            terms = parse_result(step_pass.result, samples, step_pass.where).loss
+            roots = [term.value for term in terms if getattr(term.value, "requires_grad", False)]
+            if with_backward:
+                slopes = [root.new_ones(root.shape) for root in roots]
+                self.layer.backward(step_pass, roots, slopes, None)
 
 
 def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> StepScalars:
@@ -405,10 +354,3 @@ def _scalars(micro_pass: MicroPass, counts: Sequence[float], samples: int) -> St
         pairs = zip(loss, counts, strict=True)
         scalars.loss = samples * sum(divide_or_zero(term.total, count) for term, count in pairs)
     return scalars
-
-
-class PhasedCustomStep(PhasedStep, CustomStep):
-    """Run training steps for a module with `training_step` and `configure_optimizers`."""
-
-    def _copies(self, batch: StepBatch) -> Iterator[MicroBatch | None]:
-        return iter(batch.micro_batches)  # `reuses_batch` gives the module copies

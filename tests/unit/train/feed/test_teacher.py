@@ -102,7 +102,7 @@ def test_a_model_that_is_its_teacher_learns_nothing_from_it(
     distill = {"name": task, "distill": {"run": teacher, "weight": 1.0}}
     student = trainer(tmp_path / "student", data, task=distill, **sections)
     parts, known = student.parts, student.parts.teacher
-    through = parts.step._passes.through
+    through = parts.step.through
     assert known is not None and isinstance(through, TaughtForward)
     parts.model.parameters.values[...] = known.model.parameters.values
     if parts.model.parameters.state.size:

@@ -15,8 +15,10 @@ from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import OPTIMIZERS, ParameterGroup
 from mpidl.sync import STRATEGIES, StepScalars
-from mpidl.train.step.device_step import DeviceStep
+from mpidl.train.step.batch_passes import ModelPasses
+from mpidl.train.step.device_step import QueuedModelResults, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from tests.queued import queued_step
 
 MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "cnn": ((8, 8, 1), {"size": "tiny"}),
@@ -87,7 +89,7 @@ def train(step: TrainingStep, steps: int = 6, rate: float = 0.01) -> tuple[list[
 
 
 def both(ops: Any, context: Any, *args: Any, **options: Any) -> list[TrainingStep]:
-    return [make(kind, ops, context, *args, **options) for kind in (TrainingStep, DeviceStep)]
+    return [make(kind, ops, context, *args, **options) for kind in (TrainingStep, queued_step)]
 
 
 @pytest.mark.quick("mlp-1")
@@ -116,7 +118,7 @@ def test_labels_that_are_left_out(gpu_ops: Any, context: Any, micro_batches: int
 def test_a_step_is_one_graph_from_the_second_on(gpu_ops: Any, context: Any, name: str) -> None:
     from tests.standin.counters import counted
 
-    step = make(DeviceStep, gpu_ops, context, name, graphs="auto")
+    step = make(queued_step, gpu_ops, context, name, graphs="auto")
     train(step, 2)
     with counted() as asked:
         step.take(iter([batch(step, 2)]), 0.01, step=2)()
@@ -136,7 +138,7 @@ def test_every_optimizer(gpu_ops: Any, context: Any, rule: str) -> None:
 @pytest.mark.parametrize("rule", QUEUED)
 def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
     host = make(TrainingStep, NumpyOps(), context, rule=rule)
-    device = make(DeviceStep, gpu_ops, context, rule=rule, graphs="auto")
+    device = make(queued_step, gpu_ops, context, rule=rule, graphs="auto")
     names = frozenset(host.model.parameters.slots)
     first = frozenset(name for name in names if name.startswith("dense1."))
     groups = [ParameterGroup(first, 0.3, {"weight_decay": 0.5}), ParameterGroup(names - first)]
@@ -146,7 +148,7 @@ def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
 
 def test_optimizers_that_read_sums_step_with_the_host(gpu_ops: Any, context: Any) -> None:
     step = make(TrainingStep, gpu_ops, context, rule="lbfgs")
-    assert not DeviceStep.serves(gpu_ops, step.strategy, step.optimizer, StepOptions())
+    assert not can_queue(gpu_ops, step.strategy, step.optimizer, StepOptions())
     _, values = train(step)
     _, expected = train(make(TrainingStep, NumpyOps(), context, rule="lbfgs"))
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
@@ -157,7 +159,7 @@ def test_nothing_waits_within_a_step(gpu_ops: Any, context: Any, graphs: str) ->
     """The host asks for the scalars of a step only when the next one is queued."""
     from tests.standin.counters import counted
 
-    step = make(DeviceStep, gpu_ops, context, "gpt", micro_batches=2, clip_norm=1.0, graphs=graphs)
+    step = make(queued_step, gpu_ops, context, "gpt", micro_batches=2, clip_norm=1.0, graphs=graphs)
     train(step, 2)  # the first steps allocate and compile
     given = iter([batch(step, number) for number in range(2)])
     before = step.take(given, 0.1, step=2)
@@ -170,7 +172,7 @@ def test_nothing_waits_within_a_step(gpu_ops: Any, context: Any, graphs: str) ->
 
 
 def test_a_loss_that_is_not_finite_changes_nothing(gpu_ops: Any, context: Any) -> None:
-    step = make(DeviceStep, gpu_ops, context)
+    step = make(queued_step, gpu_ops, context)
     train(step, 1)
     values = gpu_ops.to_host(step.model.parameters.values).copy()
     state = gpu_ops.to_host(step.optimizer.state["first"]).copy()
@@ -192,7 +194,7 @@ def test_a_loss_that_is_not_finite_changes_nothing(gpu_ops: Any, context: Any) -
 
 
 def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, context: Any) -> None:
-    step = make(DeviceStep, gpu_ops, context, micro_batches=2)
+    step = make(queued_step, gpu_ops, context, micro_batches=2)
     values = gpu_ops.to_host(step.model.parameters.values).copy()
     taken = step.take(iter([batch(step, 0, break_off=True)]), 0.1)
     with pytest.raises(MpidlError, match="disk failure"):
@@ -200,13 +202,15 @@ def test_an_error_on_the_host_is_raised_where_the_ranks_meet(gpu_ops: Any, conte
     np.testing.assert_array_equal(gpu_ops.to_host(step.model.parameters.values), values)
 
 
-@pytest.mark.parametrize("phase", ["_copy_micro_batch", "_run_pass"])
+@pytest.mark.parametrize(
+    ("part", "method"), [(QueuedModelResults, "_copy_micro_batch"), (ModelPasses, "run_pass")]
+)
 def test_an_error_skips_the_all_reduce_if_ranks_wait_in_passes(
-    gpu_ops, context, monkeypatch, phase
+    gpu_ops, context, monkeypatch, part, method
 ):
-    step = make(DeviceStep, gpu_ops, context)
-    monkeypatch.setattr(DeviceStep, "waits_in_passes", True)
-    monkeypatch.setattr(step, phase, Mock(side_effect=OSError("failure")))
+    step = make(queued_step, gpu_ops, context)
+    monkeypatch.setattr(TrainingStep, "waits_in_passes", True)
+    monkeypatch.setattr(part, method, Mock(side_effect=OSError("failure")))
     monkeypatch.setattr(step.strategy, "queue_exchange", Mock())
     with pytest.raises(OSError, match="failure"):
         step.take(iter([batch(step, 0)]), 0.1)
@@ -214,7 +218,7 @@ def test_an_error_skips_the_all_reduce_if_ranks_wait_in_passes(
 
 
 def test_flags_reach_the_others(gpu_ops: Any, context: Any) -> None:
-    step = make(DeviceStep, gpu_ops, context)
+    step = make(queued_step, gpu_ops, context)
     flags = StepScalars(stop=1.0, written=1.0, due=1.0)
     sums = step.run(iter([batch(step, 0)]), 0.1, flags=flags)
     assert (sums.stop, sums.written, sums.due, sums.failed, sums.count) == (1, 1, 1, 0, 4)
@@ -223,7 +227,7 @@ def test_flags_reach_the_others(gpu_ops: Any, context: Any) -> None:
 def test_an_overflow_leaves_the_step_out_and_halves_the_scale(gpu_ops: Any, context: Any) -> None:
     """The same scale, updates and parameters as where the host decides."""
     found = []
-    for kind in (TrainingStep, DeviceStep):
+    for kind in (TrainingStep, queued_step):
         model = Model([Dense(8, relu=True), Dense(3)], (5,), gpu_ops, compute_dtype=np.float16)
         model.parameters.initialize(1)
         strategy = STRATEGIES["allreduce"](model.parameters, context)
@@ -241,9 +245,9 @@ def test_an_overflow_leaves_the_step_out_and_halves_the_scale(gpu_ops: Any, cont
 
 def test_it_goes_on_from_a_saved_state(gpu_ops: Any, context: Any) -> None:
     """Bias corrections count the updates of the whole run."""
-    straight = make(DeviceStep, gpu_ops, context)
+    straight = make(queued_step, gpu_ops, context)
     train(straight, 3)
-    resumed = make(DeviceStep, gpu_ops, context)
+    resumed = make(queued_step, gpu_ops, context)
     resumed.model.parameters.values[...] = straight.model.parameters.values
     for name, array in straight.optimizer.state.items():
         resumed.optimizer.state[name][...] = array
@@ -259,6 +263,6 @@ def test_who_takes_steps_like_this(gpu_ops: Any, context: Any) -> None:
     strategy = STRATEGIES["allreduce"](model.parameters, context)
     local = STRATEGIES["local_sgd"](model.parameters, context)
     optimizer = OPTIMIZERS["adam"](strategy.shard, gpu_ops)
-    assert DeviceStep.serves(gpu_ops, strategy, optimizer, StepOptions())
-    assert not DeviceStep.serves(gpu_ops, local, optimizer, StepOptions())
-    assert not DeviceStep.serves(NumpyOps(), strategy, optimizer, StepOptions())
+    assert can_queue(gpu_ops, strategy, optimizer, StepOptions())
+    assert not can_queue(gpu_ops, local, optimizer, StepOptions())
+    assert not can_queue(NumpyOps(), strategy, optimizer, StepOptions())

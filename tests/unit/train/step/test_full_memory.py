@@ -9,15 +9,15 @@ import pytest
 
 from mpidl.errors import BackendError
 from mpidl.models.summary import sum_rows, summarize
-from mpidl.train.step.device_step import DeviceStep
 from mpidl.train.step.full_memory import fitting_samples
+from tests.queued import queued_step
 from tests.unit.train.step.test_device_step import make, train
 
 
 def test_a_full_gpu_names_the_batch_that_fits(
     gpu_ops: Any, context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    step = make(DeviceStep, gpu_ops, context, "cnn")
+    step = make(queued_step, gpu_ops, context, "cnn")
     totals = sum_rows(list(summarize(step.model)))
     memory = int((totals.memory(1000, 2) + 64) / 0.9)
     monkeypatch.setattr(gpu_ops, "memory", memory)

@@ -1,0 +1,108 @@
+"""Sums the loss terms and the metrics of a `training_step` over micro-batches and ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from mpidl.collectives import all_reduce
+from mpidl.errors import NumericsError
+from mpidl.modeling.custom.forward import BatchPeers, MicroPass
+from mpidl.nn.torch.step.terms import LOSS, ReturnedTerm
+from mpidl.sync import StepScalars
+from mpidl.train.step.components import StepComponents
+
+NamedSums = dict[str, tuple[float, float]]  # the (sum, count) of each metric
+
+
+class TermReducer:
+    """Sums terms whose values are on the host."""
+
+    def __init__(self, step: StepComponents, exchange: BatchPeers) -> None:
+        self.step = step
+        self._exchange = exchange
+        self._names: list[str] = []  # of all terms so far, in the same order on all ranks
+        self._named: list[NamedSums] = []  # terms of each micro-batch
+
+    def begin_step(self) -> None:
+        self._named = []
+
+    def record(self, micro_pass: MicroPass | None) -> None:
+        """Keep the metrics of a micro-batch."""
+        named = micro_pass.terms.named if micro_pass else {}
+        self._named.append({name: (term.total, term.count) for name, term in named.items()})
+
+    def count_terms(self, passes: Sequence[MicroPass | None], terms: int) -> list[float]:
+        """Return the denominator of each term of the loss in the global batch. Collective."""
+        rows = [
+            np.array([term.count for term in item.terms.loss] if item else [0.0] * terms)
+            for item in passes
+        ]
+        return list(self._exchange.sum(rows).tolist())
+
+    def sum_scalars(self, leaves: Sequence[StepScalars]) -> StepScalars:
+        return StepScalars.tree_sum(leaves, self.step.model.parameters.dtype)
+
+    def sum_metrics(self, error: Exception | None = None, step: int = 0) -> NamedSums:
+        """Sum the named metrics of the step over micro-batches and ranks. Collective.
+
+        Args:
+            error: An error of this rank in the zero-based `step`, to be raised on all ranks.
+        """
+        named = self._named + [{}] * (self.step.micro_batches - len(self._named))
+        while True:
+            new = sorted({name for terms in named for name in terms}.difference(self._names))
+            flags = len(new), float(error is not None)
+            rows = [
+                np.array([flags, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
+                for terms in named
+            ]
+            flag, *sums = self._exchange.sum([row.ravel() for row in rows]).reshape(-1, 2).tolist()
+            if flag[1]:
+                self.step.context.raise_on_all(error, f"training step {step + 1}")
+            if not flag[0]:
+                pairs = zip(self._names, sums, strict=True)
+                return {name: (total, count) for name, (total, count) in pairs if count}
+            self._names = sorted({*self._names, *self._exchange.collect(new, str)[0]})
+
+
+class DeviceTermReducer(TermReducer):
+    """Sums terms whose values stay on the GPU until the result of their step is read.
+
+    Attributes:
+        unread: The terms of each micro-batch of the latest step.
+    """
+
+    def begin_step(self) -> None:
+        self.unread: list[list[ReturnedTerm]] = []
+
+    def record(self, micro_pass: MicroPass | None) -> None:
+        self.unread.append(micro_pass.terms.unread if micro_pass else [])
+
+    def count_terms(self, passes: Sequence[MicroPass | None], terms: int) -> list[Any]:
+        counts = self.step.model.ops.xp.zeros(terms)
+        for micro_pass in filter(None, passes):
+            for count, term in zip(counts.tensor, micro_pass.terms.loss, strict=True):
+                count.add_(term.count)
+        all_reduce(counts, comm=self.step.strategy.group, name="counts of the loss")
+        return list(counts.tensor)
+
+    def sum_scalars(self, leaves: Sequence[StepScalars]) -> StepScalars:
+        for leaf in leaves[1:]:
+            leaves[0].add(leaf)
+        return leaves[0]
+
+    def read(
+        self, unread: list[list[ReturnedTerm]], values: Iterator[float]
+    ) -> NumericsError | None:
+        """Take a step's values for `sum_metrics`, and return the error if a term is invalid."""
+        self._named = []
+        try:
+            for terms in unread:
+                pairs = [(term.name, term.read(values)) for term in terms]
+                self._named.append({n: (t.total, t.count) for n, t in pairs if n != LOSS})
+        except NumericsError as error:
+            return error
+        return None

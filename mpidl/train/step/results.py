@@ -1,0 +1,131 @@
+"""The part of a training step that decides when the host reads the step's results.
+
+A few scalars (loss, sample count, error and stop flags) are summed together with the gradients.
+That is how an error or a signal on one rank reaches all ranks without an extra collective. The
+update depends on these sums, so it is controlled by the host if the host reads them at once
+(`ImmediateResults`), and otherwise by the GPU (`device_step.py`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from mpidl.sync import AsynchronousStrategy, StepScalars
+from mpidl.train.step.batch_passes import BatchPasses, SkippedStep
+from mpidl.train.step.components import PendingResult, StepBatch, StepOptions
+from mpidl.train.step.optimizer_step import OptimizerStep
+
+Report = Callable[[int, StepScalars, float, int], None]
+
+
+class StepResults(ABC):
+    """Runs the passes, the all-reduce and the step's optimizer once, and delivers the scalars."""
+
+    is_queued = False
+
+    def __init__(self, passes: BatchPasses, options: StepOptions) -> None:
+        self.passes = passes
+        self.step = passes.step
+
+    @abstractmethod
+    def take(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> PendingResult:
+        """Start the work on the next batch, and return a function that waits for its result."""
+
+    def defer_error(self, error: Exception | None, activity: str) -> None:
+        """Raise an error on all ranks, at the latest when the step's result is read. Collective."""
+        self.step.context.raise_on_all(error, activity)
+
+    def read_gradient_factor(self) -> float:
+        """Return the factor that the last update applied to gradients, but not to their buffer."""
+        return 1.0
+
+
+class ImmediateResults(StepResults):
+    """Waits for the all-reduce, and returns when the parameters are updated."""
+
+    def __init__(self, passes: BatchPasses, options: StepOptions) -> None:
+        super().__init__(passes, options)
+        step = self.step
+        self._optimizer_step = OptimizerStep(
+            step.strategy,
+            step.optimizer,
+            clip_norm=options.clip_norm,
+            scaler=step.scaler,
+            noise=options.private.noise if options.private else None,
+            dynamic=step.dynamic if step.dynamic.active else None,
+        )
+
+    def take(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> PendingResult:
+        self.passes.begin_step(needs_all_reduce=flags is not None)
+        try:
+            sums = self._run(batches, lr, step, flags)
+        except SkippedStep:
+            sums = StepScalars()
+        finally:
+            if self.step.dynamic.active:
+                self.step.dynamic.end_step()
+        self.passes.end_step()
+        return lambda: sums
+
+    def _run(
+        self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
+    ) -> StepScalars:
+        if isinstance(self.step.strategy, AsynchronousStrategy):
+            return self._optimizer_step.run(self.passes.compute(batches, step), lr)
+        local = self.passes.compute_or_flag(batches, step)
+        copy_flags(flags, local)
+        local = self.passes.replica_scalars(local)
+        sums = self._optimizer_step.run(local, lr)
+        self.passes.failures.check(sums, local, step)
+        return sums
+
+
+def copy_flags(flags: StepScalars | None, local: StepScalars) -> None:
+    """Copy this rank's stop and checkpoint flags into the scalars that it sends."""
+    if flags is not None:
+        local.stop = flags.stop
+        local.written = flags.written
+        local.due = flags.due
+
+
+class PendingSteps:
+    """A queue of training steps whose results the host has not yet read from the GPU.
+
+    Args:
+        report: Called for each step read, with (step number, scalars, learning rate, samples).
+        lag: Number of steps that may stay unread.
+    """
+
+    def __init__(self, report: Report, lag: int) -> None:
+        self._report = report
+        self._lag = lag
+        self._waiting: deque[tuple[int, PendingResult, float, int]] = deque()
+
+    def add(self, step: int, result: PendingResult, lr: float, samples: int) -> StepScalars:
+        """Append a step, and read all but the last `lag` steps.
+
+        Args:
+            step: One-based number of the step.
+            samples: Size of its global batch.
+
+        Returns:
+            The sum of the scalars of the steps that were read.
+        """
+        self._waiting.append((step, result, lr, samples))
+        return self.read(self._lag)
+
+    def read(self, left: int = 0) -> StepScalars:
+        """Wait for all but the last `left` steps, and return the sum of their scalars."""
+        total = StepScalars()
+        while len(self._waiting) > left:
+            step, result, lr, samples = self._waiting.popleft()
+            sums = result()
+            self._report(step, sums, lr, samples)
+            total.add(sums)
+        return total
