@@ -20,7 +20,10 @@ typedef int post_fn(void *data, int count, void *type, int peer, int tag, void *
 typedef struct {
     post_fn *irecv, *isend;
     int (*test)(void *request, int *flag, void *status);
+    int (*sendrecv)(void *out, int out_count, void *out_type, int dest, int out_tag, void *in,
+                    int in_count, void *in_type, int source, int in_tag, void *comm, void *status);
     void *byte;
+    intptr_t nobody; /* MPI_PROC_NULL */
 } mpi_calls;
 
 typedef struct {
@@ -72,4 +75,24 @@ int mpidl_pieces_wait(const mpi_calls *mpi, transfer *t) {
         }
     }
     return 0;
+}
+
+/* Piece `index` of a message; after the last one, an empty message for nobody. */
+static message piece_at(const mpi_calls *mpi, const message *m, int64_t index) {
+    const int64_t at = index * m->piece, left = m->bytes - at;
+    if (left <= 0) return (message){m->data, 0, 0, mpi->nobody};
+    return (message){m->data + at, left < m->piece ? left : m->piece, 0, m->peer};
+}
+
+/* Exchange the pieces with one blocking call each. Returns 0 or MPI's error code. */
+int mpidl_pieces_sendrecv(const mpi_calls *mpi, transfer *t) {
+    int64_t status[32];
+    for (int64_t index = 0;; index++) {
+        const message in = piece_at(mpi, &t->in, index), out = piece_at(mpi, &t->out, index);
+        if (!in.bytes && !out.bytes) return 0;
+        const int error =
+            mpi->sendrecv(out.data, (int)out.bytes, mpi->byte, (int)out.peer, (int)t->tag, in.data,
+                          (int)in.bytes, mpi->byte, (int)in.peer, (int)t->tag, t->comm, status);
+        if (error) return error;
+    }
 }

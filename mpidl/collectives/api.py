@@ -26,7 +26,14 @@ from mpidl.collectives.algorithms import (
     recursive_doubling,
     reduce_scatter_on_node,
 )
-from mpidl.collectives.dispatch import algorithm_for, goes_by_nccl, run, run_by_nccl, tag_of_call
+from mpidl.collectives.dispatch import (
+    AUTO_RING,
+    algorithm_for,
+    goes_by_nccl,
+    run,
+    run_by_nccl,
+    tag_of_call,
+)
 from mpidl.collectives.execute import execute
 from mpidl.collectives.group import Group, get_group
 from mpidl.collectives.reduction import as_wire, is_half
@@ -293,7 +300,7 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
         return
     checks.buffer(buffer, "all_reduce", name)
     checks.operation(op, buffer.dtype, name)
-    if algorithm != "auto":
+    if algorithm not in ("auto", AUTO_RING):
         checks.known(algorithm, ALL_REDUCE, name)
     if group.size == 1 or not buffer.size:
         return

@@ -24,7 +24,7 @@ from mpidl.collectives.algorithms import ALL_REDUCE, fixed_order, hierarchical, 
 from mpidl.collectives.execute import execute, message_tag
 from mpidl.collectives.group import Group
 from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, call_hash, is_half
-from mpidl.collectives.ring import ring, sealed_ring
+from mpidl.collectives.ring import ring, sealed_ring, sendrecv_ring
 from mpidl.collectives.schedule import Algorithm
 from mpidl.comm import losses
 from mpidl.comm.activity import CollectiveCall
@@ -138,6 +138,7 @@ def _suits_ring(nbytes: int, members: int) -> bool:
 
 
 BY_NCCL = ("auto", "nccl")  # algorithms
+AUTO_RING = "auto:ring"  # internal name of the ring as "auto" runs it, for measurements
 NAP = 5e-5  # interval in seconds for polling a CUDA event
 NOT_READY = 600  # cudaErrorNotReady
 
@@ -146,12 +147,16 @@ def algorithm_for(name: str, buffer: Any, group: Group, exact: bool = False) -> 
     """Resolve an all-reduce algorithm name for a buffer and group.
 
     Args:
-        name: A name in `ALL_REDUCE`, or "auto".
+        name: A name in `ALL_REDUCE`, "auto" or `AUTO_RING`.
         exact: Restrict "auto" to algorithms that sum in a fixed binary-tree order.
 
     Raises:
         SecurityError: "native" was requested, but the group encrypts its messages.
     """
+    if name == "ring":
+        return sendrecv_ring
+    if name == AUTO_RING:
+        name = "ring"
     if name == "nccl":  # host memory, or no NCCL
         name = "auto"
     half = is_half(buffer.dtype)
@@ -295,7 +300,8 @@ def _run_plan(algorithm: Algorithm, host: Any, group: Group, op: str) -> None:
     if latest.journal is not None:
         latest.entry[ALGORITHM] = algorithm_words(algorithm)
     plan = group.plan(algorithm, host.size)
-    execute(plan, host, group, op=op, tag=tag_of_call(host, group))
+    tag = tag_of_call(host, group)
+    execute(plan, host, group, op=op, tag=tag, blocking=algorithm is sendrecv_ring)
 
 
 def tag_of_call(host: Any, group: Group) -> int:

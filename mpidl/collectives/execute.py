@@ -2,7 +2,8 @@
 
 Small exchanges use a blocking `Sendrecv`. Large exchanges use `Isend` and `Irecv`, with up to two
 in flight, so that reduction overlaps with communication. Over TCP they are sent in pieces, which
-keep both directions of a link busy (`transfer.py`). Pieces do not change the order of any sum.
+keep both directions of a link busy (`transfer.py`). The algorithm "ring" uses `Sendrecv` at every
+size. The kind of transfer never changes the order of a sum.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from mpidl.collectives.checks import FIRST_TAG, TAGS
 from mpidl.collectives.group import Group, Plan
 from mpidl.collectives.reduction import MEAN, OPERATIONS, Reducer, is_half
 from mpidl.collectives.schedule import Exchange, Native, Range, Round, Shared, pair_ranges, segments
-from mpidl.collectives.transfer import LARGE, Wait, start_transfer
+from mpidl.collectives.transfer import LARGE, Wait, sendrecv_in_pieces, start_transfer
 from mpidl.comm import journal, mpi, transport
 from mpidl.comm.journal import AWAITED, PEER, ROUND, latest
 
@@ -38,7 +39,13 @@ def message_tag(length: int, code: int, mark: int) -> int:
 
 
 def execute(
-    schedule: Iterable[Round], buffer: Any, group: Group, *, op: str = "sum", tag: int = FIRST_TAG
+    schedule: Iterable[Round],
+    buffer: Any,
+    group: Group,
+    *,
+    op: str = "sum",
+    tag: int = FIRST_TAG,
+    blocking: bool = False,
 ) -> None:
     """Run this rank's communication rounds of a collective, in place on `buffer`.
 
@@ -48,14 +55,15 @@ def execute(
         op: One of `OPERATIONS`. "mean" is supported for floats in shared memory, and for fp16 and
             bf16 in schedules that never send partial sums.
         tag: MPI tag of all messages.
+        blocking: Use `Sendrecv` for large exchanges too. Must be the same on all ranks.
     """
     small = buffer.nbytes < LARGE and not is_half(buffer.dtype) and type(buffer) is np.ndarray
     if small and isinstance(schedule, Plan) and schedule.exchanges_only:
         _small(schedule, buffer, group, OPERATIONS[op], tag)
     elif journal.on_round is not None:
-        _Timed(buffer, group, op, tag, journal.on_round).run(schedule)
+        _Timed(buffer, group, op, tag, journal.on_round).run(schedule, blocking)
     else:
-        _Execution(buffer, group, op, tag).run(schedule)
+        _Execution(buffer, group, op, tag).run(schedule, blocking)
 
 
 def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int) -> None:
@@ -127,7 +135,7 @@ class _Execution:
             self.reducer.round(where)
             self.queued = self.on_device
 
-    def run(self, schedule: Iterable[Round]) -> None:
+    def run(self, schedule: Iterable[Round], blocking: bool) -> None:
         itemsize, over_tcp = self.buffer.dtype.itemsize, self.group.piece > 0
         for number, step in enumerate(schedule, 1):
             latest.entry[ROUND] = number
@@ -136,7 +144,7 @@ class _Execution:
                 continue
             for part in self._split(step):
                 sent, received = (stop - start for start, stop in (part.send, part.receive))
-                if max(received, sent if over_tcp else 0) * itemsize >= LARGE:
+                if not blocking and max(received, sent if over_tcp else 0) * itemsize >= LARGE:
                     self._start(part)
                 else:
                     self._exchange(part)
@@ -180,17 +188,10 @@ class _Execution:
             self._complete()
         dest, send, source, receive, reduce = step
         self._round(send)
-        outgoing, nobody = self.wire[send[0] : send[1]], self.MPI.PROC_NULL
+        outgoing = self.wire[send[0] : send[1]]
         target, values = self._incoming(step)
         self._settle()
-        self.comm.Sendrecv(
-            outgoing,
-            dest if send[1] > send[0] else nobody,
-            self.tag,
-            target,
-            source if receive[1] > receive[0] else nobody,
-            self.tag,
-        )
+        sendrecv_in_pieces(self.group, target, source, outgoing, dest, self.tag)
         if reduce and receive[1] > receive[0]:
             self._reduce(receive, values)
 

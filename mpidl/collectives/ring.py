@@ -1,10 +1,13 @@
 """Ring all-reduce: reduce-scatter, then all-gather, each in P - 1 rounds (Patarasu and Yuan, 2009).
 
 Each rank sends 2 (P - 1) / P of the buffer, which is optimal, and sends only to its neighbor. Large
-blocks are split into segments, so that reducing one segment overlaps with receiving the next.
+blocks are split into segments, which fit the cache. The algorithm "ring" moves each segment with
+`Sendrecv`. If "auto" selects the ring, it reduces one segment while the next one arrives.
 """
 
 from __future__ import annotations
+
+from functools import partial
 
 from mpidl.collectives.schedule import (
     Exchange,
@@ -54,3 +57,4 @@ def sealed_ring(rank: int, size: int, length: int) -> Schedule:
 
 
 RING = anywhere(ring)
+sendrecv_ring = partial(ring)  # the same rounds, which `dispatch` runs with blocking calls only

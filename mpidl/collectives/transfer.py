@@ -1,4 +1,4 @@
-"""Starts the nonblocking send and receive of a round, in pieces over TCP (`comm.nodes.tcp`)."""
+"""Sends and receives the messages of a round, in pieces over TCP (`comm.nodes.tcp`)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import zip_longest
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -20,8 +20,32 @@ POLLS = 20  # of a message before the first sleep
 NAP = 5e-5  # seconds of a sleep
 LARGE = 1 << 16  # messages of at least this many bytes are nonblocking, and are split over TCP
 PENDING = -1  # as in pieces.c
+EMPTY = np.empty(0, np.uint8)
 Wait = Callable[[], None]
 Message = tuple[Any, int]  # an (n,) array and the peer's rank
+SplitMessage = tuple[Any, int, int]  # an (n,) array, the bytes of a piece, and the peer's rank
+
+
+def sendrecv_in_pieces(
+    group: Group, incoming: Any, source: int, outgoing: Any, dest: int, tag: int
+) -> None:
+    """Receive and send (n,) arrays with `Sendrecv`: one call, or one for each piece over TCP.
+
+    Call k of a rank matches call k of its peers, so no call depends on buffering by MPI. An empty
+    array is no message.
+    """
+    receives = [incoming]
+    sends = [outgoing]
+    if group.piece and max(incoming.nbytes, outgoing.nbytes) >= LARGE:
+        messages = _with_pieces(group, (incoming, source), (outgoing, dest))
+        if (kernel := _kernel_for(group, messages, "Sendrecv")) is not None:
+            _KernelTransfer(messages, group.comm, tag).run(kernel.sendrecv)
+            return
+        receives, sends = (_cut(array, piece) for array, piece, _ in messages)
+    for received, sent in zip_longest(receives, sends, fillvalue=EMPTY):
+        receiver = dest if sent.size else group.nobody
+        sender = source if received.size else group.nobody
+        group.comm.Sendrecv(sent, receiver, tag, received, sender, tag)
 
 
 def start_transfer(
@@ -32,21 +56,15 @@ def start_transfer(
     An empty array is no message.
     """
     comm = group.comm
-    messages = [
-        (array, _piece_bytes(group, array.nbytes, peer), peer)
-        for array, peer in ((incoming, source), (outgoing, dest))
-    ]
-    # The kernel must not bypass a communicator that encrypts or intercepts its messages.
-    is_plain = getattr(type(comm), "Isend", None) is mpi.load().Intracomm.Isend
-    in_host_memory = type(incoming) is type(outgoing) is np.ndarray
-    fits_int = max(piece for _, piece, _ in messages) < 1 << 31
-    if group.piece and is_plain and in_host_memory and fits_int and _kernel() is not None:
-        return _KernelTransfer(messages, comm, tag).wait
+    messages = _with_pieces(group, (incoming, source), (outgoing, dest))
+    if (kernel := _kernel_for(group, messages, "Isend")) is not None:
+        transfer = _KernelTransfer(messages, comm, tag)
+        transfer.run(kernel.start)
+        return partial(transfer.run, kernel.wait)
     requests = [
-        post(array[start:stop], peer, tag)
+        post(part, peer, tag)
         for post, (array, piece, peer) in zip((comm.Irecv, comm.Isend), messages, strict=True)
-        if array.size
-        for start, stop in segments((0, array.size), piece // array.dtype.itemsize)
+        for part in _cut(array, piece)
     ]
     return partial(_wait_sleeping if group.node_count > 1 else group.requests.Waitall, requests)
 
@@ -63,13 +81,24 @@ def transfer_all(
         ]
         for messages in (incoming, outgoing)
     )
-    pairs = zip_longest(receives, sends, fillvalue=(np.empty(0, np.uint8), group.nobody))
+    pairs = zip_longest(receives, sends, fillvalue=(EMPTY, group.nobody))
     waits = [
         start_transfer(group, target, source, piece, dest, tag)
         for (target, source), (piece, dest) in pairs
     ]
     for wait in waits:
         wait()
+
+
+def _with_pieces(group: Group, *messages: Message) -> list[SplitMessage]:
+    return [(array, _piece_bytes(group, array.nbytes, peer), peer) for array, peer in messages]
+
+
+def _cut(array: Any, piece: int) -> list[Any]:
+    if not array.size:
+        return []
+    ranges = segments((0, array.size), piece // array.dtype.itemsize)
+    return [array[start:stop] for start, stop in ranges]
 
 
 def _piece_bytes(group: Group, nbytes: int, peer: int) -> int:
@@ -89,21 +118,37 @@ def _wait_sleeping(requests: list[Any]) -> None:
                 time.sleep(NAP)
 
 
+class _PieceKernel(NamedTuple):
+    """The functions of pieces.c."""
+
+    start: Callable[..., int]
+    wait: Callable[..., int]
+    sendrecv: Callable[..., int]
+
+
+def _kernel_for(group: Group, messages: list[SplitMessage], method: str) -> _PieceKernel | None:
+    """Return the kernel if it can replace a method of the communicator for these messages."""
+    # The kernel must not bypass a communicator that encrypts or intercepts its messages.
+    is_plain = getattr(type(group.comm), method, None) is getattr(mpi.load().Intracomm, method)
+    fits = all(type(array) is np.ndarray and piece < 1 << 31 for array, piece, _ in messages)
+    return _kernel() if group.piece and is_plain and fits else None
+
+
 @cache
-def _kernel() -> tuple[Any, Any] | None:
-    """Return the start and wait functions of pieces.c, or None if they cannot be used."""
+def _kernel() -> _PieceKernel | None:
+    """Return the functions of pieces.c, or None if they cannot be used."""
     MPI, loaded = mpi.load(), load_library()
     if loaded is None:
         return None
     try:
         library = ctypes.CDLL(MPI.__file__)
-        functions = library.MPI_Irecv, library.MPI_Isend, library.MPI_Test
-        start, wait = loaded[0].mpidl_pieces_start, loaded[0].mpidl_pieces_wait
+        functions = library.MPI_Irecv, library.MPI_Isend, library.MPI_Test, library.MPI_Sendrecv
+        kernels = [getattr(loaded[0], f"mpidl_pieces_{name}") for name in _PieceKernel._fields]
     except (AttributeError, OSError):  # MPI is linked into Python, or the kernels are outdated
         return None
     addresses = (ctypes.cast(function, ctypes.c_void_p) for function in functions)
-    calls = (ctypes.c_void_p * 4)(*addresses, MPI.BYTE.handle)
-    return partial(start, calls), partial(wait, calls)
+    calls = (ctypes.c_void_p * 6)(*addresses, MPI.BYTE.handle, MPI.PROC_NULL)
+    return _PieceKernel(*(partial(kernel, calls) for kernel in kernels))
 
 
 class _KernelTransfer:
@@ -113,7 +158,7 @@ class _KernelTransfer:
         messages: The array, piece size in bytes and peer of the receive and of the send.
     """
 
-    def __init__(self, messages: list[tuple[Any, int, int]], comm: Any, tag: int) -> None:
+    def __init__(self, messages: list[SplitMessage], comm: Any, tag: int) -> None:
         self._messages = messages  # MPI uses their memory
         count = sum(-(-array.nbytes // piece) for array, piece, _ in messages)
         self._requests = (ctypes.c_void_p * count)()
@@ -121,13 +166,9 @@ class _KernelTransfer:
         self._transfer = (ctypes.c_int64 * 14)(  # `transfer` in pieces.c
             *fields[0], *fields[1], comm.handle, tag, ctypes.addressof(self._requests)
         )
-        start, self._wait = _kernel()  # type: ignore[misc]
-        self._call(start)
 
-    def wait(self) -> None:
-        self._call(self._wait)
-
-    def _call(self, function: Any) -> None:
+    def run(self, function: Callable[..., int]) -> None:
+        """Call a function of the kernel until it has finished."""
         while (status := function(self._transfer)) == PENDING:
             pass
         if status:

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpidl.collectives import all_reduce
 from mpidl.collectives.algorithms import ALL_REDUCE
+from mpidl.collectives.dispatch import AUTO_RING
 from mpidl.collectives.group import Group
 from mpidl.comm import binding, mpi, objects
 from mpidl.performance.machine import Machine
@@ -148,9 +149,9 @@ def _measure_node(group: Group) -> dict[str, Any]:
         )
         small, large = np.zeros(SHORT // 4, np.float32), np.zeros(LARGE // 4, np.float32)
         calls |= {
-            "small ring": partial(all_reduce, small, comm=node, algorithm="ring"),
+            "small ring": partial(all_reduce, small, comm=node, algorithm=AUTO_RING),
             "single": _exchange(group, LARGE, *single),
-            "ring": partial(all_reduce, large, comm=node, algorithm="ring"),
+            "ring": partial(all_reduce, large, comm=node, algorithm=AUTO_RING),
             "small shared": partial(all_reduce, small, comm=node),
             "shared": partial(all_reduce, large, comm=node, algorithm="hierarchical"),
         }

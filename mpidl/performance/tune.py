@@ -11,7 +11,7 @@ import numpy as np
 
 import mpidl
 from mpidl.collectives import all_reduce
-from mpidl.collectives.dispatch import TABLE_VERSION, load_table
+from mpidl.collectives.dispatch import AUTO_RING, TABLE_VERSION, load_table
 from mpidl.collectives.group import Group
 from mpidl.files import write_file
 from mpidl.performance.measure import time_interleaved, usable_algorithms
@@ -21,7 +21,7 @@ MARGIN = 0.97  # switch algorithms between adjacent sizes only for a gain of at 
 
 
 def measure_sizes(group: Group, largest: int) -> list[tuple[int, dict[str, float]]]:
-    """Time all algorithms that these ranks can use. Collective.
+    """Time all algorithms that these ranks can use, as "auto" would run them. Collective.
 
     Args:
         largest: Bytes of the largest message.
@@ -32,8 +32,9 @@ def measure_sizes(group: Group, largest: int) -> list[tuple[int, dict[str, float
     rows = []
     for nbytes in (size for size in SIZES if size <= largest):
         buffer = np.zeros(nbytes // 4, np.float32)
+        reduce = partial(all_reduce, buffer, comm=group)
         calls = {
-            name: partial(all_reduce, buffer, comm=group, algorithm=name)
+            name: partial(reduce, algorithm=AUTO_RING if name == "ring" else name)
             for name in usable_algorithms(group)
         }
         rows.append((nbytes, time_interleaved(calls, group, seconds=0.3, min_rounds=3)))

@@ -81,7 +81,8 @@ def connect_stream(group: Group) -> Callable[[int], None]:
 
 def link(args: argparse.Namespace, context: Context, group: Group, gloo: Any) -> Iterator[Row]:
     """Compare all-reduces with a two-way TCP stream of the same bytes."""
-    stream, contenders = connect_stream(group), bench.make_contenders(group, ("auto", "native"))
+    stream = connect_stream(group)
+    contenders = bench.make_contenders(group, ("auto", "ring", "native"))
     for mib in args.mib:
         buffer = np.zeros(mib << 18, np.float32)
         calls = {"stream": partial(stream, buffer.nbytes)}
@@ -90,7 +91,7 @@ def link(args: argparse.Namespace, context: Context, group: Group, gloo: Any) ->
         times = take_turns(calls, group, args.rounds, max(1, 4 // mib))
         mbit = 8e-6 * all_reduce_bytes(buffer.nbytes, group.size) / times["stream"]
         row: Row = {"hosts": group.size, "MiB": mib, "stream, Mbit/s": mbit}
-        yield row | {name: times["stream"] / times[name] for name in ("auto", "gloo", "native")}
+        yield row | {name: times["stream"] / times[name] for name in (*contenders, "gloo")}
 
 
 def latency(args: argparse.Namespace, context: Context, group: Group, gloo: Any) -> Iterator[Row]:

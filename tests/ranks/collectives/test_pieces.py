@@ -13,6 +13,7 @@ import pytest
 from mpidl import collectives
 from mpidl.collectives import Group, execute, transfer
 from mpidl.collectives.algorithms import ALL_REDUCE
+from mpidl.collectives.dispatch import AUTO_RING
 from mpidl.comm.nodes import tcp
 from mpidl.compression import create
 
@@ -34,7 +35,7 @@ def group(context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 
 def operations(group: Group) -> Iterator[Callable[[Any], Any]]:
     """Yield collectives that return their result, or leave it in their argument."""
-    for name in ALL_REDUCE:
+    for name in (*ALL_REDUCE, AUTO_RING):
         if name != "nccl":
             yield partial(collectives.all_reduce, comm=group, algorithm=name)
     yield partial(collectives.all_reduce, comm=group, op="mean", algorithm="direct")
@@ -89,7 +90,9 @@ def test_only_messages_between_nodes_are_split(group: Group) -> None:
             return super().Isend(buffer, dest, tag)
 
     plain, group.comm, group.piece = group.comm, Recording(group.comm), tcp.PIECE
-    collectives.all_reduce(np.zeros(50_000 * group.size, np.float32), comm=group, algorithm="ring")
+    collectives.all_reduce(
+        np.zeros(50_000 * group.size, np.float32), comm=group, algorithm=AUTO_RING
+    )
     group.comm = plain
     right = (group.rank + 1) % group.size
     is_remote = group.nodes[right] != group.nodes[group.rank]

@@ -60,7 +60,7 @@ def test_the_priced_algorithm_is_the_one_that_a_run_selects(
     group = SimpleNamespace(nodes=nodes, shares=per_node > 1, protected=False, piece=0)
     bucket = np.empty(step.bucket_bytes // 4, np.float32)
     selected = algorithm_for(algorithm, bucket, group, exact=micro_batches % size == 0)
-    assert ALL_REDUCE[step.algorithm].make(nodes) is selected
+    assert ALL_REDUCE[step.algorithm].make(nodes) is getattr(selected, "func", selected)
     assert step.bucket_seconds == step.algorithms[step.algorithm]
 
 
