@@ -1,14 +1,12 @@
 """Generates the pages of the API reference from signatures and docstrings.
 
-The public names are those of tests/interface/lists/present.txt, plus `EXTRA`. scripts/document.py
-writes the pages.
+tests/interface/public.toml declares the names and members. scripts/document.py writes the pages.
 """
 
 from __future__ import annotations
 
 import ast
 import importlib
-import importlib.util
 import inspect
 import re
 import textwrap
@@ -17,18 +15,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from tests.interface.declared import HAS_TORCH, members_of, needs_torch, table
+
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "docs" / "reference" / "api"
-# Packages that the interface list omits, with their names; None stands for `__all__`
-EXTRA = {
-    "mpidl.step": None,
-    "mpidl.storage": ("Operation", "open_output", "read_bytes", "write_output"),
-    "mpidl.torch": None,
-}
 # File name -> title and packages. The last page also takes all packages that are not listed.
 PAGES = {
     "training": ("Training and prediction", ("", "config", "step", "storage", "generation")),
-    "torch": ("PyTorch loops", ("torch",)),
+    "torch": ("PyTorch loops", ("torch", "torch.elastic")),
     "distributed": ("Collectives and custom loops", ("distributed", "fleet", "collectives")),
     "nn": ("Layers, losses and models", ("nn", "models", "testing")),
     "optim": ("Optimizers and strategies", ("optim", "sync", "compression")),
@@ -37,20 +31,16 @@ PAGES = {
 }
 SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
-HAS_TORCH = importlib.util.find_spec("torch") is not None
 
 
 @cache
 def public_names(with_torch: bool = HAS_TORCH) -> dict[str, list[str]]:
     """Return the public names of each package; mpidl.torch only if `with_torch` is set."""
-    listed = (ROOT / "tests" / "interface" / "lists" / "present.txt").read_text()
-    names: dict[str, set[str]] = {}
-    for package, name in re.findall(r"^python ([\w.]+):(\w+)", listed, re.MULTILINE):
-        names.setdefault(package, set()).add(name)
-    for package, extra in EXTRA.items():
-        if package != "mpidl.torch" or with_torch:
-            names.setdefault(package, set()).update(extra or load(package).__all__)
-    return {package: sorted(names[package], key=sort_key) for package in sorted(names)}
+    return {
+        package: sorted(names, key=sort_key)
+        for package, names in sorted(table("names").items())
+        if with_torch or not needs_torch(package)
+    }
 
 
 def sort_key(name: str) -> tuple[str, str]:
@@ -131,13 +121,14 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
 
 
 def members(owner: str, cls: type[Any]) -> Iterator[str]:
-    """Describe the documented methods and properties that a class adds to its public bases."""
+    """Describe the declared methods and properties that a class adds to its public bases."""
     public = {name for names in public_names().values() for name in names}
     bases = [base for base in cls.__mro__[1:] if base.__name__ in public or not is_definition(base)]
+    declared = members_of(cls)
     seen = {name for base in bases for name in dir(base)}
     for base in cls.__mro__:
         for name, member in vars(base).items():
-            if name in seen or name.startswith("_"):
+            if name in seen or name not in declared:
                 continue
             seen.add(name)
             getter = getattr(member, "fget", None) or getattr(member, "func", None)

@@ -29,6 +29,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).parent.parent))  # for the declared interface in tests/
+
 import api_reference
 import msgspec
 import published
@@ -52,6 +54,7 @@ from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings
 from mpidl.task.metrics import MEANINGS, is_larger_better
 from mpidl.train.observers.events import RunTotals, StepRecord
+from tests.interface import declared
 
 ROOT = Path(__file__).parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -158,6 +161,9 @@ def arguments(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
     skipped = argparse._HelpAction, argparse._SubParsersAction
     for action in parser._actions:
         if isinstance(action, skipped) or action.dest == "json":  # which all have
+            continue
+        flags = {f"command {parser.prog} {flag}" for flag in action.option_strings}
+        if flags & declared.options("internal"):
             continue
         shown = ", ".join(f"`{item}`" for item in option_names(parser, action))
         text = parser._get_formatter()._expand_help(action) if action.help else ""
@@ -354,7 +360,8 @@ def table(entries: Iterable[Row]) -> str:
 
 def variables() -> str:
     lines = ["| variable | default | meaning |", "| --- | --- | --- |"]
-    lines += [f"| `{v.name}` | {v.default or '-'} | {escape(v.meaning)} |" for v in VARIABLES]
+    public = [v for v in VARIABLES if f"env {v.name}" in declared.options("options")]
+    lines += [f"| `{v.name}` | {v.default or '-'} | {escape(v.meaning)} |" for v in public]
     return "\n".join(lines) + "\n"
 
 

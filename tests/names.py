@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from tests.interface import declared
 from tests.paths import ROOT
 
 PACKAGE = ROOT / "mpidl"
 FORMER = re.compile(r"mpidl\.(compat|migrations)\b|.*\.former$")
-LISTS = ("0.1.0", "0.2.0", "present")
 
 
 @dataclass(frozen=True)
@@ -102,13 +102,8 @@ def imported_by_name() -> frozenset[tuple[str, str]]:
 
 @cache
 def public() -> frozenset[tuple[str, str]]:
-    """Every definition that the lists of the public interface have."""
-    lists = (ROOT / "tests" / "interface" / "lists" / f"{name}.txt" for name in LISTS)
-    found = [re.findall(r"^python ([\w.]+):(\w+)\t", path.read_text(), re.M) for path in lists]
-    horovod = ("mpidl.torch", "mpidl.torch.elastic")  # listed only where PyTorch is installed
-    found += [[(module, name) for name in taken()[module]] for module in horovod]
-    found += [[(one.module, one.name) for one in definitions() if one.module in horovod]]
-    return frozenset(origin(*each) for names in found for each in names)
+    """Return the module and name of every definition that is declared public."""
+    return frozenset(origin(*place.split(":")) for place in declared.places("names", "deprecated"))
 
 
 def ambiguous() -> dict[str, list[Definition]]:

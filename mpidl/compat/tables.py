@@ -163,6 +163,9 @@ NAMES: dict[str, Names] = {
         "rounded": "copies",
         **renamed_in_fifth(lent="tied_copies"),
     },
+    "mpidl.storage:Operation": renamed_in_fifth(
+        admit_data="authorize_data", admit_model="authorize_model"
+    ),
     "mpidl.nn:LossResult": {"hits": "correct_mask", "width": "elements_per_sample"},
     "mpidl.nn:Model": {
         "synchronises": "needs_collective",

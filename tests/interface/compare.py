@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Iterator
 from typing import Any
 
+from tests.interface.declared import is_importable
 from tests.interface.facts import Facts, Interface, look_up
 from tests.interface.python import Signature, describe, former_member, former_signature
 from tests.interface.settings import is_taken
@@ -67,19 +68,21 @@ def compare_members(thing: Any, old: Facts, new: Facts) -> Iterator[str]:
             held = inspect.getattr_static(thing, name, None)
             held = getattr(held, "__func__", held)
             signatures = [new["members"][name], *filter(None, [former_signature(held)])]
-        elif not former:
+        elif not former and not hasattr(thing, name):  # it may come from a base in PyTorch
             yield f"has no {name!r} any more"
             continue
         yield from (f"{name}: {what}" for what in _best(call, *signatures))
 
 
-def compare_names(place: str, old: Facts, new: Facts | None) -> Iterator[str]:
+def compare_names(place: str, old: Facts) -> Iterator[str]:
     """What is lost of a name to import."""
+    if not is_importable(place):
+        return
     thing = look_up(place)
     if thing is None:
         yield "gone"
         return
-    new = new or describe(thing)
+    new = describe(thing)
     if old["is"] != new["is"] and not {old["is"], new["is"]} <= {"class", "function"}:
         yield f"was a {old['is']}, is a {new['is']}"
         return
@@ -141,7 +144,7 @@ def compare(old: Interface, new: Interface) -> Iterator[str]:
         present = new.get(name)
         said: Iterator[str] = iter(())
         if kind == "python":
-            said = compare_names(rest, facts, present)
+            said = compare_names(rest, facts)
         elif kind == "file":
             continue
         elif present is None:

@@ -5,23 +5,34 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-from tests.interface import commands, facts, others, python, settings
+from tests.interface import commands, declared, facts, others, python, settings
 from tests.interface.compare import compare
 
 FOLDER = Path(__file__).parent / "lists"
 PRESENT = FOLDER / "present.txt"
 LEFT_OUT = FOLDER / "left_out.txt"
-NAMES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "present")
+RELEASES = tuple(sorted(path.stem for path in FOLDER.glob("*.*.*.txt")))
+NAMES = (*RELEASES, "present")
 
 
 @cache
-def collect() -> facts.Interface:
-    """The public interface of the working tree."""
+def existing() -> facts.Interface:
+    """Return the interface of the working tree, including undeclared flags and variables."""
     return python.collect() | commands.collect() | settings.collect() | others.collect()
+
+
+def collect() -> facts.Interface:
+    """Return the public interface of the working tree."""
+    public = declared.options("options")
+    entries = existing().items()
+    return {
+        name: facts for name, facts in entries if name in public or not declared.is_option(name)
+    }
 
 
 def write_present() -> int:
     """Store it; returns the number of its names."""
+    assert declared.HAS_TORCH, "the list includes mpidl.torch: run make setup-torch"
     facts.write(collect(), PRESENT)
     return len(collect())
 

@@ -3,40 +3,18 @@
 from __future__ import annotations
 
 import ast
-import importlib
-import importlib.util
 import inspect
-import re
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from operator import attrgetter
-from types import ModuleType
 from typing import Any
 
 from mpidl.compat.names import FormerAttribute
 from mpidl.compat.rows import Call, Value, find
+from tests.interface import declared
 from tests.interface.facts import Facts, Interface, look_up, text_of
-from tests.paths import ROOT
 
-PACKAGES = (  # with all names in their __all__, or all that they define
-    "mpidl",
-    "mpidl.augment",
-    "mpidl.backend",
-    "mpidl.collectives",
-    "mpidl.compression",
-    "mpidl.config",
-    "mpidl.data",
-    "mpidl.distributed",
-    "mpidl.fleet",
-    "mpidl.generation",
-    "mpidl.models",
-    "mpidl.nn",
-    "mpidl.optim",
-    "mpidl.sync",
-    "mpidl.task",
-    "mpidl.testing",
-)
 KINDS = {
     inspect.Parameter.POSITIONAL_ONLY: "/",
     inspect.Parameter.VAR_POSITIONAL: "*",
@@ -146,31 +124,17 @@ def former_member(kind: Any, name: str) -> tuple[bool, list[Signature]]:
     return True, [one for one in (signature(thing), former_signature(thing)) if one]
 
 
-def documented() -> Iterator[str]:
-    """What the documents import."""
-    text = "\n".join(path.read_text() for path in sorted((ROOT / "docs").glob("**/*.md")))
-    for module, names in re.findall(r"^ *from (mpidl[\w.]*) import ([\w, ]+)", text, re.M):
-        for name in names.split("#")[0].split(","):
-            yield f"{module}:{name.split()[0]}"
-
-
-def listed(package: str) -> Iterator[str]:
-    """The names of a package."""
-    module: ModuleType = importlib.import_module(package)
-    names = getattr(module, "__all__", None) or getattr(module, "_PUBLIC", None)
-    if names is None:
-        names = [
-            name
-            for name, thing in vars(module).items()
-            if not name.startswith("_")
-            and (getattr(thing, "__module__", None) == package or name.isupper())
-        ]
-    yield from (f"{package}:{name}" for name in names)
-
-
 def collect() -> Interface:
-    """All names to import."""
-    packages = [name for name in PACKAGES if importlib.util.find_spec(name)]
-    places = {place for package in packages for place in listed(package)} | {*documented()}
-    found = {place: look_up(place) for place in sorted(places)}
-    return {f"python {place}": describe(one) for place, one in found.items() if one is not None}
+    """Describe the declared names that exist, with their declared members."""
+    interface = {}
+    for place in filter(declared.is_importable, sorted(declared.places("names", "deprecated"))):
+        if (value := look_up(place)) is None:
+            continue
+        facts = describe(value)
+        if "members" in facts:
+            public = declared.members_of(value)
+            facts["members"] = {
+                key: call for key, call in facts["members"].items() if key in public
+            }
+        interface[f"python {place}"] = facts
+    return interface

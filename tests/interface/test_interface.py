@@ -20,7 +20,6 @@ HINT = (
 )
 
 
-@pytest.mark.quick("0.1.0")
 @pytest.mark.parametrize("name", lists.NAMES)
 def test_nothing_public_is_lost(name: str) -> None:
     lost = lists.losses(name)
@@ -28,6 +27,7 @@ def test_nothing_public_is_lost(name: str) -> None:
 
 
 def test_what_is_left_out_has_a_reason_and_is_still_needed() -> None:
+    pytest.importorskip("torch")
     found = lists.left_out()
     assert all(found.values())
     lines = [line for name in lists.NAMES for line in lists.all_losses(name)]
@@ -58,6 +58,8 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
         "    options: Section = NoOptions()\n    inserted: int = 0\n",
     ): "config:OptimConfig: 'name'.* 3.* 2",
     ("serving/endpoints/http.py", '("load" | "unload") as', '("load") as'): "/unload: gone",
+    ("torch/__init__.py", "__all__ = [", "del allreduce\n__all__ = ["): "torch:allreduce: gone",
+    ("storage/operation.py", "def load_signer", "def signer"): "Operation: .*'load_signer'",
     ("errors.py", "STOPPED = 75", "STOPPED = 74"): "exit STOPPED",
     ("environment.py", 'GUARD",\n    "auto"', 'GUARD",\n    "on"'): "env MPIDL_GUARD: is 'on'",
 }

@@ -13,6 +13,7 @@ import tempfile
 import pytest
 
 from scripts import api_reference
+from tests.interface import declared
 from tests.paths import ROOT
 
 MOST_USED = """
@@ -34,9 +35,7 @@ def public_objects(with_torch):
 
 def test_every_name_of_the_interface_is_on_a_page():
     text = "".join(page.read_text() for page in api_reference.FOLDER.glob("*.md"))
-    listed = (ROOT / "tests/interface/lists/present.txt").read_text()
-    names = [name.replace(":", ".") for name in re.findall(r"^python (\S+)", listed, re.M)]
-    names += ["mpidl.torch.use_all_ranks", "mpidl.step.gather", "mpidl.storage.write_output"]
+    names = [name.replace(":", ".") for name in declared.places("names")]
     assert len(names) > 280
     assert [name for name in names if f"### `{name}`" not in text] == []
 

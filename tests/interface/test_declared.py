@@ -1,0 +1,69 @@
+"""public.toml is complete: it has what releases offered, and what the code and manual offer."""
+
+import importlib
+import re
+
+import pytest
+
+from tests.interface import declared, facts, lists, python
+from tests.paths import ROOT
+
+HINT = "see tests/interface/public.toml"
+NAMES = set(declared.places("names", "deprecated"))
+
+
+def has_member(cls, name):
+    return name in dir(cls) or name in python.members(cls)
+
+
+@pytest.mark.parametrize("release", lists.NAMES)
+def test_everything_that_was_offered_is_declared(release):
+    missing = []
+    for name, offered in facts.read(lists.FOLDER / f"{release}.txt").items():
+        kind, _, place = name.partition(" ")
+        if kind == "python" and place not in NAMES:
+            missing.append(place)
+        elif "members" in offered and isinstance(cls := facts.look_up(place), type):
+            undeclared = offered["members"].keys() - declared.members_of(cls)
+            missing += [f"{place}.{member}" for member in undeclared if has_member(cls, member)]
+    assert missing == [], HINT
+
+
+def test_everything_that_is_declared_exists():
+    wanted = {f"python {place}" for place in NAMES if declared.is_importable(place)}
+    assert wanted - lists.collect().keys() == set()
+    for place, members in declared.table("members").items():
+        assert place in NAMES
+        if declared.is_importable(place):
+            cls = facts.look_up(place)
+            assert [name for name in members if not has_member(cls, name)] == [], place
+
+
+def test_each_flag_and_variable_is_either_public_or_internal():
+    existing = set(filter(declared.is_option, lists.existing()))
+    assert existing == declared.options("options") ^ declared.options("internal"), HINT
+
+
+def test_the_present_list_has_every_public_name():
+    unrecorded = lists.collect().keys() - facts.read(lists.PRESENT).keys()
+    assert unrecorded == set(), "run python -m tests.interface --write"
+
+
+def test_a_new_attribute_is_not_public(monkeypatch):
+    group = importlib.import_module("mpidl.collectives").Group
+    monkeypatch.setattr(group, "added", lambda self: None, raising=False)
+    members = python.collect()["python mpidl.collectives:Group"]["members"]
+    assert "free" in members and "added" not in members
+
+
+def test_the_manual_and_the_examples_import_only_public_names():
+    pages = [path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "api"]
+    text = "\n".join(path.read_text() for path in [*pages, *ROOT.glob("examples/**/*.py")])
+    imported = {
+        f"{module}:{name.split()[0]}"
+        for module, names in re.findall(r"^ *from (mpidl[\w.]*) import ([\w, ]+)", text, re.M)
+        for name in names.split(",")
+    }
+    modules = declared.table("names")
+    assert len(imported) > 30
+    assert {name for name in imported - NAMES if name.replace(":", ".") not in modules} == set()
