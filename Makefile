@@ -23,7 +23,7 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
-        test-wheels test-versions test-all test-cluster test-pretrained
+        test-wheels test-versions test-all test-cluster test-pretrained shards
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -34,20 +34,27 @@ setup: ## create .venv: system and Python packages, parallel h5py, mpidl (idempo
 setup-run: ## a smaller setup for `make train`: fewer packages and a prebuilt h5py
 	@scripts/setup.sh run $(KERNEL_LEVELS)
 
-data: setup-run $(addprefix $(SAMPLE)/, train/manifest.json test/manifest.json) ## shard Fashion-MNIST
+SPLITS := train/manifest.json test/manifest.json
+data: shards $(addprefix $(SAMPLE)/shared/,$(SPLITS)) ## shard Fashion-MNIST for all examples
+
+shards: setup-run $(addprefix $(SAMPLE)/,$(SPLITS))
 
 # Shard again where the format of manifests may have changed
 $(SAMPLE)/%/manifest.json: mpidl/data/schema/manifest.py
 	@scripts/fashion_mnist.sh $* $(dir $@)
 
+# One file for all ranks, which MPI-IO needs
+$(SAMPLE)/shared/%/manifest.json: mpidl/data/schema/manifest.py
+	@scripts/fashion_mnist.sh $* $(dir $@) --shared
+
 # Only this machine's kernels are compiled before the run; a cluster gets the other levels after it.
 train: KERNEL_LEVELS = native
-train: data ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
+train: shards ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 	@scripts/setup.sh run
 
 # The longest sections come first
-test: setup-torch ## the quick tier: every feature once, in about 9 minutes (SEED=N: random order)
+test: setup-torch ## the quick tier: mpidl with plain PyTorch, within 10 minutes (SEED=N: random order)
 	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm style
 
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
@@ -57,7 +64,10 @@ test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA
 test-full: test ## what CI runs: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
 
-test-all: test-full ## make test-full, then the matrices that CI omits and the other PyTorch versions
+test-all: setup ## make test-full, the matrices that CI omits, Chromium, KServe, other PyTorch versions
+	@scripts/setup.sh clients
+	@scripts/setup.sh embeddings
+	@$(MAKE) --no-print-directory test-full
 	@scripts/test.sh --tier exhaustive jobs unit mpi devices
 	@$(MAKE) --no-print-directory test-versions
 
@@ -124,7 +134,7 @@ bench-gpu: ## benchmark GPU all-reduces, matmuls and steps against PyTorch (ARGS
 setup-torch: setup ## install PyTorch, to train PyTorch modules
 	@scripts/setup.sh torch
 
-setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning and the trackers for tests
+setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning, Paddle and the trackers for tests
 	@scripts/setup.sh peers
 
 kernel-report: setup ## write the register and shared memory use of CUDA kernels to kernels/README.md

@@ -47,6 +47,11 @@ def fashion_mnist(name, terminal):
     return [f"examples/fashion-mnist/{name}.toml"]
 
 
+def minimal(terminal):
+    terminal.run("make data")
+    return ["examples/minimal/run.toml"]
+
+
 def lora(terminal):
     pytest.importorskip("peft")
     from tests.unit.generation.test_pretrained import save_base
@@ -99,6 +104,7 @@ def text(terminal):
 
 
 JOBS = {
+    "minimal": minimal,
     **{name.split(".")[0]: partial(first_run, name) for name in test_first_run.SMALLEST},
     **{name: partial(fashion_mnist, name) for name in ("cnn", "mlp")},
     **{

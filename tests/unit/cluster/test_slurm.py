@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.conftest import run_folder  # noqa: F401
+from tests.jobs.manual import test_minimal
+from tests.jobs.manual.terminal import Terminal
 from tests.paths import ROOT
 
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
@@ -218,3 +220,14 @@ def test_what_the_refusal_offers_works(slurm: dict[str, str], run_folder: Path) 
     assert doctor.returncode == 0 and "SLURM job" in doctor.stdout, doctor.stdout
     train = srun(slurm, "--mpi=pmix", "mpidl", "train", str(run_folder / "run.toml"), "--json")
     assert json.loads(train.stdout.splitlines()[-1])["ranks"] == 2, train.stderr
+
+
+def test_the_batch_script_of_the_minimal_example(slurm, tmp_path):
+    terminal = Terminal(tmp_path)
+    test_minimal.prepare(terminal, real=True)
+    terminal.env["SLURM_CONF"] = slurm["SLURM_CONF"]
+    job = terminal.run("sbatch --parsable examples/minimal/train.sbatch").strip()
+    ended = wait(slurm, job, terminal.folder)
+    output = (terminal.folder / f"minimal-{job}.out").read_text()
+    assert ended["JobState"] == "COMPLETED", output
+    assert "2 rank(s)" in output and test_minimal.accuracy(output) >= 85
