@@ -225,13 +225,12 @@ print(*project["dependencies"], *extra, "pytest==9.*", "pytest-timeout", "hypoth
 END
 }
 
-cuda_environment() {  # made once for each list of packages, kept beside the wheels
-    local packages key folder
-    packages=$(contract_packages)
+cached_environment() {  # cached_environment NAME PACKAGES: link .venv/NAME to it; made only once
+    local name=$1 packages=$2 key folder
     key=$(printf '%s %s' "$packages" "$("$VENV/bin/python" -VV)" | sha256sum | cut -c1-16)
-    folder="${CACHE%/wheels}/cuda/$key"
+    folder="${CACHE%/wheels}/$name/$key"
     if [ ! -e "$folder/.complete" ] || ! "$folder/bin/python" -c "" 2>/dev/null; then
-        say "installing CuPy with its libraries into $folder (once, about 1 GB)"
+        say "installing the $name environment into $folder (once, up to 1 GB)"
         rm -rf "$folder"
         mkdir -p "${folder%/*}"
         printf '%s\n' "$packages" >"$folder.txt"
@@ -239,12 +238,12 @@ cuda_environment() {  # made once for each list of packages, kept beside the whe
             timeout 600 "$folder/bin/python" -m pip install -qq --no-compile \
                 --only-binary=:all: -r "$folder.txt"; } >"$folder.log" 2>&1; then
             rm -rf "$folder"
-            say "cannot install CuPy (log: $folder.log): the tests that need it will be skipped"
+            say "cannot install it (log: $folder.log): the tests that need it will be skipped"
             return
         fi
         touch "$folder/.complete"
     fi
-    ln -sfn "$folder" "$VENV/cuda"
+    ln -sfn "$folder" "$VENV/$name"
 }
 
 optional_packages() {  # optional_packages NAME==VERSION...: for tests that are skipped without them
@@ -299,18 +298,25 @@ mpi_environment() {  # mpi_environment NAME: another MPI in .venv/mpi/NAME, all 
 
 more=()
 case ${1:-} in # what some tests need, on request
-cuda) cuda_environment; exit 0 ;;
+cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 torch) optional_packages torch==2.13.0; exit 0 ;;
 embeddings) optional_packages sentence-transformers==6.3.0; exit 0 ;;
 peers)
     optional_packages torch==2.13.0 transformers==5.23.0 peft==0.22.0 lightning==2.6.6 \
         pytorch-lightning==2.6.6 torchmetrics==1.9.0 mlflow-skinny==3.19.0 sqlalchemy==2.1.10 \
-        alembic==1.20.1 wandb==0.32.0 accelerate==1.16.0 hydra-core==1.3.8 openai==3.76.1
+        alembic==1.20.1 wandb==0.32.0 accelerate==1.16.0 hydra-core==1.3.8 openai==3.76.1 \
+        paddlepaddle==3.3.1
     # The libraries of docs/reference/recipes.md
     optional_packages eccodes==2.50.1 nibabel==5.5.0 pydicom==3.0.2 astropy==8.0.3 \
         soundfile==0.14.0 anndata==0.12.6 biopython==1.88 ase==3.30.0
     exit 0
+    ;;
+clients)
+    cached_environment kserve kserve==0.21.0 # its dependencies conflict with the locked packages
+    more=(chromium curl)
+    hash clang 2>/dev/null || more+=(clang)
+    hash javac 2>/dev/null || more+=(default-jdk-headless)
     ;;
 slurm) more=(slurm-wlm munge) ;;
 arm) more=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user) ;;

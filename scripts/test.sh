@@ -3,20 +3,25 @@
 #
 # Sections start in the given order, two at a time, and print their output when they end. The
 # summary gives the time and result of each, what was skipped and why, and the failed tests. With
-# CI=true a missing dependency is a failure. SEED=N runs the tests in a random order.
+# CI=true a missing dependency is a failure, and so is a skip that tests/skips.txt does not list.
+# SEED=N runs the tests in a random order, and DURATIONS=N shows the N slowest of each section.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tier=both
 [ "${1:-}" != --tier ] || { tier=$2; shift 2; }
 venv=${MPIDL_VENV:-.venv}
+# All temporary files of the tests are removed at the end. The name is short, for Unix sockets.
+TMPDIR=$(mktemp -d -t t.XXXX) || exit
+export TMPDIR
 logs=$(mktemp -d)
 touch "$logs/results" "$logs/missing"
-trap 'for job in $(jobs -pr); do kill -- "-$job"; done; wait; rm -rf "$logs"' EXIT
+trap 'for job in $(jobs -pr); do kill -- "-$job"; done; wait; rm -rf "$TMPDIR"' EXIT
 export PYTHONDONTWRITEBYTECODE= # else every process would compile the tests again
 # A rank that waits with sched_yield takes CPU time from the other sections
 export MPI_ENV="${MPI_ENV:-$(make -s mpi-env)} OMPI_MCA_threads_pthreads_yield_strategy=nanosleep"
 for variable in $MPI_ENV; do export "${variable?}"; done
-options=(-q --durations=5 "--tier=$tier")
+durations=--durations=${DURATIONS:-5}
+options=(-q "$durations" "--tier=$tier")
 [ -z "${SEED:-}" ] || options+=(--random-order-bucket=global "--random-order-seed=$SEED")
 # A file stays in one process, because its tests share fixtures
 workers=(-n 2 --dist loadfile --no-loadscope-reorder)
@@ -78,14 +83,14 @@ rank_tests() {  # rank_tests RANKS: rank 0 reports, the others are silent unless
 
 device_tests() {  # device_tests MODE TIER PATH...: on the emulated GPU, on 2 ranks
     MPIDL_TEST_DEVICE=$1 timeout --foreground --kill-after=20 "${LIMIT:-1800}" \
-        mpirun -n 2 scripts/pytest_rank.sh -q --durations=5 "--tier=$2" -m mpi "${@:3}"
+        mpirun -n 2 scripts/pytest_rank.sh -q "$durations" "--tier=$2" -m mpi "${@:3}"
 }
 
 version_tests() {  # version_tests VERSION: in the environment that setup_version.sh makes for it
     local folder
     folder=$(scripts/setup_version.sh "$1") &&
         PATH=$folder/bin:$PATH PYTHONPATH=$PWD timeout --foreground --kill-after=20 900 \
-            mpirun -n 2 scripts/pytest_rank.sh -q --durations=5 tests/versions
+            mpirun -n 2 scripts/pytest_rank.sh -q "$durations" tests/versions
 }
 
 start_sections() {  # start_sections NAME
@@ -160,8 +165,8 @@ start_sections() {  # start_sections NAME
             "$venv/cuda/bin/python" -m pytest -q tests/contract
         ;;
     peer)
-        needs "tests with PEFT, Lightning and trackers" "run make setup-peers" \
-            installed peft lightning pytorch_lightning torchmetrics mlflow alembic wandb
+        needs "tests with PEFT, Lightning, Paddle and trackers" "run make setup-peers" \
+            installed peft lightning pytorch_lightning torchmetrics mlflow alembic wandb paddle
         needs "PyTorch as a reference" "run make setup-peers" installed torch transformers &&
             section "PyTorch as a reference" tests --tier=both -m peer tests/unit
         ;;
@@ -185,6 +190,16 @@ list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reaso
         awk -F '\t' '{ n[$2] += $1 } END { for (r in n) printf "%6d  %s\n", n[r], r }' | sort -rn
 }
 
+check_skips() {  # record each skip that tests/skips.txt does not list as a missing dependency
+    local place reason
+    find "$logs" -name '*.log' \
+        -exec sed -nE "s/^SKIPPED \[[0-9]+\] ([^ :]+)[^ ]* /$tier \1: /p" {} + | sort -u |
+        grep -avEf <(grep -vE '^(#|$)' tests/skips.txt) |
+        while read -r _ place reason; do
+            needs "${place%:}" "$reason (not in tests/skips.txt)" false
+        done
+}
+
 list_failures() {  # for each failed section: its failed tests or type errors, else its last lines
     local name
     sed -nE 's/^ *[0-9]+ s  FAILED  //p' "$logs/results" | while read -r name; do
@@ -201,6 +216,7 @@ python -m compileall -q -j 0 -x '/test_' mpidl tests >/dev/null
 check_libraries
 for name in "$@"; do start_sections "$name"; done
 wait
+check_skips
 
 printf '\n=== skipped tests, by reason\n'
 list_skips | grep . || echo "  none"

@@ -8,13 +8,14 @@ import random
 import sys
 import zlib
 from collections.abc import Generator
-from pathlib import Path
 from typing import Any
 
 import hypothesis
 import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
+
+from tests.account import isolate_account
 
 if "MPIDL_TEST_DEVICE" not in os.environ:
     os.environ.setdefault("MPIDL_BACKEND", "numpy")  # the mock CuPy must not be chosen by itself
@@ -25,7 +26,7 @@ os.environ.setdefault("USER_HF_HUB_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0
 os.environ["HF_HUB_OFFLINE"] = "1"
 import mpidl  # loads MPI before anything can import h5py
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+isolate_account()
 if "MPIDL_TEST_DEVICE" in os.environ:
     from tests import emulated
 

@@ -100,7 +100,7 @@ def test_an_unknown_case_id_is_an_error(pytester):
 
 MOCK_PYTHON = """#!/bin/sh
 case "$*" in
-*pytest*) printf 'SKIPPED [2] a.py:1: no Chromium\\nSKIPPED [3] b.py:9: no Chromium\\n'
+*pytest*) printf "SKIPPED [2] a.py:1: $SKIP\\nSKIPPED [3] b.py: $SKIP\\n"
     exit $STATUS ;;
 *torch*) exit $NO_TORCH ;;
 esac
@@ -108,22 +108,24 @@ esac
 
 
 @pytest.mark.parametrize(
-    ("ci", "no_torch", "status", "expected", "line"),
+    ("ci", "no_torch", "skip", "status", "expected", "line"),
     [
-        ("true", 0, 0, 0, "passed  unit tests"),
-        ("", 0, 1, 1, "FAILED  unit tests"),
-        ("", 1, 0, 0, "skipped tests with PyTorch"),
-        ("true", 1, 0, 1, "FAILED  tests with PyTorch"),
+        ("true", 0, "no IPv6", 0, 0, "passed  unit tests"),
+        ("", 0, "no IPv6", 1, 1, "FAILED  unit tests"),
+        ("", 1, "no IPv6", 0, 0, "skipped tests with PyTorch"),
+        ("true", 1, "no IPv6", 0, 1, "FAILED  tests with PyTorch"),
+        ("", 0, "unlisted", 0, 0, "skipped a.py: unlisted"),
+        ("true", 0, "unlisted", 0, 1, "FAILED  b.py: unlisted"),
     ],
 )
-def test_the_summary_and_exit_status(tmp_path, ci, no_torch, status, expected, line):
+def test_the_summary_and_exit_status(tmp_path, ci, no_torch, skip, status, expected, line):
     for name, text in {"python": MOCK_PYTHON, "g++": "#!/bin/sh\n"}.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
-    variables = {"CI": ci, "NO_TORCH": str(no_torch), "STATUS": str(status)}
+    variables = {"CI": ci, "NO_TORCH": str(no_torch), "STATUS": str(status), "SKIP": skip}
     env = os.environ | variables | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     command = [ROOT / "scripts" / "test.sh", "unit"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == expected, done.stdout + done.stderr
     assert line in done.stdout  # exact: the columns of the summary
-    assert "5  no Chromium" in done.stdout
+    assert f"5  {skip}" in done.stdout

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.jobs.helpers import FRESH, POOLS, STARTUP, environment, mpidl, wait_until
+from tests.jobs.helpers import FRESH, POOLS, STARTUP, Job, environment, wait_until
 from tests.jobs.manual.pages import Block, output_pattern
 
 TIME_LIMIT = 390  # seconds per block
@@ -84,12 +84,7 @@ class Terminal:
         for path in (self.folder, self.home, self.bin, base / "logs"):
             path.mkdir(mode=0o700)
         self.env = {key: text for key, text in environment().items() if not key.startswith(HIDDEN)}
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-        self.env |= {
-            "HOME": str(self.home),
-            "PATH": f"{self.bin}:{self.env['PATH']}",
-            "MPLCONFIGDIR": str(cache / "matplotlib"),  # rebuilding its font list takes seconds
-        }
+        self.env |= {"HOME": str(self.home), "PATH": f"{self.bin}:{self.env['PATH']}"}
         self.used: set[Block] = set()
         self._processes: list[Process] = []
         self._namespace: list[str] = []
@@ -133,14 +128,18 @@ class Terminal:
         match = PLAIN_COMMAND.fullmatch(line.partition(" #")[0])
         if not match:
             return self.run(line)
-        variables = {name: self.env[name] for name in ("HOME", "MPLCONFIGDIR")}
-        variables |= {name: str(self.home / name) for name in os.environ if "XDG_" in name}
+        job = self._run_on_pool(int(match[1] or 1), match[2])
+        print(f"$ {line}\n{job.err}{job.out}")
+        return job.err + job.out
+
+    def _run_on_pool(self, ranks: int, arguments: str) -> Job:
+        """Run an mpidl command with this shell's directory and HOME, and assert its success."""
+        pool = POOLS.get(ranks, environment())
+        variables = {"HOME": self.env["HOME"]}
         with contextlib.chdir(self.folder):
-            pool = POOLS.get(int(match[1] or 1), environment())
-            status, out, err = pool.run(tuple(shlex.split(match[2])), variables=variables)
-        print(f"$ {line}\n{err}{out}")
-        assert status == 0, err
-        return err + out
+            job = Job(*pool.run(tuple(shlex.split(arguments)), variables=variables))
+        assert job.status == 0, job.err
+        return job
 
     def draw_curves(self) -> None:
         """Let later training runs draw training.png; see tests/jobs/startup."""
@@ -164,10 +163,8 @@ class Terminal:
 
         They run on the shared rank pool, which is faster than fresh processes.
         """
-        with contextlib.chdir(self.folder):
-            for command in commands:
-                job = mpidl(1, *shlex.split(command), "--json")
-                assert job.status == 0, job.err
+        for command in commands:
+            job = self._run_on_pool(1, f"{command} --json")
         return job.result
 
     def read_json(self, name: str) -> Any:

@@ -131,7 +131,7 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
-@pytest.mark.full
+@pytest.mark.exhaustive
 def test_the_page_generates_text(run: str, tmp_path: Path) -> None:
     server = Serving(Path(run), ranks=1)
     try:

@@ -78,6 +78,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     made.close()
 
 
+@pytest.mark.exhaustive
 @needs_chromium
 def test_page_shows_models_and_answers_a_sample(
     server: Serving,
@@ -117,6 +118,7 @@ def test_page_shows_models_and_answers_a_sample(
     _shoot(browser, "light")
 
 
+@pytest.mark.exhaustive
 @needs_chromium
 def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -129,6 +131,7 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
         _shoot(browser, scheme)
 
 
+@pytest.mark.exhaustive
 @needs_chromium
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -141,6 +144,7 @@ def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     assert "16" in browser.run("document.getElementById('took').innerText")
 
 
+@pytest.mark.exhaustive
 @needs_chromium
 def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -161,6 +165,7 @@ def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     assert call("bytes", 1536) == "1.5 KiB" and call("bytes", 0) == "0 bytes"
 
 
+@pytest.mark.exhaustive
 @needs_chromium
 def test_a_site_with_the_address_of_this_machine_learns_nothing(
     server: Serving, browser: Browser

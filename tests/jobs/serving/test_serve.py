@@ -11,6 +11,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -252,28 +253,15 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
     check_answer(ask("/models/cnn/infer", infer_json(8)), expected)
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive
 def test_the_client_of_kserve(server: Serving, expected: np.ndarray) -> None:
-    kserve = pytest.importorskip("kserve")
-
-    async def call() -> None:
-        given = kserve.InferInput("image", [8, 10, 10], "FP32")
-        given.set_data_from_numpy(IMAGES.astype(np.float32))
-        request = kserve.InferRequest("cnn", [given])
-        client = kserve.InferenceRESTClient(kserve.RESTConfig(protocol="v2"))
-        url = f"http://{server.http}"
-        assert await client.is_server_live(url) and await client.is_server_ready(url)
-        assert await client.is_model_ready(url, "cnn")
-        answers = [await client.infer(url, request, model_name="cnn")]
-        async with kserve.InferenceGRPCClient(server.grpc) as grpc:
-            assert await grpc.is_server_ready() and await grpc.is_model_ready("cnn")
-            answers.append(await grpc.infer(request))
-        await client.close()
-        for answer in answers:
-            found = {one.name: one.as_numpy() for one in answer.outputs}
-            np.testing.assert_allclose(found["probability"], expected, rtol=1e-5, atol=1e-6)
-
-    asyncio.run(call())
+    python = Path(sys.prefix, "kserve", "bin", "python")
+    if not python.exists():
+        pytest.skip("KServe is not installed (scripts/setup.sh clients)")
+    command = [python, Path(__file__).with_name("kserve_client.py"), server.http, server.grpc]
+    output = subprocess.check_output(command, input=json.dumps(IMAGES.tolist()), text=True)
+    results = json.loads(output.splitlines()[-1])
+    np.testing.assert_allclose(results, [expected, expected], rtol=1e-5, atol=1e-6)
 
 
 def test_broken_connections_touch_nobody(server: Serving, expected: np.ndarray) -> None:

@@ -1,0 +1,36 @@
+"""Tests neither read nor write the configuration of the account that runs them."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.account import MARKER
+from tests.jobs.helpers import environment
+from tests.paths import ROOT
+
+PROGRAM = """
+from tests.account import isolate_account
+isolate_account()
+from mpidl.collectives.dispatch import table_path
+assert not table_path().exists()
+table_path().parent.mkdir(parents=True)
+table_path().write_text("of the test")
+"""
+
+
+def test_the_configuration_of_the_account_is_hidden_and_kept(tmp_path):
+    table = tmp_path / ".config/mpidl/tune.json"
+    table.parent.mkdir(parents=True)
+    table.write_text("of the account")
+    env = environment(HOME=str(tmp_path), TMPDIR=str(tmp_path))
+    env["XDG_CONFIG_HOME"] = str(tmp_path / ".config")
+    del env[MARKER]
+    subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, env=env, check=True)
+    assert table.read_text() == "of the account"
+    assert [path.name for path in tmp_path.iterdir()] == [".config"]
+
+
+def test_jobs_share_the_temporary_home_of_the_tests():
+    assert Path.home().name.startswith("mpidl-home")
+    assert environment()["HOME"] == os.environ["HOME"]
