@@ -5,7 +5,7 @@
 #ifdef __SSSE3__
 #include <immintrin.h>
 #endif
-enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX };
+enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX, DRAW_RESIZE };
 #define DRAW_NOISE 0x80000000u /* combined with the element index / 4 */
 enum { NOISE_LANES = 16 }; /* generator calls per batch, of 4 numbers each */
 
@@ -148,6 +148,79 @@ int NAME(augment_vectors)(REAL *x, const long *samples, const long *vectors, lon
         }
     }
     return 0;
+}
+
+/* Write the weights of the source pixels for pixel `at` of an axis that is resized from `from` to
+ * `to` pixels, and their first index and count to `span`. The triangle filter widens to antialias
+ * when shrinking. Positions are in units of 1 / (2 to) source pixels, which makes them integers. */
+ALWAYS_INLINE void NAME(resize_taps)(long at, long from, long to, long nearest, long span[2],
+                                     REAL *weights) {
+    const long center = (2 * at + 1) * from;
+    const long radius = nearest ? to : 2 * (from > to ? from : to);
+    const long first = center + to > radius ? (center + to - radius) / (2 * to) : 0;
+    const long end = (center + to + radius) / (2 * to);
+    span[0] = first;
+    span[1] = (end < from ? end : from) - first;
+    REAL total = 0;
+    for (long t = 0; t < span[1]; t++) {
+        weights[t] = (REAL)(radius - labs((2 * (first + t) + 1) * to - center));
+        total += weights[t];
+    }
+    for (long t = 0; t < span[1]; t++) weights[t] = nearest ? 1 : weights[t] / total;
+}
+
+ALWAYS_INLINE void NAME(resize_line)(const REAL *restrict line, REAL *restrict out,
+                                     const long *spans, const REAL *weights, long taps, long ow,
+                                     long c) {
+    for (long j = 0; j < ow; j++, out += c, weights += taps) {
+        const REAL *from = line + spans[2 * j] * c;
+        for (long q = 0; q < c; q++) out[q] = weights[0] * from[q];
+        for (long t = 1; t < spans[2 * j + 1]; t++)
+            for (long q = 0; q < c; q++) out[q] += weights[t] * from[t * c + q];
+    }
+}
+
+/* Resize a box of each image to (oh, ow). Its (height, width) is one of the `count` pairs in
+ * `boxes`, and its position is uniform. */
+int NAME(augment_resize)(const REAL *x, REAL *out, const long *boxes, const long *samples,
+                         long seed, long epoch, long n, long h, long w, long c, long oh, long ow,
+                         long count, long nearest) {
+    if (!n || !oh || !ow) return 0;
+    const long taps = 2 * w / ow + 3;
+    const long numbers = ow * taps + h + w * c;
+    const size_t bytes = (size_t)(2 * ow) * sizeof(long) + (size_t)numbers * sizeof(REAL);
+    int failed = 0;
+    PARALLEL_FOR(n *oh *ow *c)
+    for (long k = 0; k < n; k++) {
+        long *spans = mpidl_scratch(SCRATCH_OTHER, bytes);
+        if (!spans) {
+            failed = MPIDL_NO_MEMORY;
+            continue;
+        }
+        REAL *across = (REAL *)(spans + 2 * ow);
+        REAL *down = across + ow * taps;
+        REAL *restrict line = down + h;
+        uint32_t words[4];
+        draw(words, seed, epoch, samples[k], DRAW_RESIZE);
+        const long *box = boxes + 2 * below(words[0], count);
+        const long top = below(words[1], h - box[0] + 1);
+        const long left = below(words[2], w - box[1] + 1);
+        const long length = box[1] * c;
+        for (long j = 0; j < ow; j++)
+            NAME(resize_taps)(j, box[1], ow, nearest, spans + 2 * j, across + j * taps);
+        for (long i = 0; i < oh; i++) {
+            long rows[2];
+            NAME(resize_taps)(i, box[0], oh, nearest, rows, down);
+            const REAL *from = x + ((k * h + top + rows[0]) * w + left) * c;
+            for (long q = 0; q < length; q++) line[q] = down[0] * from[q];
+            for (long t = 1; t < rows[1]; t++)
+                for (long q = 0; q < length; q++) line[q] += down[t] * from[t * w * c + q];
+            REAL *to = out + (k * oh + i) * ow * c;
+            if (c == 3) NAME(resize_line)(line, to, spans, across, taps, ow, 3); /* unrolled */
+            else NAME(resize_line)(line, to, spans, across, taps, ow, c);
+        }
+    }
+    return failed;
 }
 
 /* Zero a square of side `size` around a random pixel, with probability chance / 2^32. */

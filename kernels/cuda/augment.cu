@@ -1,6 +1,6 @@
 // Batch augmentation. A sample's random numbers depend only on (seed, epoch, sample index), through
 // Philox4x32-10, as in kernels/cpu/augment_impl.h.
-enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX };
+enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX, DRAW_RESIZE };
 #define DRAW_NOISE 0x80000000u // combined with the element index / 4
 
 __device__ inline void draw(unsigned *words, i64 seed, i64 epoch, i64 sample, unsigned stream) {
@@ -85,6 +85,53 @@ extern "C" __global__ void augment_gather_u8(const u8 *x, REAL *out, const i64 *
                                              i64 epoch, augment_geometry g, ACC scale, ACC shift,
                                              ACC fill) {
     gather(x, out, samples, seed, epoch, g, scale, shift, fill);
+}
+
+// The source pixels [first, end) of one resized pixel along an axis; see augment_impl.h.
+struct Taps {
+    i64 center, radius, to, first, end;
+};
+
+__device__ inline Taps resize_taps(i64 at, i64 from, i64 to, bool nearest) {
+    const i64 center = (2 * at + 1) * from;
+    const i64 radius = nearest ? to : 2 * (from > to ? from : to);
+    const i64 first = center + to > radius ? (center + to - radius) / (2 * to) : 0;
+    const i64 end = (center + to + radius) / (2 * to);
+    return Taps{center, radius, to, first, end < from ? end : from};
+}
+
+__device__ inline ACC tap_weight(const Taps &taps, i64 at) {
+    const i64 distance = (2 * at + 1) * taps.to - taps.center;
+    return ACC(taps.radius - (distance < 0 ? -distance : distance));
+}
+
+extern "C" __global__ void augment_resize(const REAL *x, REAL *out, const i64 *boxes,
+                                          const i64 *samples, i64 seed, i64 epoch, i64 n, i64 h,
+                                          i64 w, i64 c, i64 oh, i64 ow, i64 count, i64 nearest) {
+    FOR_EACH(pixel, n * oh * ow) {
+        const idx line = pixel / (idx)ow;
+        const idx k = line / (idx)oh;
+        unsigned words[4];
+        draw(words, seed, epoch, samples[k], DRAW_RESIZE);
+        const i64 *box = boxes + 2 * below(words[0], count);
+        const i64 top = below(words[1], h - box[0] + 1);
+        const i64 left = below(words[2], w - box[1] + 1);
+        const Taps rows = resize_taps(line - k * oh, box[0], oh, nearest);
+        const Taps columns = resize_taps(pixel - line * ow, box[1], ow, nearest);
+        const REAL *from = x + ((k * h + top) * w + left) * c;
+        for (idx q = 0; q < c; q++) {
+            ACC sum = 0;
+            ACC total = 0;
+            for (i64 i = rows.first; i < rows.end; i++)
+                for (i64 j = columns.first; j < columns.end; j++) {
+                    const ACC weight =
+                        nearest ? ACC(1) : tap_weight(rows, i) * tap_weight(columns, j);
+                    sum += weight * ACC(from[(i * w + j) * c + q]);
+                    total += weight;
+                }
+            out[pixel * c + q] = sum / total;
+        }
+    }
 }
 
 extern "C" __global__ void augment_vectors(REAL *x, const i64 *samples, const i64 *vectors,

@@ -36,6 +36,7 @@ AUGMENTATIONS: Registry[type[Augmentation]] = Registry(
         "roll": "mpidl.augment.transforms:Roll",
         "rotate": "mpidl.augment.transforms:Rotate",
         "flip": "mpidl.augment.transforms:Flip",
+        "resized_crop": "mpidl.augment.resized_crop:ResizedCrop",
         "jitter": "mpidl.augment.transforms:Jitter",
         "noise": "mpidl.augment.transforms:Noise",
         "cutout": "mpidl.augment.transforms:Cutout",
@@ -48,6 +49,7 @@ _PATCH_OR_CROP = "use patch if whole images are too large for a step, else crop"
 # Pairs of augmentations that exclude each other, with what both do and the remedy
 _CONFLICTS = (
     ("crop", "patch", "choose a window of the image", _PATCH_OR_CROP),
+    ("patch", "resized_crop", "choose a window of the image", "use one of them"),
     ("crop", "roll", "shift the samples", "use roll if fields are periodic, else crop"),
     ("mixup", "cutmix", "mix the samples", "use one of them"),
 )

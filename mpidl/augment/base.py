@@ -123,6 +123,16 @@ class Augmentation(ABC):
             )
 
 
+def check_movable_targets(augmentation: Augmentation) -> None:
+    """Raise ConfigError if targets have spatial axes that differ from those of the inputs."""
+    samples = augmentation.samples
+    if len(samples.target_shape) > 1 and not samples.has_field_targets:
+        raise augmentation.error(
+            f"cannot transform targets of shape {samples.target_shape} together with inputs of "
+            f"shape {samples.shape}, because the targets have other axes"
+        )
+
+
 class Moving(Augmentation):
     """Base class of geometric augmentations, such as crops and flips, which run as one kernel.
 
@@ -130,12 +140,7 @@ class Moving(Augmentation):
     """
 
     def check(self) -> None:
-        target = self.samples.target_shape
-        if len(target) > 1 and not self.samples.has_field_targets:
-            raise self.error(
-                f"cannot transform targets of shape {target} together with inputs of shape "
-                f"{self.samples.shape}, because the targets have other axes"
-            )
+        check_movable_targets(self)
 
     @abstractmethod
     def place(self, record: Any) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 from mpidl.augment import AUGMENTATIONS
 from mpidl.augment.base import AXES, Moving, Pointwise, Samples
 from mpidl.augment.mixing import Mixing
+from mpidl.augment.resized_crop import ResizedCrop
 from mpidl.augment.transforms import Crop, Patch, Rotate
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
@@ -36,15 +37,23 @@ class Pipeline:
         patch = chosen.get("patch")
         if isinstance(patch, Patch.Options):
             samples = replace(samples, window=patch.size)
-        augmentations = [
-            AUGMENTATIONS[name](chosen[name], samples) for name in AUGMENTATIONS if name in chosen
-        ]
+        augmentations = []
+        self._boxes: Array | None = None
+        for name in filter(chosen.__contains__, AUGMENTATIONS):
+            augmentation = AUGMENTATIONS[name](chosen[name], samples)
+            augmentations.append(augmentation)
+            if isinstance(augmentation, ResizedCrop):
+                self._boxes = ops.to_device(augmentation.tabulate_boxes())
+                if augmentation.options.size != samples.space:
+                    samples = replace(samples, window=augmentation.options.size)
+        self._uncropped = ops.workspace()
         self.samples = samples
         self.ops = ops
         self._moving = [each for each in augmentations if isinstance(each, Moving)]
         self.mixing = next((each for each in augmentations if isinstance(each, Mixing)), None)
         self._pointwise = [each for each in augmentations if isinstance(each, Pointwise)]
-        self.moves_targets = bool(self._moving) and samples.has_field_targets
+        is_geometric = bool(self._moving) or self._boxes is not None
+        self.moves_targets = is_geometric and samples.has_field_targets
         crops = [each for each in self._moving if isinstance(each, Crop)]
         self._fill = crops[0].fill if crops else 0.0
         turned = [each.options for each in self._moving if isinstance(each, Rotate)]
@@ -83,7 +92,24 @@ class Pipeline:
             drawn: Random seed and sample indices of the batch.
             normalized: Whether `raw` is already normalized.
         """
-        samples, ops = self.samples, self.ops
+        if self._boxes is None:
+            self._move_inputs(raw, out, drawn, normalized)
+        else:
+            whole = self._uncropped.get("inputs", (len(out), *self.samples.shape), out.dtype)
+            self._move_inputs(raw, whole, drawn, normalized)
+            self._resize(whole, out, drawn, nearest=False)
+        for each in self._pointwise:
+            each.apply(self.ops, out, drawn)
+
+    def _resize(self, whole: Array, out: Array, drawn: Drawn, *, nearest: bool) -> None:
+        assert self._boxes is not None
+        sizes = (*whole.shape, *self.samples.taken, len(self._boxes))
+        self.ops.launch("augment_resize", whole, out, self._boxes, *drawn, *sizes, int(nearest))
+
+    def _move_inputs(self, raw: Array, out: Array, drawn: Drawn, normalized: bool) -> None:
+        """Normalize the inputs, and apply the transforms that only rearrange pixels."""
+        samples = self.samples
+        ops = self.ops
         scale, shift = (1.0, 0.0) if normalized else (samples.scale, samples.shift)
         if self._moving:
             record = self._record(len(out), samples.channels)
@@ -96,8 +122,6 @@ class Pipeline:
             ops.scale_u8(raw.reshape(out.shape), out, scale, shift)
         else:
             ops.scale_float(raw.reshape(out.shape), out, scale, shift)
-        for each in self._pointwise:
-            each.apply(ops, out, drawn)
 
     def targets(self, given: Array, out: Array, drawn: Drawn) -> None:
         """Apply the inputs' geometric transform to a batch of dense targets.
@@ -107,6 +131,15 @@ class Pipeline:
             out: Output array of shape `taken_target(given.shape)` and the same dtype.
             drawn: Random seed and sample indices of the batch.
         """
+        if self._boxes is None:
+            self._move_targets(given, out, drawn)
+            return
+        shape = (len(out), *self.samples.space, self.samples.target_channels)
+        whole = self._uncropped.get("targets", shape, out.dtype)
+        self._move_targets(given, whole, drawn)
+        self._resize(whole, out, drawn, nearest=True)  # classes and NaN must not be blended
+
+    def _move_targets(self, given: Array, out: Array, drawn: Drawn) -> None:
         record = self._record(len(out), self.samples.target_channels)
         self.ops.augment_gather(given, out, drawn, record, 1.0, 0.0, -1.0)
         if self._target_vectors is not None:

@@ -38,6 +38,12 @@ AUGMENT: dict[str, Kernel] = {
         "g:augment_geometry shift:number",
         each(*_PIXELS),
     ),
+    "augment_resize": Kernel(
+        "augment",
+        "x:real(n*h*w*c) out:real(n*oh*ow*c) boxes:int64(2*count) samples:int64(n) seed:size "
+        "epoch:size n:size h:size w:size c:size oh:size ow:size count:size nearest:size",
+        each("n", "oh", "ow"),
+    ),
     "augment_cutout": Kernel(
         "augment",
         "x:real(n*h*w*c) samples:int64(n) seed:size epoch:size n:size h:size w:size c:size "

@@ -270,7 +270,8 @@ def add_patch_shape(model: Model, config: ModelConfig, shape: Shape, fields: int
             )
         actual = model.add_input_shape(layers, shape)
     except (ValueError, ShapeError) as error:
-        raise _parts_refused(config.name, shape, str(error)) from error
+        why = error.what if isinstance(error, ShapeError) else str(error)
+        raise _parts_refused(config.name, shape, why) from error
     if actual != wanted:
         raise _parts_refused(config.name, shape, f"outputs have the shape {actual}, not {wanted}")
 

@@ -58,6 +58,16 @@ def vectors(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [x, numbers, pairs, len(pairs) // 2, seed, epoch, sizes, 0.25]
 
 
+def resize(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    shape = (n % 9, 1 + m % 23, 1 + n % 17, 1 + k % 4)
+    size = g.integers(1, 20, 2).tolist()
+    x = g.standard_normal(shape)
+    out = g.standard_normal((shape[0], *size, shape[3]))
+    boxes = 1 + g.integers(0, shape[1:3], (5, 2))
+    nearest = int(g.integers(3) == 0)
+    return [x, out, boxes, samples(g, shape[0]), *PLACES.values(), *shape, *size, 5, nearest]
+
+
 def cutout(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     shape = (n % 9, 1 + m % 11, 1 + n % 7, k)
     chance = int(g.choice([0, 1 << 31, 1 << 32]))

@@ -418,6 +418,7 @@ CASES: dict[str, Case] = {
     "augment_gather": augment.gather,
     "augment_gather_u8": augment.gather_u8,
     "augment_vectors": augment.vectors,
+    "augment_resize": augment.resize,
     "augment_cutout": augment.cutout,
     "augment_jitter": augment.jitter,
     "augment_noise": augment.noise,

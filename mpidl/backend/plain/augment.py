@@ -13,7 +13,7 @@ from mpidl.backend.plain.basic import philox_words
 NDArr = NDArray[Any]
 Indices = NDArray[np.int64]
 _EDGES = codes("EDGE")
-_MOVE, _MIRROR, _CUTOUT, _JITTER, _MIX = range(0x41550000, 0x41550005)
+_MOVE, _MIRROR, _CUTOUT, _JITTER, _MIX, _RESIZE = range(0x41550000, 0x41550006)
 _NOISE = 0x80000000
 _GRAY = np.array([0.299, 0.587, 0.114])
 
@@ -117,6 +117,42 @@ def augment_vectors(
         along_w = np.where(mirrored_w, twice - pixels[..., v], pixels[..., v])
         pixels[..., u] = np.where(swap, along_w, along_h)
         pixels[..., v] = np.where(swap, along_h, along_w)
+
+
+def augment_resize(
+    x: NDArr,
+    out: NDArr,
+    boxes: Indices,
+    samples: Indices,
+    seed: int,
+    epoch: int,
+    n: int,
+    h: int,
+    w: int,
+    c: int,
+    oh: int,
+    ow: int,
+    count: int,
+    nearest: int,
+) -> None:
+    """Resize a box of each image. Its size is one of `boxes`, and its position is uniform."""
+    for k, words in enumerate(_draw(samples, seed, epoch, _RESIZE)):
+        height, width = boxes.reshape(count, 2)[_below(words[0], count)]
+        top = _below(words[1], h - height + 1)
+        left = _below(words[2], w - width + 1)
+        box = x.reshape(n, h, w, c)[k, top : top + height, left : left + width]
+        columns = _resample(box, oh, nearest).swapaxes(0, 1)
+        out.reshape(n, oh, ow, c)[k] = _resample(columns, ow, nearest).swapaxes(0, 1)
+
+
+def _resample(x: NDArr, size: int, nearest: int) -> NDArr:
+    """Resize the first axis with an antialiasing triangle filter, or by nearest neighbors."""
+    centers = (2 * np.arange(size) + 1) * len(x)
+    if nearest:
+        return np.asarray(x[centers // (2 * size)])
+    distances = np.abs((2 * np.arange(len(x)) + 1) * size - centers[:, None])
+    weights = np.maximum(2 * max(len(x), size) - distances, 0)
+    return np.tensordot(weights / weights.sum(axis=1, keepdims=True), x, 1)
 
 
 def augment_cutout(

@@ -63,9 +63,15 @@ def augment(
     taken = pipeline.samples
     if taken.window:
         fields = len(taken.space) if taken.has_field_targets else 0
-        add_patch_shape(inputs.model, model, taken.taken_shape, fields)
-        if teacher is not None:
-            add_patch_shape(teacher.model, teacher.config.model, taken.taken_shape, fields)
+        try:
+            add_patch_shape(inputs.model, model, taken.taken_shape, fields)
+            if teacher is not None:
+                add_patch_shape(teacher.model, teacher.config.model, taken.taken_shape, fields)
+        except ConfigError as error:
+            if "patch" in chosen:
+                raise
+            remedy = "omit augment.resized_crop.size, and store that size with mpidl shard --size"
+            raise ConfigError(error.what, setting="augment.resized_crop", remedy=remedy) from error
     return AugmentedInputs(inputs, pipeline, seed)
 
 

@@ -41,6 +41,7 @@ def check_divisible(config: Config, task: Task) -> None:
         f"the task {task.spec.task!r}": (not task.divisible, "task.name"),
         "distillation": (bool(config.task.distill.run), "task.distill"),
         "augment.patch": ("patch" in config.augment.entries, "augment.patch"),
+        "augment.resized_crop": ("resized_crop" in config.augment.entries, "augment.resized_crop"),
         "model.weights": (config.model.weights is not None, "model.weights"),
         "differential privacy": (config.privacy.is_on, "privacy"),
         "unequal shares": (config.train.shares != "even", "train.shares"),
