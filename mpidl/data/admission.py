@@ -12,6 +12,7 @@ from typing import Any
 
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import NAME, Manifest, parse_manifest
+from mpidl.data.sources.source import together
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, SecurityError
@@ -73,7 +74,7 @@ class DataAccess(Access):
 def verify_datasets(
     access: DataAccess,
     folders: Sequence[str],
-    context: Context,
+    context: Context | None,
     *,
     verify: bool,
     copies: Sequence[str] = (),
@@ -95,12 +96,12 @@ def verify_datasets(
             access.require_data(folder)
         return [access.data_set(folder) for folder in copies or folders]
 
-    return context.on_root(check, "verifying signatures", list[str])
+    return check() if context is None else context.on_root(check, "verifying signatures", list[str])
 
 
-def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Context) -> None:
+def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Context | None) -> None:
     """Raise a `SecurityError` if a manifest was replaced after its verification. Collective."""
-    with context.fail_together("verifying signatures"):
+    with together(context, "verifying signatures"):
         for opened, digest in zip(readers_of(reader), digests, strict=True):
             if digest and opened.digest != digest:
                 raise _not_covered("was replaced after its verification", str(opened.folder / NAME))
@@ -108,7 +109,7 @@ def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Cont
 
 def open_signed(
     folder: Path | str,
-    context: Context,
+    context: Context | None,
     security: SecurityConfig | None = None,
     **options: Any,
 ) -> Reader:
@@ -116,6 +117,7 @@ def open_signed(
 
     Args:
         folder: The dataset folder, under the path that the access policy uses.
+        context: None opens the dataset in this process only, without MPI.
         security: Security settings; None for the site's defaults.
         options: Arguments for `Reader`.
 
@@ -123,16 +125,16 @@ def open_signed(
         SecurityError: On every rank, if a required signature or encryption is missing.
         DataError: On every rank, if the dataset is unusable.
     """
-    with context.fail_together("reading security.trusted"):
+    with together(context, "reading security.trusted"):
         access = DataAccess.of_site() if security is None else DataAccess.of(security)
     verify = options.get("verify", True)
     signed = verify_datasets(access, [str(folder)], context, verify=verify)
     reader = Reader(folder, context=context, **options)
     check_opened(reader, signed, context)
     shards = map(reader.path, range(len(reader.manifest.shards)))
-    context.on_root(
-        lambda: access.check_sealed(reader.folder / NAME, *shards), "looking for plain files"
-    )
+    with together(context, "looking for plain files"):
+        if context is None or context.is_root:
+            access.check_sealed(reader.folder / NAME, *shards)
     return reader
 
 

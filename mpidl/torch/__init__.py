@@ -8,7 +8,8 @@
         train_epoch(model, optimizer, loader)
 
 `use_all_ranks` distributes a single-process loop, and `State` resumes a script exactly. `Shards`
-reads a sharded dataset, and `save_model` saves a model for `mpidl export`, `predict` and `serve`.
+and `ShardDataset` read a sharded dataset.
+`save_model` saves a model for `mpidl export`, `predict` and `serve`.
 `init_process_group` supports libraries that set up PyTorch's DDP themselves. The collectives and
 `DistributedOptimizer` follow Horovod's API, and `DistributedDataParallel` follows PyTorch's.
 """
@@ -94,6 +95,7 @@ from mpidl.torch.ranks import (  # noqa: E402
     size,
 )
 from mpidl.torch.saving import save_model  # noqa: E402
+from mpidl.torch.shard_dataset import ShardDataset  # noqa: E402
 from mpidl.torch.shards import Shards  # noqa: E402
 from mpidl.torch.state import State  # noqa: E402
 from mpidl.torch.trainers.lightning import lightning_callback  # noqa: E402
@@ -117,6 +119,7 @@ __all__ = [
     "Min",
     "ProcessSet",
     "Product",
+    "ShardDataset",
     "Shards",
     "State",
     "Sum",

@@ -1,30 +1,45 @@
-"""Read a sharded dataset in a PyTorch loop."""
+"""Read a sharded dataset in a PyTorch loop, with the prefetching loader of `mpidl train`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
+import os
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
+from torch import distributed as c10d
+from torch.utils.data import IterableDataset, get_worker_info
 
 from mpidl.comm import context as job
+from mpidl.comm import launcher
 from mpidl.comm.context import Context
+from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import LaneSampler, Loader
 from mpidl.data.admission import open_signed
-from mpidl.data.loading.sampler import Order
+from mpidl.data.loading.last_batch import choose_last_size, count_regular_steps, divide_last_steps
+from mpidl.data.loading.sequential import FileOrderSampler
+from mpidl.data.loading.training import WindowSize, check_window_memory
+from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ragged import Ragged
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
+from mpidl.log import logger
+from mpidl.torch.shard_dataset import read_indices, to_tensors
+
+WHERE = "mpidl.torch.Shards"
 
 
-class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
+class Shards(IterableDataset):  # type: ignore[misc]
     """Yields this rank's part of each batch of a sharded dataset, reshuffled in each epoch.
 
-    The global batches do not depend on the number of ranks. Background threads prefetch the data,
-    so iterate over this object directly, or use `DataLoader(shards, batch_size=None)` without
-    workers.
+    Background threads prefetch the data, so iterate over this object directly, or use
+    `DataLoader(shards, batch_size=None)` without workers. Each sample occurs once per epoch. After
+    `break`, the next iteration continues a shuffled epoch, and restarts an unshuffled one.
+
+    The global batches do not depend on the number of ranks, except that a last batch with fewer
+    samples than ranks borrows some from the batch before it.
 
     Args:
         folder: The dataset directory.
@@ -32,8 +47,12 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         seed: The seed of the order.
         shuffle: If False, read the samples in file order.
         channels_first: Yield images as (n, c, h, w), as PyTorch's layers expect.
-        context: The participating ranks; None for all.
+        context: The participating ranks; None for all, also under torchrun.
+        drop_last: Omit the last batch of an epoch if it is incomplete.
+        window_bytes: Memory for samples over all ranks; None for the default of `mpidl train`.
     """
+
+    batch_sampler = None  # Lightning expects it of any loader that has a sampler
 
     def __init__(
         self,
@@ -44,66 +63,211 @@ class Shards(torch.utils.data.IterableDataset):  # type: ignore[misc]
         shuffle: bool = True,
         channels_first: bool = True,
         context: Context | None = None,
+        drop_last: bool = False,
+        window_bytes: int | None = None,
     ) -> None:
-        context = context or job.init()
-        self._reader = open_signed(Path(folder), context)
-        if not 0 < global_batch <= len(self._reader):
+        if window_bytes is not None and window_bytes < 1:
+            what = f"window_bytes must be positive, but is {window_bytes}"
+            raise ConfigError(what, where=WHERE, remedy="omit it for the default")
+        self._uses_all_ranks = context is None
+        if context is None and _torch_ranks()[1] <= launcher.size():
+            context = job.init()
+        self._context = context
+        self._mpi_ranks = (context.rank, context.size) if context else (0, 1)
+        policy = ChecksumPolicy(WINDOW_BYTES, on_first_read=True, min_shards=global_batch)
+        path = Path(folder).absolute()
+        self._reader = open_signed(path, context, driver="posix", verification=policy)
+        samples = len(self._reader)
+        if not 0 < global_batch <= samples:
             raise ConfigError(
-                f"global_batch ({global_batch}) is out of range for {len(self._reader)} samples",
+                f"global_batch ({global_batch}) is out of range for {samples} samples",
                 file=folder,
                 remedy="choose a global_batch between 1 and the number of samples",
             )
-        sampler = LaneSampler(
-            len(self._reader),
-            global_batch,
-            context.rank,
-            context.size,
-            seed,
-            shuffle,
-            order="blocks",
-        )
-        self._loader = Loader(self._reader, sampler, context=context)
+        self._may_grow = shuffle and window_bytes is None
+        size = WindowSize(window_bytes or WINDOW_BYTES, READ_BYTES if self._may_grow else 0)
+        window = size.steps(self._reader, samples, global_batch, pairs=False)
+        self._settings = {
+            "samples": samples,
+            "global_batch": int(global_batch),
+            "seed": int(seed),
+            "shuffle": int(shuffle),
+            "drop_last": int(drop_last),
+        }
+        # What else defines the order. A state has "blocks" since 0.5.0, and "window" since 0.6.0.
+        self._order = {"blocks": 1, "window": window or 0}
+        self._window = window or 0
         self._channels_first = channels_first
-        self.epoch = self.step = 0
+        self._steps = self._build_sampler().steps
+        self._loader: Loader | None = None
+        self._process = os.getpid()
+        self._iterations = 0
+        self._reached: tuple[int, int] | None = None  # by iterating, not by restoring
+        self._last_size = 0  # of the last global batch of the epoch in progress
+        self._warnings: set[str] = set()
+        self.epoch = 0
+        self.step = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the threads and the communicator, for a spawned process."""
+        return vars(self) | {"_loader": None, "_context": None}
 
     def __len__(self) -> int:
         """Return the number of batches per epoch."""
-        return self._loader.steps
+        return self._steps
 
     @property
     def fields(self) -> list[str]:
         """Return the field names, in the order of the tensors of a batch."""
         return list(self._reader.fields)
 
+    @property
+    def sampler(self) -> Shards:
+        """Return this object, for code that calls `loader.sampler.set_epoch`, as Lightning does."""
+        return self
+
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
         """Yield the remaining batches of the epoch, each with one tensor per field."""
-        for batch in self._loader.epoch(self.epoch, self.step):
-            self.step += 1
-            yield tuple(self._tensor(array) for array in batch.arrays.values())
-        self.epoch, self.step = self.epoch + 1, 0
+        self._begin_iteration()
+        iteration = self._iterations
+        try:
+            while self.step < len(self):
+                with closing(self._read_epoch(self.epoch, self.step)) as batches:
+                    for arrays in batches:
+                        self.step += 1
+                        self._reached = (self.epoch, self.step)
+                        yield tuple(to_tensors(a, self._channels_first) for a in arrays.values())
+                        if iteration != self._iterations:
+                            what = "cannot continue an iteration after another one has begun"
+                            raise ConfigError(what, where=WHERE, remedy="create one for each loop")
+                        if self._reached != (self.epoch, self.step):
+                            break  # the loop has set another position
+            self._reached = (self.epoch, self.step)
+        finally:
+            if iteration == self._iterations:
+                self._end_finished_epoch()
 
-    def _tensor(self, array: Any) -> Any:
-        """Copy an array from the loader's buffer to a tensor, or to a list of tensors if ragged."""
-        if isinstance(array, Ragged):
-            return [torch.from_numpy(np.array(sample)) for sample in array]
-        if array.dtype in (np.uint16, np.uint32, np.uint64):
-            array = array.astype(np.int64)
-        tensor = torch.from_numpy(np.array(array))
-        images = self._channels_first and tensor.dim() >= 4 and tensor.shape[-1] <= 16
-        return tensor.movedim(-1, 1) if images else tensor
+    def _end_finished_epoch(self) -> None:
+        """Advance the epoch if all its batches were taken; a loop need not exhaust the iterator."""
+        if self._reached == (self.epoch, self.step) and self.step >= len(self):
+            self.epoch += 1
+            self.step = 0
+
+    def _begin_iteration(self) -> None:
+        if (worker := get_worker_info()) is not None:
+            remedy = "set num_workers=0, since it prefetches in threads; or use ShardDataset"
+            if worker.num_workers > 1:
+                what = f"each of the {worker.num_workers} DataLoader workers would read all batches"
+                raise ConfigError(what, where=WHERE, remedy=remedy)
+            self._warn_once(f"a worker keeps its position, so epochs may repeat an order: {remedy}")
+        self._iterations += 1
+        self._end_finished_epoch()
+        is_abandoned = self._reached == (self.epoch, self.step)
+        if self.step >= len(self):
+            self._warn_once("restored after the last batch of an epoch, so this iteration is empty")
+        elif is_abandoned and not self._settings["shuffle"]:
+            self.step = 0
+        elif is_abandoned:
+            self._warn_once(
+                "an iteration ended early, so this one yields only the rest of the epoch. To start "
+                "again, set shards.step = 0; for validation data, pass shuffle=False"
+            )
+
+    def _ranks(self) -> tuple[int, int]:
+        """Return this rank and the rank count. A trainer may have created its process group."""
+        of_torch = _torch_ranks()
+        is_larger = self._uses_all_ranks and of_torch[1] > self._mpi_ranks[1]
+        return of_torch if is_larger else self._mpi_ranks
+
+    def _build_sampler(self) -> LaneSampler:
+        settings = self._settings
+        in_file_order = not settings["shuffle"] and "window" in self._order
+        return (FileOrderSampler if in_file_order else LaneSampler)(
+            settings["samples"],
+            settings["global_batch"],
+            *self._ranks(),
+            seed=settings["seed"],
+            shuffle=bool(settings["shuffle"]),
+            window=self._order.get("window") or None,
+            order="blocks" if self._order.get("blocks") else "lanes",
+            drop_last=bool(settings["drop_last"]),
+        )
+
+    def _open_loader(self) -> Loader:
+        sampler = self._build_sampler()
+        if self._loader is None or self._loader.sampler != sampler or self._process != os.getpid():
+            if self._may_grow and sampler.window:
+                self._check_memory(sampler)
+            self._loader = Loader(self._reader, sampler, context=self._context)
+            self._process = os.getpid()  # threads do not survive a fork
+        return self._loader
+
+    def _check_memory(self, sampler: LaneSampler) -> None:
+        local_ranks = launcher.read_count(["LOCAL_WORLD_SIZE"], launcher.local_size())
+        try:
+            check_window_memory(sampler, self._reader.manifest.sample_bytes, local_ranks)
+        except ConfigError as error:
+            remedy = "limit it with window_bytes=, or use more nodes"
+            raise ConfigError(error.what, where=WHERE, remedy=remedy) from None
+
+    def _read_epoch(self, epoch: int, first: int) -> Generator[Arrays]:
+        """Yield the batches from step `first` on, in memory that the loader does not reuse."""
+        loader = self._open_loader()
+        sampler = loader.sampler
+        # Before the last step, the previous batch has decided which samples remain.
+        if first < len(self) - 1 or not self._last_size:
+            self._last_size = choose_last_size(sampler)
+        is_balanced = "window" in self._order
+        regular = count_regular_steps(sampler, self._last_size) if is_balanced else len(self)
+        for batch in islice(loader.epoch(epoch, first), max(regular - first, 0)):
+            self._warn_if_empty(batch.count)
+            yield {n: a if isinstance(a, Ragged) else a.copy() for n, a in batch.arrays.items()}
+        if regular < len(self):
+            indices = divide_last_steps(sampler, epoch, self._last_size)
+            for step in range(max(first, regular), len(self)):
+                self._warn_if_empty(len(indices[step]))
+                yield read_indices(self._reader, indices[step])
+
+    def _warn_if_empty(self, count: int) -> None:
+        if not count:
+            text = "this rank's last batch is empty, so its mean loss is NaN: pass drop_last=True"
+            self._warn_once(text, on_any_rank=True)
+
+    def _warn_once(self, text: str, *, on_any_rank: bool = False) -> None:
+        if text not in self._warnings and (on_any_rank or self._ranks()[0] == 0):
+            self._warnings.add(text)
+            logger.warning(f"Shards of {self._reader.folder}: {text}")
 
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration, like `DistributedSampler.set_epoch`."""
-        if epoch != self.epoch:
-            self.epoch, self.step = epoch, 0
+        if epoch != self.epoch or self._reached == (epoch, len(self)):
+            self.epoch = epoch
+            self.step = 0
 
     def state_dict(self) -> dict[str, int]:
-        """Return the epoch and step of the next batch, and which shuffle is in use."""
-        blocks = int(self._loader.sampler.order == "blocks")
-        return {"epoch": self.epoch, "step": self.step, "blocks": blocks}
+        """Return the epoch and step of the next batch, and the settings that define the order."""
+        position = {"epoch": self.epoch, "step": self.step, "last_size": self._last_size}
+        return position | self._order | self._settings
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Restore the result of `state_dict`."""
-        self.epoch, self.step = state["epoch"], state["step"]
-        order: Order = "blocks" if state.get("blocks") else "lanes"  # absent up to 0.4.0
-        self._loader.sampler = replace(self._loader.sampler, order=order)
+        """Restore the result of `state_dict`, also from another number of ranks."""
+        self.epoch = state["epoch"]
+        self.step = state["step"]
+        self._reached = None
+        self._last_size = state.get("last_size", 0)
+        self._order = {key: state[key] for key in ("blocks", "window") if key in state}
+        if changed := [key for key, now in self._settings.items() if state.get(key, now) != now]:
+            if self.step:
+                self._warn_once(f"the epoch starts again, because {', '.join(changed)} changed")
+            self.step = 0
+            self._last_size = 0
+            self._order = {"blocks": 1, "window": self._window}
+
+
+def _torch_ranks() -> tuple[int, int]:
+    """Return the rank and size of PyTorch's process group, or of a torchrun job without one."""
+    if c10d.is_available() and c10d.is_initialized():
+        return c10d.get_rank(), c10d.get_world_size()
+    if c10d.is_available() and c10d.is_torchelastic_launched():
+        return launcher.read_count(["RANK"], 0), launcher.read_count(["WORLD_SIZE"], 1)
+    return 0, 1

@@ -1,11 +1,18 @@
-"""`mpidl.torch.Shards` resumes within an epoch."""
+"""`mpidl.torch.Shards` yields each sample once per epoch, and resumes within an epoch."""
+
+from itertools import islice
 
 import numpy as np
 import pytest
 
+from mpidl.data import LaneSampler, Reader
+from mpidl.errors import ConfigError
 from tests.jobs.conftest import write
 
 pytest.importorskip("torch")
+from torch.utils.data import DataLoader
+
+from mpidl.torch import State, resumable
 from mpidl.torch.shards import Shards
 
 
@@ -31,3 +38,116 @@ def test_a_state_of_an_earlier_release_keeps_its_order(tmp_path):
     shards = Shards(tmp_path / "data", 4, seed=1)
     shards.load_state_dict({"epoch": 1, "step": 2})
     assert labels(shards)[0] == [2, 8, 14, 21]  # as in 0.4.0
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("shards") / "data"
+    write(folder, {"label": np.arange(61)})
+    return folder
+
+
+def flat(batches):
+    return [sample for batch in batches for sample in batch]
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_a_state_of_0_5_0_keeps_its_order(data, shuffle):
+    shards = Shards(data, 4, seed=1, shuffle=shuffle, window_bytes=200)
+    shards.load_state_dict({"epoch": 1, "step": 2, "blocks": 1})
+    shards.load_state_dict(shards.state_dict())
+    (window,) = LaneSampler(61, 4, seed=1, shuffle=shuffle, order="blocks").windows(1, 2)
+    assert labels(shards) == [rows.tolist() for rows in window.rows]
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(6, 150))]
+)
+def test_ranks_divide_an_epoch_and_resume_on_other_counts(data, monkeypatch, seed):
+    rng = np.random.default_rng(seed)
+    batch = int(rng.choice([10, 12, 19, 29, 60, 61]))
+    options = {
+        "shuffle": seed % 2,
+        "drop_last": seed % 5 == 4,
+        "window_bytes": [None, 480, 1][seed % 3],
+    }
+
+    def run(size, state=None, steps=None):
+        by_rank = []
+        for rank in range(size):
+            monkeypatch.setattr("mpidl.torch.shards._torch_ranks", lambda r=rank: (r, size))
+            shards = Shards(data, batch, **options)
+            shards.load_state_dict(state or shards.state_dict())
+            by_rank.append(labels(islice(shards, steps)))
+            assert state or all(by_rank[-1])
+        return [flat(parts) for parts in zip(*by_rank, strict=True)], shards.state_dict()
+
+    expected = run(1)[0]
+    assert (
+        len(set(flat(expected))) == len(flat(expected)) == 61 - options["drop_last"] * (61 % batch)
+    )
+    assert options["shuffle"] or flat(expected) == sorted(flat(expected))
+    size = int(rng.integers(2, 6))
+    whole = run(size)[0]
+    assert flat(whole) == flat(expected)
+    assert whole == expected or len(expected[-1]) < size
+    before, state = run(size, steps=max(0, len(expected) - int(rng.integers(1, 4))))
+    assert flat(before + run(int(rng.integers(1, 6)), state)[0]) == flat(expected)
+
+
+def test_an_epoch_ends_without_exhausting_its_iterator(data):
+    straight = Shards(data, 8)
+    shards = Shards(data, 8)
+    iterators = [iter(shards) for _ in range(3)]
+    for iterator in iterators:
+        assert labels(islice(iterator, len(shards))) == labels(straight)
+    with pytest.raises(ConfigError, match="another one"):
+        next(iterators[0])
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_an_abandoned_epoch(data, shuffle, capsys):
+    shards = Shards(data, 8, shuffle=shuffle)
+    next(iter(shards))
+    assert labels(shards) == labels(Shards(data, 8, shuffle=shuffle))[shuffle:]
+    assert ("ended early" in " ".join(capsys.readouterr().err.split())) == shuffle
+
+
+def test_another_batch_size_restarts_the_epoch(data, capsys):
+    shards = Shards(data, 4)
+    shards.load_state_dict(Shards(data, 8).state_dict() | {"step": 3})
+    assert sorted(flat(labels(shards))) == list(range(61))
+    assert "global_batch" in capsys.readouterr().err
+
+
+def test_reads_stay_within_the_window(data, monkeypatch):
+    sizes = []
+    allocate = Reader.allocate
+    monkeypatch.setattr(Reader, "allocate", lambda *args: sizes.append(args[1]) or allocate(*args))
+    assert len(labels(Shards(data, 4, window_bytes=3 * 8 * 8))) == 16
+    assert max(sizes) == 8
+
+
+def test_workers_do_not_repeat_batches(data, monkeypatch):
+    worker = type("Worker", (), {"num_workers": 2})
+    monkeypatch.setattr("mpidl.torch.shards.get_worker_info", worker)
+    with pytest.raises(ConfigError, match="workers"):
+        list(Shards(data, 8))
+
+
+@pytest.mark.parametrize("stop", [0, 2, 3])
+@pytest.mark.parametrize("wrap", [lambda s: s, lambda s: resumable(DataLoader(s, batch_size=None))])
+def test_state_resumes_at_the_next_batch(data, tmp_path, wrap, stop):
+    loader = wrap(Shards(data, 16, window_bytes=400))
+    state = State(tmp_path, loader=loader)
+    expected = []
+    for index, batch in enumerate(state.iterate(loader)):
+        expected += labels([batch]) if index > stop else []
+        if index == stop:
+            state.commit(1)
+    following = labels(state.iterate(loader))
+    loader = wrap(Shards(data, 16))
+    state = State(tmp_path, loader=loader)
+    state.restore()
+    assert labels(state.iterate(loader)) == expected
+    assert labels(state.iterate(loader)) == following
