@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
 from itertools import accumulate, pairwise
@@ -165,7 +166,12 @@ class Hdf5Samples:
         file, path = self._file(number), self.files[number]
         for name in names:
             inner = f"{group}/{self.datasets[name]}".strip("/")
-            dataset = trusted_dataset(file, inner, path, records=True)
+            try:
+                dataset = trusted_dataset(file, inner, path, records=True)
+            except DataError as error:
+                if not error.what.startswith("has no dataset"):
+                    raise
+                raise error.replace(remedy=self._remedy_for_missing(name)) from None
             if reason := self._unusable(dataset):
                 raise DataError(
                     f"{inner!r} cannot be a field: {reason}",
@@ -174,6 +180,15 @@ class Hdf5Samples:
                     remedy=f"omit it with --read {name}=drop, or name the others with --feature",
                 )
             yield name, dataset
+
+    def _remedy_for_missing(self, name: str) -> str:
+        """Return the advice for a sample that lacks a field of the first sample."""
+        remedy = "name the fields that all samples have with --feature and --label"
+        outer, _, inner = self.groups(0)[0].rpartition("/")
+        if not outer:
+            return remedy
+        path = shlex.quote(f"{inner}/{self.datasets[name]}")
+        return f"{remedy}; if {outer!r} is one sample, give paths within it, as in --feature {path}"
 
     def _unusable(self, dataset: Any) -> str:
         """Return why a dataset cannot be a field, or ""."""

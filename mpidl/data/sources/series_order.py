@@ -255,6 +255,8 @@ def order_steps(source: Source, where: str) -> Steps:
         )
     if marks is None and not is_steady(times):
         by, marks = _infer_series(source, clock, times, where)
+        if not said.order:
+            _check_keys(source, clock, times, by, where)
         if by:
             notes.append(
                 f"{named} repeats for each {_quote_names(by)}: treating them as separate series "
@@ -347,6 +349,28 @@ def _infer_series(
             options.append((int(codes.max()), (first, second), codes))
     names = min(options, key=lambda option: option[0])[1] if options else ()
     return names, _series_ids(source, names, where) if names else None  # else an error follows
+
+
+def _check_keys(
+    source: Source, clock: Sequence[str], times: NDArray[Any], by: Sequence[str], where: str
+) -> None:
+    """Reject an inferred series identifier that could equally be a finer time, such as a period."""
+    for name in (name for name in by if _kind(source, name) == "number"):
+        others = _series_ids(source, [other for other in by if other != name], where)
+        rows = np.argsort(others, kind="stable")
+        same_series = np.diff(others[rows]) == 0
+        same_time = np.diff(times[rows]) == 0
+        values = _require(source, name, where)[rows].astype(np.float64)
+        is_sorted = is_steady(times[rows], same_series & ~same_time)
+        if is_sorted and is_steady(values, same_series & same_time):
+            raise DataError(
+                f"{name!r} counts through each {_quote_names(clock)}: it may be a finer time "
+                "within a series, or identify separate series",
+                file=where,
+                column=name,
+                remedy=f"add {_read_options([*clock, name], 'time')} if it is a time, or "
+                f"{_read_options(by, 'series')} for separate series",
+            )
 
 
 def _separates(codes: Indices, instants: Indices, *, sure: bool) -> bool:

@@ -7,6 +7,7 @@ import errno
 import io
 import os
 import re
+import shlex
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -231,6 +232,13 @@ def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> D
         what = "is not an HDF5 file: the signature is missing"
         older = "convert older NetCDF: nccopy -k nc4 OLD NEW; " if str(path).endswith(".nc") else ""
         return DataError(what, file=path, remedy=f"check the path; {older}or {remedy}")
+    if "file is already open for write" in str(error):
+        return DataError(
+            "is marked as open for writing (SWMR): its writer is running, or did not close it",
+            file=path,
+            remedy="wait until the writer has finished; if it was killed, run: "
+            f"h5clear -s --increment {shlex.quote(str(path))}",
+        )
     sizes = re.search(r"truncated file: eof = (\d+), .*stored_eof = (\d+)", str(error))
     if sizes:
         what = f"is truncated: it has {int(sizes[1]):,} of {int(sizes[2]):,} bytes"

@@ -15,11 +15,13 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
+from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable
 from mpidl.errors import DataError, nearest
 from mpidl.files import reading
+from mpidl.usercode.python_state import list_names
 
 DEEPEST = 4  # maximum group depth that is searched for tables
 MOST_OPEN = 8  # maximum number of files that stay open
@@ -56,6 +58,7 @@ class Hdf5Table(StoredTable):
         self.paths = paths
         self._columns = _choose(paths[0], wanted)
         self.names = tuple(self._columns)
+        self.notes = _note_unread(paths[0], self._columns)
         for path in paths[1:]:
             check_same_columns((paths[0], self.names), (path, [*_choose(path, wanted)]))
         self._open = lru_cache(MOST_OPEN)(open_file)
@@ -90,6 +93,32 @@ def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
     """Return the columns of each table in a file by its HDF5 path. Links are not followed."""
     with reading(path), open_file(path) as file:
         return dict(_walk(file, ""))
+
+
+def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, ...]:
+    """Return a note on the HDF5 datasets outside all tables, and on members that are no columns."""
+    tables = find_tables(path)
+    try:
+        usable, left_out = list_variables(path)
+    except DataError as error:
+        return (f"only the table is read; the file {error.what}",)
+    unread = [
+        name
+        for name in (*usable, *left_out)
+        if "/_i_" not in f"/{name}"
+        and not any(f"{name}/".startswith(f"{table}/") or not table for table in tables)
+    ]
+    members = {column.record for column in columns.values()} | {"index"}
+    with reading(path), open_file(path) as file:
+        for name in {column.dataset for column in columns.values() if column.record}:
+            unread += [f"{name}.{key}" for key in file[name].dtype.names if key not in members]
+        for group in {file[c.dataset].parent for c in columns.values() if not c.record}:
+            unread += [name for name in map(_decode, group["axis0"][:]) if name not in columns]
+    note = (
+        f"skipped, because they cannot be read as columns: {list_names(unread)}; to use them, "
+        "read the file in a Python dataset: mpidl shard data.py:Name"
+    )
+    return (note,) if unread else ()
 
 
 def _walk(group: Any, prefix: str) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
