@@ -100,7 +100,7 @@ class IndexCommand(Command, frozen=True):
             for note in notes + describe_slow(indexed):
                 logger.notice(note)
         if context.is_root and not self.json:
-            print_index(self.out, summary)
+            print_index(self.out, summary, indexed.manifest.rows if self.frames else 0)
         return summary
 
 
@@ -148,13 +148,13 @@ def describe_slow(indexed: IndexResult) -> list[str]:
     return notes[:SHOWN] + ([f"{more} more files have such chunks (see --json)"] * (more > 0))
 
 
-def print_index(folder: Path, summary: dict[str, Any]) -> None:
-    """Print what was indexed."""
+def print_index(folder: Path, summary: dict[str, Any], steps: int = 0) -> None:
+    """Print what was indexed; `steps` counts the time steps of sliding windows."""
     print(f"{summary['samples']:,} samples in {summary['shards']} file(s) in place; {folder}:")
     for name, text in summary["fields"].items():
         print(f"  {name}: {text}")
     if summary["sampled"]:
         print(
             f"mean and standard deviation are estimates from {summary['sampled']:,} evenly spaced "
-            f"samples of {summary['samples']:,}"
+            + (f"time steps of {steps:,}" if steps else f"samples of {summary['samples']:,}")
         )

@@ -413,7 +413,9 @@ class _Scan:
         samples = manifest.samples
         count = max(1, math.ceil(samples * self.options.sample))
         # The target of a forecast is as large as its input, and has no classes to count.
-        targets = [name for name in labels if self.plan.windows and has_statistics(dense[name])]
+        # Masking needs to know of every missing target, however.
+        is_sampled = self.plan.windows is not None and not self.options.missing
+        targets = [name for name in labels if is_sampled and has_statistics(dense[name])]
         parts = [([name for name in labels if name not in targets], samples), (targets, count)]
         parts += [(features, count)] if self.options.statistics else []
         tallies = {name: Tally.of(field) for name, field in manifest.fields.items()}

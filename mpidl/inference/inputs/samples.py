@@ -22,7 +22,7 @@ from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.selection import order_columns
-from mpidl.data.sources.series_windows import Windows, cut_series
+from mpidl.data.sources.series_windows import PAST, Windows, cut_series
 from mpidl.data.sources.source import Source, together
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
@@ -482,6 +482,12 @@ def open_as_trained(
     """
     where = ", ".join(map(str, paths))
     given = as_trained(spec, options)
+    if (
+        scored
+        and not given.get("label")
+        and any(PAST in known for known in given["known"].values())
+    ):
+        given["label"] = [field.name for field in spec.target.fields]
     source = open_source(paths, **given)
     with together(given.get("context"), f"opening {where}"):
         windows = Windows.known(given["known"].values())

@@ -227,7 +227,8 @@ class RegressionLoss(Loss):
     present: float | None = None
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
-        if squeeze(output_shape) != squeeze(target_shape):
+        is_flat = not self.whole_samples and tuple(output_shape) == (math.prod(target_shape),)
+        if squeeze(output_shape) != squeeze(target_shape) and not is_flat:
             raise ShapeError(
                 f"the model's outputs have shape {tuple(output_shape)}, but the targets have shape "
                 f"{tuple(target_shape)}",
