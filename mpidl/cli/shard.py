@@ -100,15 +100,18 @@ class ShardCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Write the shards. Collective."""
+        from mpidl.data.loading.training import read_memory_limit
         from mpidl.data.prepare.split import shuffle_source
         from mpidl.data.prepare.writer import WriteOptions, write_parts
+        from mpidl.data.sources.chunk_cache import caching_chunks
         from mpidl.observe.progress import Progress
 
         context = init()
         confirm_shared(context, self.out.resolve().parent, option="--out")
         confirm_inputs(context, self.source)
         try:
-            source, parts = _read(self, context)
+            with caching_chunks(read_memory_limit() // (4 * context.local_size)):
+                source, parts = _read(self, context)
         except DataError as error:
             if context.size > 1 and not error.agreed:
                 raise

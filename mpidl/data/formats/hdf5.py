@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from mpidl.data.schema.packing import Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
 from mpidl.data.sources.array_files import PartOptions, choose_part, divide_names, source_of_arrays
 from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.hdf5_attributes import is_placeholder
 from mpidl.data.sources.hdf5_discovery import (
     NO_NUMBERS,
@@ -374,9 +375,19 @@ def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
 def _file_source(
     file: ExaminedFile, opened: Callable[[Path], dict[str, Any]], packings: Mapping[str, Packing]
 ) -> Source:
-    def column(name: str, start: int, stop: int) -> NDArray[Any]:
+    def stored(name: str, start: int, stop: int) -> NDArray[Any]:
         with reading(file.path):
-            values: NDArray[Any] = opened(file.path)[name][start:stop]
+            return np.asarray(opened(file.path)[name][start:stop])
+
+    readers = {}
+    for name, variable in file.variables.items():
+        size = file.samples * variable.layout.sample_bytes
+        chunks = variable.layout.chunks or (0,)
+        array = ChunkedArray(name, partial(stored, name), file.samples, size, chunks[0])
+        readers[name] = read_by_chunks(array)
+
+    def column(name: str, start: int, stop: int) -> NDArray[Any]:
+        values = readers[name](start, stop) if name in readers else stored(name, start, stop)
         packing = packings.get(name)
         if packing is None or (packing.unpacked is None and packing.meant == packing.stored):
             return values

@@ -16,6 +16,7 @@ from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import UNWRITTEN
 from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
 from mpidl.data.sources.variables import (
     ChosenVariables,
@@ -182,8 +183,9 @@ def _open(path: Path, group: str = "") -> Any:
 def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
     dim = chosen.dim
     packings = {name: chosen.packing(dataset, name) for name in chosen.names}
+    samples = 1 if dim is None else int(dataset.sizes[dim])
 
-    def column(name: str, start: int, stop: int) -> NDArray[Any]:
+    def stored(name: str, start: int, stop: int) -> NDArray[Any]:
         variable = dataset[name]
         try:
             if dim is None:
@@ -194,7 +196,17 @@ def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
                 cut = variable.isel({dim: slice(start, stop)}).transpose(dim, ...).values
         except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # also of codecs
             raise read_error(error, path) from error
-        if holds_words(variable):
+        return cut
+
+    readers = {}
+    for name in chosen.names:
+        chunk_rows = dataset[name].encoding.get("preferred_chunks", {}).get(dim, 0)
+        array = ChunkedArray(name, partial(stored, name), samples, dataset[name].nbytes, chunk_rows)
+        readers[name] = read_by_chunks(array)
+
+    def column(name: str, start: int, stop: int) -> NDArray[Any]:
+        cut = readers[name](start, stop)
+        if holds_words(dataset[name]):
             return np.ascontiguousarray(cut, object)
         cut = np.ascontiguousarray(cut, cut.dtype.newbyteorder("="))
         return packings[name].decode(cut, whole=name in chosen.whole)
@@ -202,5 +214,4 @@ def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
     def read(start: int, stop: int) -> Arrays:
         return {name: column(name, start, stop) for name in chosen.names}
 
-    samples = 1 if dim is None else int(dataset.sizes[dim])
     return Source(samples, read, column=column, values=lambda name: beside(dataset, name, dim))

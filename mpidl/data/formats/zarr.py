@@ -8,13 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl.data.formats.netcdf import join_datasets
 from mpidl.data.schema.field import Arrays
+from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.source import Importer, Roles, Source, equal_lengths, unusable
 from mpidl.data.sources.variables import VariableOptions
 from mpidl.errors import DataError
@@ -133,11 +136,20 @@ def _plain(path: Path, arrays: Group) -> Source:
     """Return a source over arrays of equal length without dimension names."""
     samples = equal_lengths({n: a.shape for n, a in arrays.items()}, str(path))
 
-    def read(start: int, stop: int) -> Arrays:
+    def stored(name: str, start: int, stop: int) -> NDArray[Any]:
         try:
-            return {name: np.asarray(array[start:stop]) for name, array in arrays.items()}
+            return np.asarray(arrays[name][start:stop])
         except Exception as error:
             raise unusable(error, path, _REMEDY) from error
+
+    readers = {}
+    for name, array in arrays.items():
+        size = array.size * np.dtype(array.dtype).itemsize
+        chunked = ChunkedArray(name, partial(stored, name), samples, size, array.chunks[0])
+        readers[name] = read_by_chunks(chunked)
+
+    def read(start: int, stop: int) -> Arrays:
+        return {name: reader(start, stop) for name, reader in readers.items()}
 
     return Source(samples, read, notes=_note_absent_chunks(arrays))
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, pairwise
@@ -37,7 +38,7 @@ from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import Ragged, offsets_of
 from mpidl.data.sources.series_windows import WrittenSource
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Source, rank_range
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.chunks import CHUNK_BYTES
 from mpidl.data.storage.folder import finish_folder, start_folder
@@ -149,8 +150,7 @@ def write_parts(
             name: _Writer(part, unfinished / name, plans[name], options, context, progress, seal)
             for name, part in parts.items()
         }
-        for writer in writers.values():
-            writer.write()
+        _write_splits(list(writers.values()), options, context)
         with route_notes(note):
             described = {
                 name: stored[name].complete(writers[name].describe(writers)) for name in parts
@@ -170,6 +170,20 @@ def write_parts(
             shutil.rmtree(unfinished, ignore_errors=True)
         raise
     return manifests
+
+
+def _write_splits(writers: Sequence[_Writer], options: WriteOptions, context: Context) -> None:
+    """Write the files of all splits, in one pass over the source if they are shards. Collective."""
+    if options.shared:
+        for writer in writers:
+            writer.write_shared()
+    else:
+        with context.fail_together("writing the shards"), ExitStack() as stack:
+            passes = [stack.enter_context(closing(writer.write_shards())) for writer in writers]
+            for _ in heapq.merge(*passes):  # advances the split that is furthest behind
+                pass
+    for writer in writers:
+        writer.gather()
 
 
 def stored_bytes(source: Source, fields: Mapping[str, Field]) -> int:
@@ -229,16 +243,21 @@ class _Writer:
     seal: SealingKey | None
 
     def __post_init__(self) -> None:
+        self.written: list[tuple[int, Shard]] = []  # by this rank
+        self._position = 0  # in the source, of the latest sample read
         self.shards: tuple[Shard, ...] = ()
         self.everywhere: list[dict[str, Tally]] = []
         self.tallies = {name: Tally.of(field) for name, field in self.fields.items()}
         ragged = (name for name, field in self.fields.items() if field.ragged)
         self.offsets = {name: offsets_of(self.source.sizes[name]) for name in ragged}
 
-    def write(self) -> None:
-        """Write all files. Collective."""
-        shards = self._write_shared() if self.options.shared else self._write_shards()
-        everywhere = self.context.allgather_object(shards, list[tuple[int, Shard]])
+    def write_shared(self) -> None:
+        """Write the single file of all ranks. Collective."""
+        self.written = self._write_shared()
+
+    def gather(self) -> None:
+        """Exchange the written files and their statistics. Collective."""
+        everywhere = self.context.allgather_object(self.written, list[tuple[int, Shard]])
         by_index = dict(item for part in everywhere for item in part)
         self.shards = tuple(by_index[index] for index in sorted(by_index))
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
@@ -285,11 +304,12 @@ class _Writer:
             )
         return structs.replace(field, absent=absent)
 
-    def _write_shards(self) -> list[tuple[int, Shard]]:
-        with self.context.fail_together(f"writing {self.folder}"):
-            return [
-                (index, self._write_shard(index, *span)) for index, span in self._local_shards()
-            ]
+    def write_shards(self) -> Generator[int]:
+        """Write this rank's shards. Between reads, yield the position reached in the source."""
+        for index, (start, stop) in self._local_shards():
+            yield self.source.number(start)
+            shard = yield from self._write_shard(index, start, stop)
+            self.written.append((index, shard))
 
     def _local_shards(self) -> list[tuple[int, tuple[int, int]]]:
         """Return (shard index, sample range) for each shard that this rank writes."""
@@ -298,10 +318,11 @@ class _Writer:
             spans = list(pairwise(bounds))
             full = [number for number, (start, stop) in enumerate(spans) if start < stop]
             return [(full.index(rank), spans[rank])] if rank in full else []
-        numbers, total = range(rank, count, self.context.size), self.source.samples
+        numbers = rank_range(count, self.context)  # neighbors share chunks of the source
+        total = self.source.samples
         return [(i, (i * total // count, (i + 1) * total // count)) for i in numbers]
 
-    def _write_shard(self, index: int, start: int, stop: int) -> Shard:
+    def _write_shard(self, index: int, start: int, stop: int) -> Generator[int, None, Shard]:
         path = self.folder / f"shard-{index:05d}.h5"
         sharedfs.refresh(path)
         with writing(path):
@@ -310,6 +331,7 @@ class _Writer:
                 file.flush()  # write the chunk index now, so that encryption need not rewrite it
                 for rows in self._read_rows(start, index, (start, stop)):
                     _store_rows(file, *rows)
+                    yield self._position
             sync(path)
         return _describe(path, stop - start)
 
@@ -430,11 +452,15 @@ class _Writer:
         largest = sum(math.prod(f.shape) * np.dtype(f.dtype).itemsize for f in self.fields.values())
         if self.source.separate:
             return max(1, min(SEPARATE_SAMPLES, SEPARATE_BYTES // max(1, largest)))
-        return max(1, READ_BYTES // max(1, largest))
+        # A read of a small split must not run ahead of the other splits in the source.
+        span = self.source.number(self.source.samples - 1) - self.source.number(0) + 1
+        density = self.source.samples / max(span, self.source.samples)
+        return max(1, int(READ_BYTES * density) // max(1, largest))
 
     def _read(self, low: int, high: int) -> Arrays:
         """Read and validate the samples [low, high), and add them to the running statistics."""
         raw = self.source.read(low, high)
+        self._position = self.source.number(high - 1)
         arrays = {name: to_storable(raw[name]) for name in self.fields}
         for name, field in self.fields.items():
             if field.ragged:
