@@ -48,6 +48,7 @@ nav:
       - mpidl.fit: how-to/python.md
   - I have data or a pretrained model:
       - Start here: start/own-data.md
+      - Large datasets: how-to/large-datasets.md
       - Predict, generate, export: how-to/prediction.md
       - Fine-tuning: how-to/fine-tuning.md
       - Serve: how-to/serving.md
