@@ -25,6 +25,7 @@ EXTRAS = {
     "google": "serve",
     "grpc": "serve",
     "h5netcdf": "netcdf",
+    "hdf5plugin": "filters",
     "httptools": "serve",
     "jwt": "security",
     "matplotlib": "plot",

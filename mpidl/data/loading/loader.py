@@ -133,6 +133,8 @@ class Loader:
         self._kept: _LoadedWindow | None = None
         # While this rank waits for data, nothing else needs its cores: they read
         self._threads = context.threads if context else len(os.sched_getaffinity(0))
+        if isinstance(context, Context):  # launchers set OMP_NUM_THREADS=1 for ranks with a GPU
+            self._threads = max(context.threads, context.cores.used)
         self._waits = True
         self._noted = False
         self._keep = keep and sampler.window is None
@@ -255,7 +257,7 @@ class Loader:
         if kept is not None and kept.window.pieces == window.pieces:
             return replace(kept, window=window, in_order=False)
         place = _batch_order(window)
-        threads = self._threads if self._waits else 1
+        threads = self._threads if self._waits or self.reader._is_cpu_bound else 1
         with Span("reading", "read a window"):
             arrays = self.reader.read(window.pieces, memory, place, threads=threads)
         check_values(self.reader, arrays, window.pieces, place)

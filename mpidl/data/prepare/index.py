@@ -29,7 +29,14 @@ from mpidl.data.prepare.fields import (
 )
 from mpidl.data.prepare.index_views import Timeline, find_scaled, with_unpacking
 from mpidl.data.schema.field import Arrays, Field, describe_field
-from mpidl.data.schema.manifest import Manifest, Shard, new_manifest, save_manifest
+from mpidl.data.schema.manifest import (
+    VERSION,
+    Manifest,
+    Shard,
+    new_manifest,
+    save_manifest,
+    stored_fields,
+)
 from mpidl.data.schema.missing import MissingValues, with_nan
 from mpidl.data.schema.plan import OPEN, ReadingPlan, Role
 from mpidl.data.schema.ranges import overlaps
@@ -50,10 +57,10 @@ from mpidl.data.sources.source import Roles, infer_role
 from mpidl.data.storage.chunks import repack_command
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.shard_index import index_file_name, write_index_file
 from mpidl.errors import DataError, MpidlError
-from mpidl.files import reading
 from mpidl.log import Writer, logger, route_notes
-from mpidl.storage import choose_protection, content_sha256, current_operation
+from mpidl.storage import choose_protection, current_operation
 
 READ_BYTES = 32 << 20  # bytes of samples per read
 Progress = Callable[[int, int], None]
@@ -67,7 +74,7 @@ class IndexOptions:
         features: Names or paths of the feature HDF5 datasets; inferred if empty.
         labels: Names or paths of the label HDF5 datasets; recognized by name if empty.
         rows: The (start, stop) range of samples over all files; stop may be None.
-        checksum: Store the SHA-256 of each file.
+        checksum: Store the SHA-256 of each file and of its blocks.
         statistics: Compute the mean and standard deviation of the features.
         sample: Fraction of the samples from which the statistics are estimated.
         missing: Allow missing feature values, to be imputed by the mean.
@@ -425,9 +432,10 @@ class _Scan:
             if names:
                 missing |= self._read(names, rows, tallies)
         fields = self._complete(tallies, missing)
-        shards = self._checksums() if self.options.checksum else manifest.shards
+        if self.options.checksum:
+            manifest = replace(manifest, version=VERSION, shards=self._checksums())
         sampled = count if self.options.statistics and count < samples else None
-        manifest = replace(manifest, fields=fields, shards=shards, sampled=sampled)
+        manifest = replace(manifest, fields=fields, sampled=sampled)
         if self.plan.windows is not None:
             manifest = with_windows(manifest, self.plan.windows, missing=self.options.missing)
         note_roles(manifest.fields)
@@ -446,7 +454,7 @@ class _Scan:
             for segment, (low, high) in segments.items():
                 for start in range(low, high, step):
                     pieces = _evenly_spaced(start, min(start + step, high), rows, len(reader))
-                    memory = reader.read(pieces, memory)
+                    memory = reader.read(pieces, memory, threads=self.context.cores.used)
                     numbers = np.concatenate([np.arange(*piece) for piece in pieces])
                     for name, array in memory.items():
                         fill, role = reader.fields[name].fill, reader.fields[name].role
@@ -500,13 +508,15 @@ class _Scan:
         }
 
     def _checksums(self) -> tuple[Shard, ...]:
-        """Return the shards with their SHA-256, hashing on all ranks. Collective."""
+        """Write the block checksums on all ranks, and return the complete shards. Collective."""
         shards = self.plan.manifest.shards
+        fields = stored_fields(self.plan.manifest)
+        protection = choose_protection(context=self.context)
         with self.context.fail_together("computing checksums"):
+            seal = protection.create_key()
             local = {}
             for index in range(self.context.rank, len(shards), self.context.size):
-                with reading(shards[index].file):
-                    local[index] = content_sha256(Path(shards[index].file))
-        everywhere = self.context.allgather_object(local, dict[int, str])
-        sums = {key: value for part in everywhere for key, value in part.items()}
-        return tuple(replace(shard, sha256=sums[index]) for index, shard in enumerate(shards))
+                path = self.folder / index_file_name(index)
+                local[index] = write_index_file(path, shards[index], fields, seal)
+        everywhere = self.context.allgather_object(local, dict[int, Shard])
+        return tuple(everywhere[index % len(everywhere)][index] for index in range(len(shards)))

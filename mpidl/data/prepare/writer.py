@@ -40,13 +40,15 @@ from mpidl.data.schema.ragged import Ragged, offsets_of
 from mpidl.data.sources.series_windows import WrittenSource
 from mpidl.data.sources.source import Source, rank_range
 from mpidl.data.storage import hdf5
-from mpidl.data.storage.chunks import CHUNK_BYTES
+from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.folder import finish_folder, start_folder
+from mpidl.data.storage.shard_index import append_index
+from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing
 from mpidl.log import Writer, logger, route_notes
 from mpidl.messages import MessageText, Option
-from mpidl.storage import SealFor, choose_protection, content_sha256, content_size
+from mpidl.storage import SealFor, choose_protection
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
@@ -54,6 +56,7 @@ if TYPE_CHECKING:
 
 READ_BYTES = 32 << 20  # bytes per read of the source
 SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # limits per read if `Source.separate`
+MAX_CHUNK_BYTES = 1 << 20  # a larger sample is split, so that several cores can decompress it
 SHARED_FILE = "shard-00000.h5"
 Progress = Callable[[int], None]
 Rows = tuple[str, int, NDArray[Any]]  # an HDF5 dataset, the index of the first row, and the values
@@ -328,12 +331,14 @@ class _Writer:
         with writing(path):
             with hdf5.open_file(path, "w", seal=self.seal) as file:
                 self._create(file, start, stop)
-                file.flush()  # write the chunk index now, so that encryption need not rewrite it
+                file.flush()  # write the metadata now, so that encryption need not rewrite it
                 for rows in self._read_rows(start, index, (start, stop)):
                     _store_rows(file, *rows)
                     yield self._position
+                entry = Shard(path.name, stop - start, 0)
+                shard: Shard = file.close_with(lambda end: append_index(end, entry, self.fields))
             sync(path)
-        return _describe(path, stop - start)
+        return shard
 
     def _write_shared(self) -> list[tuple[int, Shard]]:
         """Create the file on rank 0; then each rank writes its rows, and verifies them."""
@@ -347,10 +352,14 @@ class _Writer:
         with context.fail_together("checking the shared file"), writing(path):
             if context.size > 1:
                 written.verify(path, is_shared=self._spans_hosts)
+        with context.fail_together("computing checksums"), writing(path):
             if not context.is_root:
                 return []
+            with WrittenFile(path, "r+") as target:
+                shard = append_index(target, Shard(path.name, self.source.samples, 0), self.fields)
+                target.commit()
             sync(path)
-            return [(0, _describe(path, self.source.samples))]
+            return [(0, shard)]
 
     @property
     def _spans_hosts(self) -> bool:
@@ -414,17 +423,14 @@ class _Writer:
                 file[f"{name}/sizes"] = self.source.sizes[name][start:stop]
 
     def _create_rows(self, file: Any, path: str, rows: int, field: Field) -> None:
-        """Create an HDF5 dataset with `rows` rows, chunked so that no row spans two chunks."""
-        compression = self.options.compression
-        options: dict[str, Any] = (
-            {"compression": compression, "shuffle": True}
-            if compression
-            else {"dcpl": hdf5.early_allocation()}
-        )
-        row_bytes = math.prod(field.row_shape) * np.dtype(field.dtype).itemsize
-        if not self._spans_hosts:  # `write_rows` needs a contiguous dataset
-            options["chunks"] = (max(1, min(rows, CHUNK_BYTES // row_bytes)), *field.row_shape)
-        file.create_dataset(path, (rows, *field.row_shape), field.dtype, **options if rows else {})
+        """Create an HDF5 dataset with `rows` rows, which is contiguous unless it is compressed."""
+        shape = (rows, *field.row_shape)
+        options: dict[str, Any] = {"dcpl": hdf5.early_allocation()}
+        if compression := self.options.compression:
+            layout = ChunkLayout(shape, np.dtype(field.dtype).itemsize, None, ())
+            chunks = layout.better_chunks(MAX_CHUNK_BYTES)
+            options = {"compression": compression, "shuffle": True, "chunks": chunks}
+        file.create_dataset(path, shape, field.dtype, **options if rows else {})
 
     def _read_rows(self, first: int, segment: int, samples: tuple[int, int]) -> Iterator[Rows]:
         """Yield samples [start, stop) of the source for a file whose row 0 is sample `first`.
@@ -515,7 +521,3 @@ class _Writer:
 def _store_rows(file: Any, name: str, first: int, rows: NDArray[Any]) -> None:
     file[name][first : first + len(rows)] = rows
     hdf5.check_written(file)
-
-
-def _describe(path: Path, samples: int) -> Shard:
-    return Shard(path.name, samples, content_size(path, path.stat().st_size), content_sha256(path))

@@ -32,6 +32,14 @@ PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later ve
 Layout = Literal["shards", "shared", "in-place"]
 
 
+class IndexLocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The byte range and the SHA-256 of a shard's index; see `mpidl.data.storage.shard_index`."""
+
+    offset: Annotated[int, Meta(ge=0, le=1 << 62)]
+    bytes: Annotated[int, Meta(ge=1, le=1 << 28)]
+    sha256: Annotated[str, Meta(min_length=64, max_length=64)]
+
+
 class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One file of a dataset.
 
@@ -47,6 +55,7 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             file. The paths in `datasets` are then relative to the group. Only for files used in
             place.
         packing: Scale and offset of each field that is unpacked while reading.
+        index: Location of the block checksums, from format version 6 on.
     """
 
     file: str
@@ -58,6 +67,7 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     datasets: dict[str, str] | None = None
     groups: tuple[str, ...] | UnsetType = UNSET
     packing: dict[str, StoredPacking] | UnsetType = UNSET
+    index: IndexLocation | UnsetType = UNSET
 
     def dataset(self, field: str, sample: int = 0) -> str:
         """Return the HDF5 path of a field within this file.
@@ -214,7 +224,7 @@ def new_manifest(
     extended = extended or (plan is not None and plan.lines is not None)
     return Manifest(
         FORMAT,
-        VERSION if extended or any(shard.groups for shard in shards) else PLAIN_VERSION,
+        VERSION if extended or any(s.groups or s.index for s in shards) else PLAIN_VERSION,
         layout,
         samples,
         fields,

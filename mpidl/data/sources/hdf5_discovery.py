@@ -27,7 +27,7 @@ from mpidl.data.sources.hdf5_attributes import (
     reference_system,
 )
 from mpidl.data.storage.chunks import ChunkLayout
-from mpidl.data.storage.hdf5 import filters, h5py, kind_of, open_file, stored_dtype, trusted_dataset
+from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, stored_dtype, trusted_dataset
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
 from mpidl.messages import MessageText, Option
@@ -42,7 +42,6 @@ NO_NUMBERS = "it does not hold numbers"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
 _NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
 SCALAR = "no first axis"
-REPACK = "h5repack -f GZIP=1 IN OUT, or set HDF5_PLUGIN_PATH to the folder of its plugin"
 
 
 @dataclass(frozen=True)
@@ -190,7 +189,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         _check_lengths(chosen, maps, path)
         with open_file(path) as file:
             for name in chosen:
-                _check_readable(trusted_dataset(file, name, path), path)
+                trusted_dataset(file, name, path)
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples
     return ExaminedFile(
@@ -392,19 +391,6 @@ def field_names(paths: Collection[str]) -> list[str]:
         short if counts[short] == 1 else path.replace("/", ".")
         for short, path in zip(last, paths, strict=True)
     ]
-
-
-def _check_readable(dataset: Any, file: Path) -> None:
-    """Check that the installed HDF5 library supports an HDF5 dataset's compression filters."""
-    for code, name in filters(dataset).items():
-        if not h5py.h5z.filter_avail(code):
-            raise DataError(
-                f"{dataset.name!r} is compressed by filter {code} ({name}), which this HDF5 does "
-                "not have",
-                file=file,
-                column=dataset.name,
-                remedy=f"compress it with another filter: {REPACK}",
-            )
 
 
 def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -> None:

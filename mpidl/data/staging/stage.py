@@ -18,7 +18,7 @@ from mpidl.data.staging.receiver import CopyTask, Verify
 from mpidl.data.staging.store import Original, Store, describe_original
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.data.storage.locations import StageConfig
-from mpidl.data.storage.shard_file import verify_shard
+from mpidl.data.storage.shard_checks import verify_shard
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import wrap
 

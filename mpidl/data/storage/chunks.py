@@ -67,12 +67,12 @@ class ChunkLayout:
         """Return whether getting one sample requires reading far more bytes than the sample has."""
         return self.read_bytes > max(BAD_FACTOR * self.sample_bytes, CHUNK_BYTES)
 
-    def better_chunks(self) -> tuple[int, ...]:
-        """Return a chunk shape that holds whole samples, as `mpidl shard` writes it."""
+    def better_chunks(self, largest: int = LARGEST_CHUNK) -> tuple[int, ...]:
+        """Return a chunk shape that holds whole samples, unless they exceed `largest` bytes."""
         rows = max(1, min(self.shape[0], CHUNK_BYTES // max(1, self.sample_bytes)))
         sizes = [rows, *self.shape[1:]]
         for axis in range(1, len(sizes)):
-            while math.prod(sizes) * self.item > LARGEST_CHUNK and sizes[axis] > 1:
+            while math.prod(sizes) * self.item > largest and sizes[axis] > 1:
                 sizes[axis] = -(-sizes[axis] // 2)
         return tuple(sizes)
 

@@ -15,7 +15,7 @@ from mpidl.files import partial_path, publish
 from mpidl.storage import SIGNATURE
 
 ABANDONED = 24 * 3600.0  # seconds without a change after which a temporary folder is deleted
-_SHARD = re.compile(r"shard-\d{5,}\.h5")
+_SHARD = re.compile(r"shard-\d{5,}\.h5|index-\d{5,}\.bin")
 
 
 def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Path:

@@ -8,9 +8,11 @@ import io
 import os
 import re
 import shlex
-from functools import cache
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -23,6 +25,7 @@ from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
+from mpidl.extras import pip_install
 from mpidl.files import COPY, read_error
 from mpidl.sharedfs import PAGE
 from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
 
     from mpidl.storage import SealedFile, SealingKey
 
+T = TypeVar("T")
+MAX_SPARSITY = 1024  # declared bytes per stored byte; about what gzip can reach
 SIGNATURE = b"\x89HDF\r\n\x1a\n"
 LOCKING = hasattr(h5py.h5p.PropFAID, "set_file_locking")  # HDF5 1.10.7, or 1.12.1 and later
 if not LOCKING:
@@ -71,19 +76,18 @@ class _WritableFile(h5py.File):  # type: ignore[misc]
             raise
 
     def close(self) -> None:
-        """Close the file.
+        """Close the file, and raise `OSError` if a write has failed."""
+        if self.id:
+            self.close_with(lambda target: None)
 
-        Raises:
-            OSError: A write failed.
-        """
-        if not self.id:
-            return
-        try:
+    def close_with(self, append: Callable[[WrittenFile], T]) -> T:
+        """Close the file like `close`, after `append` has added bytes after the HDF5 data."""
+        with self.target:
             super().close()
-            self.target.finish()
-        finally:
-            self.target.close()
-        check_written(self)
+            check_written(self)
+            result = append(self.target)
+            self.target.commit()
+        return result
 
 
 class _SealedFile(h5py.File):  # type: ignore[misc]
@@ -96,32 +100,34 @@ class _SealedFile(h5py.File):  # type: ignore[misc]
         except BaseException:
             self.sealed.close()
             raise
-        _sealed_files[id(self)] = self
+        _streamed_files[id(self)] = self
 
     def close(self) -> None:
         super().close()
         self.sealed.close()
 
 
-_sealed_files: WeakValueDictionary[int, _SealedFile] = WeakValueDictionary()
+_streamed_files: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
 
 @atexit.register
-def _close_sealed_files() -> None:
-    """Close encrypted files before exit: HDF5's exit handler would call into Python and crash."""
-    for file in list(_sealed_files.values()):
+def _close_streamed_files() -> None:
+    """Close files on Python streams: HDF5's exit handler would call into Python and crash."""
+    for file in list(_streamed_files.values()):
         file.close()
+
+
+def open_stream(stream: io.RawIOBase) -> Any:
+    """Return an h5py File without a chunk cache that reads from a Python file object."""
+    file = h5py.File(stream, "r", rdcc_nbytes=0)
+    _streamed_files[id(file)] = file
+    return file
 
 
 def check_written(file: Any) -> None:
     """Raise the `OSError` of an earlier failed write to an h5py File from `open_file`."""
     if isinstance(file, _WritableFile) and file.target.error is not None:
         raise file.target.error
-
-
-def sealed_of(file: Any) -> SealedFile | None:
-    """Return the decrypting stream of an h5py File from `open_file`; None if not encrypted."""
-    return file.sealed if isinstance(file, _SealedFile) else None
 
 
 def open_file(
@@ -280,7 +286,7 @@ def trusted_dataset(
 ) -> Any:
     """Return an HDF5 dataset of an untrusted file, after checking that it is safe to read.
 
-    The HDF5 dataset must not claim more bytes than the file has, and must keep its data in this
+    The HDF5 dataset must not claim far more bytes than the file has, and must keep its data in this
     file. External storage, external links and virtual datasets could expose any file of the user
     (compare CVE-2026-1669).
 
@@ -305,13 +311,36 @@ def trusted_dataset(
         what = f"{name!r} keeps its data in other files, which is not allowed"
         raise _refused(path, name, what, _COPY_IN)
     size = Path(path).stat().st_size
-    if not is_compressed(dataset) and dataset.nbytes > size:
+    is_sparse = dataset.chunks is not None and dataset.nbytes <= MAX_SPARSITY * size
+    if dataset.nbytes > size and not is_sparse and not is_compressed(dataset):
         what = (
             f"{name!r} claims {dataset.nbytes} bytes, but the whole file has {size}: "
-            "it is truncated or forged"
+            "it was never written, or is truncated or forged"
         )
         raise _refused(path, name, what, COPY)
+    if dataset.chunks is not None:
+        _require_filters(dataset, path)
     return dataset
+
+
+def _require_filters(dataset: Any, path: Path | str) -> None:
+    """Check that HDF5 has the filters of a dataset, and import `hdf5plugin` if it lacks one."""
+    for code, name in filters(dataset).items():
+        if h5py.h5z.filter_avail(code):
+            continue
+        remedy = f"install more filters: {pip_install('filters')}; or "
+        with suppress(ImportError):
+            import_module("hdf5plugin")  # registers its filters
+            remedy = "hdf5plugin does not provide it: "
+        if not h5py.h5z.filter_avail(code):
+            raise _refused(
+                path,
+                dataset.name,
+                f"{dataset.name!r} is compressed by filter {code} ({name}), which this HDF5 does "
+                "not have",
+                f"{remedy}set HDF5_PLUGIN_PATH to the folder of its plugin, or convert the file "
+                "on a machine that has it: h5repack -f GZIP=1 IN OUT",
+            )
 
 
 def filters(dataset: Any) -> dict[int, str]:
@@ -409,22 +438,3 @@ def read_ranges_collectively(
     transfer.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
     memory_space = h5py.h5s.create_simple(out.shape) if out.size else file_space
     dataset.id.read(memory_space, file_space, out, dxpl=transfer)
-
-
-def uncounted_bytes(dataset: Any) -> int:
-    """Return the number of bytes to add to HDF5's chunk addresses to get offsets in the file.
-
-    HDF5 up to 1.14.2 counts chunk addresses from the end of the user block, which is an optional
-    header before the HDF5 data.
-    """
-    block = int(dataset.file.id.get_create_plist().get_userblock())
-    return 0 if not block or _addresses_include_user_block() else block
-
-
-@cache
-def _addresses_include_user_block() -> bool:
-    """Return whether this HDF5 version's chunk addresses include the file's HDF5 user block."""
-    block = 1 << 16  # bytes; more than the rest of the file
-    with h5py.File(io.BytesIO(), "w", userblock_size=block) as file:
-        dataset = file.create_dataset("x", data=np.zeros(1, np.uint8), chunks=(1,))
-        return bool(dataset.id.get_chunk_info_by_coord((0,)).byte_offset >= block)

@@ -57,6 +57,10 @@ class Mixture:
     def verifies_on_read(self) -> bool:
         return any(reader.verifies_on_read for reader in self.readers)
 
+    @property
+    def _is_cpu_bound(self) -> bool:
+        return any(reader._is_cpu_bound for reader in self.readers)
+
     def verify_together(self, samples: Sequence[int]) -> None:
         for reader, start in zip(self.readers, self.starts, strict=False):
             reader.verify_together([sample - start for sample in samples if sample >= start])
@@ -96,10 +100,11 @@ class Mixture:
             count = sum(high - low for low, high in local)
             rows = slice(row, row + count)
             if place is None:
-                reader.read_into(local, {name: array[rows] for name, array in arrays.items()})
+                targets = {name: array[rows] for name, array in arrays.items()}
+                reader.read_into(local, targets, threads=threads)
             else:
                 reader.read_into(local, arrays, place[rows], threads=threads)
-            for name, parts in reader.read_ragged(local).items():
+            for name, parts in reader.read_ragged(local, threads=threads).items():
                 ragged.setdefault(name, []).extend(parts)
             row += count
         return with_ragged(self.fields, arrays, ragged, place)

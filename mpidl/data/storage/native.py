@@ -7,9 +7,11 @@ the C library is missing, NumPy and `os.preadv` give the same results.
 from __future__ import annotations
 
 import ctypes
+import importlib
 import os
+import threading
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 
 import numpy as np
@@ -40,6 +42,10 @@ CALLS: dict[str, Kernel] = {
         (C,),
     ),
 }
+FEW_RANGES = 32  # up to this many, Python checks them faster than NumPy
+THREAD_BYTES = 128 << 10  # a smaller read does not repay waking a thread
+_forked_threads: set[int] = set()
+os.register_at_fork(after_in_child=lambda: _forked_threads.add(threading.get_ident()))
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -51,14 +57,61 @@ def _bound(name: str) -> tuple[Binder, Any] | None:
 def bind(name: str, kernel: Kernel) -> tuple[Binder, Any] | None:
     """Return the argument binder and the C function `mpidl_NAME`, or None without the C library."""
     loaded = load_library()
-    if loaded is None:
+    if loaded is None or not hasattr(loaded[0], f"mpidl_{name}"):  # or built from older sources
         return None
-    function = getattr(loaded[0], f"mpidl_{name}")
+    function = loaded[0][f"mpidl_{name}"]  # a new object: other threads may be calling theirs
     function.restype = ctypes.c_int64 if name != "shuffle_rows" else None
     function.argtypes = [
         ctypes.c_void_p if a.is_array else ctypes.c_int64 for a in kernel.arguments
     ]
     return Binder(name, kernel, np.dtype(np.float32)), function
+
+
+class LibraryKernel:
+    """A C kernel whose argument `functions` lists functions of a library that Python has loaded.
+
+    Args:
+        module: An extension module that contains the library or is linked with it.
+        symbols: Names of the functions.
+    """
+
+    def __init__(self, name: str, kernel: Kernel, module: str, symbols: tuple[str, ...]) -> None:
+        self._name = name
+        self._kernel = kernel
+        self._module = module
+        self._symbols = symbols
+        self._position = [argument.name for argument in kernel.arguments].index("functions")
+
+    @cached_property
+    def _parts(self) -> tuple[Binder, Any, Indices] | None:
+        try:
+            library = ctypes.CDLL(importlib.import_module(self._module).__file__)
+            pointers = [ctypes.cast(library[name], ctypes.c_void_p).value for name in self._symbols]
+        except (ImportError, AttributeError, OSError):
+            return None
+        bound = bind(self._name, self._kernel)
+        return None if bound is None else (*bound, np.array(pointers, np.uint64).view(np.int64))
+
+    @property
+    def is_available(self) -> bool:
+        """Return whether both the kernel and the library's functions were found."""
+        return self._parts is not None
+
+    def __call__(self, *arguments: object) -> int:
+        """Call the kernel with its other arguments, without the GIL, and return its status."""
+        assert self._parts is not None
+        binder, function, addresses = self._parts
+        arguments = (*arguments[: self._position], addresses, *arguments[self._position :])
+        return int(function(*binder.pointers(arguments)))
+
+
+def limit_openmp_threads(threads: int, size: int) -> int:
+    """Return how many OpenMP threads should read `size` bytes.
+
+    A thread that has survived a fork gets one, because OpenMP would wait for its former team.
+    """
+    wanted = min(threads, size // THREAD_BYTES)
+    return wanted if wanted > 1 and threading.get_ident() not in _forked_threads else 1
 
 
 def mix(z: Keys) -> Keys:
@@ -134,7 +187,7 @@ def read_rows(
         read = out if place is None else np.empty((rows, out.shape[1]), np.uint8)
         memory = read.reshape(-1).data
         for offset, size in runs(ranges, offsets, *sizes[2:]):
-            _read_all(file, memory[:size], offset)
+            read_exactly(file, memory[:size], offset)
             memory = memory[size:]
         if place is not None:
             out[place] = read
@@ -143,6 +196,7 @@ def read_rows(
     flat = np.ascontiguousarray(ranges).reshape(-1)
     given: tuple[Any, ...] = (file, flat, offsets, out.reshape(-1), *sizes)
     if place is not None:
+        threads = limit_openmp_threads(threads, rows * out.shape[1])
         given = (file, flat, offsets, np.ascontiguousarray(place), out, *sizes, rows, threads)
     raise_failed(int(function(*binder.pointers(given))))
 
@@ -173,10 +227,16 @@ def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indi
     Args:
         most: Number of rows in the file.
     """
-    inside = not len(ranges) or (ranges[:, 0].min() >= 0 and ranges[:, 1].max() <= most)
-    if not inside or (ranges[:, 1] < ranges[:, 0]).any():
+    if len(ranges) <= FEW_RANGES:
+        pairs = ranges.tolist()
+        is_valid = all(0 <= start <= stop <= most for start, stop in pairs)
+        rows = sum(stop - start for start, stop in pairs)
+    else:
+        lengths = ranges[:, 1] - ranges[:, 0]
+        is_valid = ranges.min() >= 0 and ranges.max() <= most and lengths.min() >= 0
+        rows = int(lengths.sum())
+    if not is_valid:
         raise ValueError(f"the row ranges to read must ascend and fit into the file's {most} rows")
-    rows = int((ranges[:, 1] - ranges[:, 0]).sum())
     places = len(out) if place is None else len(place)
     outside = place is not None and rows and (place.min() < 0 or place.max() >= len(out))
     if rows != places or outside:
@@ -199,7 +259,8 @@ def raise_failed(failed: int) -> None:
         raise _ends(failed - 1)
 
 
-def _read_all(file: int, memory: memoryview, offset: int) -> None:
+def read_exactly(file: int, memory: memoryview, offset: int) -> None:
+    """Fill `memory` from a file descriptor, or raise `OSError`."""
     while memory:
         count = os.preadv(file, [memory], offset)
         if count == 0:

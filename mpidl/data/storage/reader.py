@@ -5,14 +5,11 @@ from __future__ import annotations
 import copy
 import hashlib
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from contextvars import copy_context
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from threading import Lock
 from typing import Any
 
 import msgspec
@@ -30,32 +27,39 @@ from mpidl.data.schema.manifest import (
     read_stored_manifest,
 )
 from mpidl.data.schema.ragged import Ragged, join_samples
-from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
-from mpidl.data.storage.shard_file import ShardFile, Stamp, check_layout, verify_shard
-from mpidl.data.storage.staged_copy import copied_name, find_copy
+from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
+from mpidl.data.storage.shard_file import ShardFile
+from mpidl.data.storage.shard_index import index_file_name
+from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
+from mpidl.data.storage.tasks import run_tasks
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.data.storage.views import SampleView
 from mpidl.errors import DataError
 from mpidl.storage import current_operation
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
+RECENT_READS = 16
+EAGER_BYTES = 64 << 20  # a dataset up to this size is hashed when opened, in about 50 ms
 
 
 class Reader:
     """An open dataset, sharded or indexed in place. Collective if `context` is given.
 
     Several threads may read at once, except with the driver "mpio-collective". Call `select` and
-    `divide` before they start. Open files are kept in an LRU cache.
+    `divide` before they start. Open files are kept in an LRU cache. With the driver "posix", a
+    reader keeps working after a fork, and can be pickled for a spawned process.
 
     Args:
         folder: Folder that contains manifest.json.
         context: The ranks that open the dataset together; None for this process only.
         driver: "posix" (each rank opens the files it needs), "mpio" (all ranks open the shared file
             together and read independently), "mpio-collective" (all ranks must call `read` equally
-            often), or "auto" (mpio for a shared file if h5py is parallel, otherwise posix).
-        verify: Check the SHA-256 of every shard first, splitting the work among the ranks.
+            often), or "auto" (posix).
+        verify: Check the SHA-256 of each block when it is first read. Datasets up to 64 MiB, and
+            those from before 0.6.0, are checked at once, with the work split among the ranks.
         fields: Names of the fields to read; None for all.
         verification: Lets a training run defer the checksums of a large dataset, or skip those
             that an earlier job has verified.
@@ -79,6 +83,8 @@ class Reader:
     """
 
     _deferred: ShardVerifier | None = None  # verifies each shard when it is first opened
+    _verifies_blocks = False
+    _cheap_reads = RECENT_READS  # since a read from a shard last had to decode or hash
 
     def __init__(
         self,
@@ -94,10 +100,10 @@ class Reader:
         self.copy = find_copy(self.folder)
         self.context = context
         self._cache = ShardCache()
+        self._cache.owners.add(self)
         self._shared_file: ShardFile | None = None  # not cached: closing it is collective
         self._stamps: dict[int, Stamp] = {}  # of every file opened so far; only ever added to
         self._verified: dict[int, Stamp] = {}  # of the files that `_deferred` has verified
-        self._verifying = Lock()
         self._parts: dict[str, Part] = {}
         activity = f"opening the dataset {folder}"
         source, stored = "", b""
@@ -109,11 +115,21 @@ class Reader:
                 stored = self._read_manifest()
             self._open(stored, driver, fields)
             self._check_shards(stored, verify, verification)
-        if context is not None and self.driver != "posix":
-            self._shared_file = ShardFile(
-                self.path(0), self.manifest.shards[0], self._stored, comm=context.comm
-            )
+            if self.driver != "posix":
+                self._shared_file = self._open_shard(0)
+                self._shared_file.verify_metadata()
+        if context is not None and self._shared_file is not None:
+            self._shared_file.open_mpio(context.comm)
             self._stamps[0] = self._shared_file.stamp
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state of a copy that needs no MPI."""
+        alone = {"context": None, "driver": "posix", "_shared_file": None}
+        return vars(self) | alone | {"copy": self.copy is not None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, copy=find_copy(state["folder"]) if state["copy"] else None)
+        self._cache.owners.add(self)
 
     def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original
@@ -146,7 +162,10 @@ class Reader:
         rank, size = (self.context.rank, self.context.size) if self.context else (0, 1)
         shards, verifier = self.manifest.shards, None
         is_original = self.copy is None  # copies were compared when they were made
-        if verify and is_original and verification is not None:
+        if verify and is_original and all(shard.index for shard in shards):
+            eager = min(EAGER_BYTES, verification.min_bytes if verification else EAGER_BYTES)
+            self._verifies_blocks = sum(shard.bytes for shard in shards) > eager
+        elif verify and is_original and verification is not None:
             if len(self) * self.manifest.sample_bytes > verification.min_bytes:
                 is_job = self.context is None or self.context.is_connected
                 verifier = ShardVerifier(stored, verification.folder if is_job else None)
@@ -159,7 +178,7 @@ class Reader:
                 self._deferred = verifier
         for index in range(rank, len(shards), size):
             path, shard = self.path(index), shards[index]
-            if self._deferred is not None:
+            if self.verifies_on_read:
                 check_shard_size(path, shard)
                 continue  # HDF5 must not parse a file before its checksum is verified
             if verifier is not None:
@@ -170,14 +189,14 @@ class Reader:
 
     @property
     def verifies_on_read(self) -> bool:
-        """Return whether the first read from a shard verifies its checksum, which can take long."""
-        return self._deferred is not None
+        """Return whether checksums are verified when data are first read, not in advance."""
+        return self._deferred is not None or self._verifies_blocks
 
     def verify_together(self, samples: Sequence[int]) -> None:
         """Verify the checksums of the shards that hold `samples`. Collective.
 
         Use it for samples that all ranks will read. The ranks split the work, so that each shard is
-        verified only once. Does nothing unless checksums are deferred to the first read.
+        verified only once. Does nothing unless checksums of whole shards are deferred.
         """
         if self._deferred is None or (context := self.context) is None:
             return
@@ -191,10 +210,10 @@ class Reader:
             self._verified |= verified
 
     def reopen(self, fields: Sequence[str]) -> Reader:
-        """Return an independent reader of `fields` that reuses the manifest. Not collective."""
+        """Return a reader of `fields` that shares the manifest and open files. Not collective."""
         reader = copy.copy(self)
-        reader.context, reader.driver, reader._shared_file = None, "posix", None
-        reader._cache, reader._stamps, reader._parts = ShardCache(), {}, {}
+        reader._stamps = {}
+        reader._parts = {}
         reader.fields = {name: self.manifest.fields[name] for name in fields}
         return reader
 
@@ -213,10 +232,8 @@ class Reader:
             )
         shared = self.manifest.layout == "shared" and len(self.manifest.shards) == 1
         shared &= self.copy is None  # each node has its own
-        several = self.context is not None and self.context.size > 1
         if driver == "auto":
-            comm = self.context.comm if self.context is not None else None
-            return "mpio" if shared and several and is_parallel(comm) else "posix"
+            return "posix"  # also for a shared file; see docs/decisions/data.md
         if driver.startswith("mpio"):
             if not is_parallel():
                 raise DataError(
@@ -309,7 +326,7 @@ class Reader:
             pieces: Ascending (start, stop) ranges of sample indices.
             memory: Result of an earlier read that is no longer in use; reused if large enough.
             place: Permutation that gives each sample's row in the result; None keeps the order.
-            threads: Number of threads for checksums, and for reads that bypass HDF5.
+            threads: Number of threads that read, verify and decompress.
 
         Returns:
             The samples, (n, *shape) for each dense field and a `Ragged` for each ragged field.
@@ -319,15 +336,21 @@ class Reader:
         """
         arrays = self.allocate(sum(stop - start for start, stop in pieces), memory)
         self.read_into(pieces, arrays, place, threads=threads)
-        return with_ragged(self.fields, arrays, self.read_ragged(pieces), place)
+        return with_ragged(self.fields, arrays, self.read_ragged(pieces, threads=threads), place)
 
-    def read_ragged(self, pieces: Sequence[tuple[int, int]]) -> dict[str, list[Ragged]]:
+    def read_ragged(
+        self, pieces: Sequence[tuple[int, int]], *, threads: int = 1
+    ) -> dict[str, list[Ragged]]:
         """Read sample ranges of the variable-size fields; each field gets one result per file."""
         parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
         for index, ranges in self._by_shard(pieces).items() if parts else ():
-            with self._using(index) as file:
+            with self._using(index, self._stored) as file:
                 for name, samples in parts.items():
-                    samples.append(file.read_ragged(name, ranges, collective=self._is_collective))
+                    samples.append(
+                        file.read_ragged(
+                            name, ranges, collective=self._is_collective, threads=threads
+                        )
+                    )
         return parts
 
     def allocate(self, samples: int, memory: Arrays | None = None) -> Arrays:
@@ -359,41 +382,53 @@ class Reader:
         threads: int,
     ) -> None:
         """Read ranges of stored rows (samples or time steps) from the files into `arrays`."""
-        row, by_shard = 0, self._by_shard(pieces)
+        by_shard = self._by_shard(pieces)
         self._verify_new(by_shard, threads)
-        for index, ranges in by_shard.items():
-            count = sum(stop - start for start, stop in ranges)
-            rows = slice(row, row + count)
-            targets = arrays if place is not None else {n: a[rows] for n, a in arrays.items()}
-            shard_place = None if place is None else place[rows]
-            row += count
-            with self._using(index) as file:
-                for name, array in targets.items():
-                    part = self._parts.get(name, WHOLE) if self._cutter is None else WHOLE
+        names = self._stored
+        parts = self._parts if self._cutter is None else {}
+
+        def read_shard(index: int, ranges: Ranges, rows: slice) -> None:
+            with self._using(index, names) as file:
+                for name, array in arrays.items():
                     file.read(
                         name,
                         ranges,
-                        array,
-                        shard_place,
+                        array[rows] if place is None else array,
+                        None if place is None else place[rows],
                         collective=self._is_collective,
                         threads=threads,
-                        part=part,
+                        part=parts.get(name, WHOLE),
                     )
 
+        tasks = []
+        row = 0
+        for index, ranges in by_shard.items():
+            count = sum(stop - start for start, stop in ranges)
+            tasks.append(partial(read_shard, index, ranges, slice(row, row + count)))
+            row += count
+        run_tasks(tasks, threads if self._is_cpu_bound else 1)
+
     @contextmanager
-    def _using(self, index: int) -> Iterator[ShardFile]:
-        """Keep a file open for reads, and check afterward that it has not changed."""
-        if (shared_file := self._shared_file) is not None:
-            yield shared_file
-            shared_file.check_unchanged()
-            return
-        entry = self._cache.acquire(index, self._open_shard)
+    def _using(self, index: int, names: Collection[str]) -> Iterator[ShardFile]:
+        """Keep a file open for reads of some fields, and check afterward that it is unchanged."""
+        entry = None if self._shared_file else self._cache.acquire(index, self._open_shard)
         try:
-            assert entry.file is not None
-            yield entry.file
-            entry.file.check_unchanged()
+            file = self._shared_file if entry is None else entry.file
+            assert file is not None
+            file.prepare(names)
+            self._stamps[index] = file.stamp
+            before = file.costly_reads
+            yield file
+            file.check_unchanged()
+            self._cheap_reads = self._cheap_reads + 1 if file.costly_reads == before else 0
         finally:
-            self._cache.release(entry)
+            if entry is not None:
+                self._cache.release(entry)
+
+    @property
+    def _is_cpu_bound(self) -> bool:
+        """Return whether recent reads had to decode or hash, so that more threads pay off."""
+        return self._cheap_reads < RECENT_READS
 
     def _by_shard(self, pieces: Sequence[tuple[int, int]]) -> dict[int, list[tuple[int, int]]]:
         """Split ranges of samples at shard boundaries; return the row ranges of each shard."""
@@ -425,19 +460,23 @@ class Reader:
                 check_layout(path, shard, self._stored)
                 self._verified[index] = stamp
 
-        with self._verifying, ThreadPoolExecutor(threads, "mpidl-verify") as pool:
-            # The context variables have the event that cancels this thread's waits
-            for future in [pool.submit(copy_context().run, verify, index) for index in new]:
-                future.result()
+        with self._cache.verifying:
+            run_tasks((partial(verify, index) for index in new), threads)
 
     def _open_shard(self, index: int) -> ShardFile:
-        """Open a shard file. If it was opened before, check that it has not changed since."""
         self._verify_new([index], 1)
-        stamp = self._stamps.get(index) or self._verified.get(index)
+        path = self.path(index)
         shard = self.manifest.shards[index]
-        file = ShardFile(self.path(index), shard, self._stored, stamp=stamp)
-        self._stamps[index] = file.stamp
-        return file
+        memory = self._cache.memory
+        if stamp := self._stamps.get(index) or self._verified.get(index):
+            memory.stamps.setdefault(shard.file, stamp)
+        checksums = None
+        if self._verifies_blocks:
+            checksums = self.folder / index_file_name(index) if self.manifest.in_place else path
+        staged = None if self.copy is None else arriving(path)
+        return ShardFile(
+            path, shard, self._view.stored, memory, checksums=checksums, arriving=staged
+        )
 
     @property
     def _is_collective(self) -> bool:
@@ -453,7 +492,7 @@ class Reader:
         shared_file, self._shared_file = self._shared_file, None
         if shared_file is not None:
             shared_file.close()
-        self._cache.close()
+        self._cache.close(self)
 
     def __enter__(self) -> Reader:
         return self

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import resource
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
-from pathlib import Path
 from threading import Lock
 from weakref import WeakSet
 
-from mpidl.data.storage.shard_file import ShardFile
+from mpidl.data.storage.shard_file import ShardFile, ShardMemory
 
-MAX_OPEN_FILES = 256  # per cache; bounds the memory that HDF5 holds for open files
-DESCRIPTORS_PER_FILE = 2  # one for HDF5, one for direct reads
+MAX_OPEN_FILES = 8192  # per cache
+MAX_HEAVY_FILES = 256  # if open files hold buffers of HDF5 or of decryption
+DESCRIPTORS_PER_FILE = 2  # at most: one for direct reads, one for HDF5 or a separate index
 MIN_FREE_DESCRIPTORS = 16
-RECOUNT_INTERVAL = 64  # cache misses between two counts of the process's descriptors
+RECOUNT_INTERVAL = 64  # fewest cache misses between two counts of the process's descriptors
 
 
 @dataclass(eq=False, slots=True)
@@ -72,32 +73,55 @@ class DescriptorBudget:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._misses_until_recount -= 1
         if self._misses_until_recount < 0 or limit != self._limit:
-            self._misses_until_recount, self._limit = RECOUNT_INTERVAL, limit
+            self._limit = limit
             try:
-                in_use = len(list(Path("/proc/self/fd").iterdir()))
+                in_use = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (several times as fast)
             except FileNotFoundError:  # /proc is not mounted
                 in_use = DESCRIPTORS_PER_FILE * open_files
             except OSError:  # no descriptor is left for the listing itself
                 in_use = limit
             spare = limit - max(limit // 4, MIN_FREE_DESCRIPTORS) - in_use
             self._capacity = open_files + spare // DESCRIPTORS_PER_FILE
+            # Counting takes time in proportion to the open files.
+            self._misses_until_recount = max(RECOUNT_INTERVAL, open_files // 2, spare // 8)
         return self._capacity
+
+    def reset_after_fork(self) -> None:
+        """Drop the open files and the locks, which threads of the parent may have been using."""
+        self.lock = Lock()
+        for cache in self.caches:
+            cache.memory.lock = Lock()
+            cache.verifying = Lock()
+            cache._entries = OrderedDict()
 
 
 _budget = DescriptorBudget()
+os.register_at_fork(after_in_child=_budget.reset_after_fork)
 
 
 class ShardCache:
-    """The open shard files of one reader.
+    """The open shard files of a reader, and of the readers that it has reopened.
 
     Any thread may call any method. A file is opened once however many threads request it, and it
     is never closed between `acquire` and `release`. If every open file is in use, the cache exceeds
     its capacity instead of waiting: by at most one file per reading thread.
+
+    Attributes:
+        verifying: Held while whole shards are hashed.
+        owners: The readers that have not closed the cache yet.
     """
 
     def __init__(self) -> None:
+        self.memory = ShardMemory()
+        self.verifying = Lock()
+        self.owners: WeakSet[object] = WeakSet()
+        self._is_heavy = False
         self._entries: OrderedDict[int, CachedShard] = OrderedDict()  # least recently used first
         _budget.register(self)
+
+    def __reduce__(self) -> tuple[type[ShardCache], tuple[()]]:
+        """Pickle as an empty cache, for a reader in a spawned process."""
+        return ShardCache, ()
 
     def acquire(self, index: int, open_shard: Callable[[int], ShardFile]) -> CachedShard:
         """Return the entry of shard `index` with its file open. The caller must `release` it.
@@ -129,6 +153,7 @@ class ShardCache:
         """Release an entry. If the cache was closed meanwhile, the last user closes the file."""
         with _budget.lock:
             entry.users -= 1
+            self._is_heavy |= entry.file is not None and not entry.file.is_light
             if entry.users:
                 return
             if self._entries.get(entry.index) is entry:
@@ -142,9 +167,12 @@ class ShardCache:
         with _budget.lock:
             return [entry.file for entry in self._entries.values() if entry.file is not None]
 
-    def close(self) -> None:
-        """Close all files; a file that is in use is closed by its last user."""
+    def close(self, owner: object) -> None:
+        """Close all files if no other owner is left. A file in use is closed by its last user."""
         with _budget.lock:
+            self.owners.discard(owner)
+            if self.owners:
+                return
             idle = [entry for entry in self._entries.values() if not entry.users]
             self._entries.clear()
         _close_files(idle)
@@ -155,7 +183,8 @@ class ShardCache:
         open_files = sum(len(cache._entries) for cache in caches)
         excess = open_files + 1 - _budget.capacity(open_files)
         evicted: list[CachedShard] = []
-        while len(self._entries) >= MAX_OPEN_FILES and (entry := self._evict([self])):
+        limit = MAX_HEAVY_FILES if self._is_heavy else MAX_OPEN_FILES
+        while len(self._entries) >= limit and (entry := self._evict([self])):
             evicted.append(entry)
         while len(evicted) < excess and (entry := self._evict(caches)):
             evicted.append(entry)

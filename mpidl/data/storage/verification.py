@@ -1,4 +1,4 @@
-"""Verifies the checksums of a large dataset's shards, and records the progress for later jobs."""
+"""Verifies whole shards that have no block checksums, and records the progress for later jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from mpidl.comm import phases
 from mpidl.data.schema.manifest import Shard
-from mpidl.data.storage.shard_file import Stamp, verify_shard
+from mpidl.data.storage.shard_checks import Stamp, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
 from mpidl.files import reading
 from mpidl.sharedfs import PAGE
@@ -21,6 +21,8 @@ ENTRY_BYTES = 16  # of each shard in a progress file
 
 class ChecksumPolicy(NamedTuple):
     """How a training run verifies the checksums of large datasets.
+
+    Only `min_bytes` applies to datasets with block checksums, which mpidl writes from 0.6.0 on.
 
     Attributes:
         min_bytes: Datasets up to this size are verified completely whenever they are opened.

@@ -9,6 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 if TYPE_CHECKING:
     from mpidl.storage import SealedWriter, SealingKey
 
@@ -73,6 +76,19 @@ class WrittenFile(io.RawIOBase):
             except OSError as error:
                 self.error = error
 
+    @property
+    def size(self) -> int:
+        return self._target.size
+
+    def read_at(self, offset: int, size: int) -> NDArray[np.uint8]:
+        """Read written bytes back, or raise the `OSError` of an earlier write."""
+        if self.error is not None:
+            raise self.error
+        data = np.empty(size, np.uint8)
+        if self._target.read_into(data.data, offset) != size:
+            raise OSError("the file is shorter than what was written to it")
+        return data
+
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         self._position = offset + (0, self._position, self._target.size)[whence]
         return self._position
@@ -97,9 +113,11 @@ class WrittenFile(io.RawIOBase):
         self._write(lambda: self._target.truncate(wanted))
         return wanted
 
-    def finish(self) -> None:
-        """Finalize the file after HDF5 has closed it, unless a write failed."""
+    def commit(self) -> None:
+        """Finalize the file after HDF5 has closed it, or raise the `OSError` of a failed write."""
         self._write(self._target.finish)
+        if self.error is not None:
+            raise self.error
 
     def close(self) -> None:
         """Close the file, which releases its lock."""

@@ -19,7 +19,7 @@ import msgspec
 from mpidl import sharedfs
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
-from mpidl.data.storage.shard_file import Stamp
+from mpidl.data.storage.shard_checks import Stamp
 from mpidl.errors import (
     UNDECODABLE,
     ConfigError,

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.storage.hdf5 import open_file, sealed_of
+from mpidl.data.storage.hdf5 import open_file
 from mpidl.data.storage.row_readers import SealedRows
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.security.sealing import files as sealing
@@ -181,7 +181,7 @@ def test_rows_go_to_their_places(
     chunk = file["x"].chunks[0]
     ids = [(n * chunk, 0) for n in range(-(-len(data) // chunk))]
     offsets = np.array([file["x"].id.get_chunk_info_by_coord(c).byte_offset for c in ids])
-    sealed = sealed_of(file)
+    sealed = file.sealed
     assert sealed is not None
     rows = SealedRows(sealed, use_c=compiled)
     out = np.full((len(wanted) + 3, data.shape[1]), 7, np.uint8)

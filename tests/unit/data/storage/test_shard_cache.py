@@ -16,11 +16,11 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.stage import close_stagings, stage
 from mpidl.data.storage import reader as reader_module
-from mpidl.data.storage import shard_cache, shard_file
+from mpidl.data.storage import file_bytes, shard_cache, shard_file
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.row_readers import DirectRows
+from mpidl.data.storage.stored_array import StoredArray
 from mpidl.errors import DataError
 from tests.raising import raises
 from tests.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread
@@ -51,10 +51,10 @@ def pause_in(monkeypatch, owner, name):
     return pause
 
 
-@pytest.mark.parametrize("slow", ["read_rows", "open_file"])
+@pytest.mark.parametrize("slow", ["read_rows", "_open_descriptor"])
 def test_a_slow_shard_is_not_evicted_and_does_not_block_other_shards(reader, monkeypatch, slow):
     monkeypatch.setattr(shard_cache, "MAX_OPEN_FILES", 1)
-    pause = pause_in(monkeypatch, shard_file, slow)
+    pause = pause_in(monkeypatch, file_bytes, slow)
     slow_read = in_thread(read_shard, reader, 0)
     pause.wait_reached()
     for index in (1, 2, 3):
@@ -66,7 +66,7 @@ def test_a_slow_shard_is_not_evicted_and_does_not_block_other_shards(reader, mon
 
 
 def test_a_slow_read_does_not_block_reads_of_the_same_shard(reader, monkeypatch):
-    pause = pause_in(monkeypatch, shard_file, "read_rows")
+    pause = pause_in(monkeypatch, file_bytes, "read_rows")
     slow_read = in_thread(read_shard, reader, 0)
     pause.wait_reached()
     assert read_shard(reader, 0) == samples_of(0)
@@ -75,7 +75,7 @@ def test_a_slow_read_does_not_block_reads_of_the_same_shard(reader, monkeypatch)
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "expected"), [(reader_module, "ShardFile", 1), (DirectRows, "make", 2)]
+    ("owner", "name", "expected"), [(reader_module, "ShardFile", 1), (shard_file, "StoredArray", 2)]
 )
 def test_concurrent_first_reads_open_a_shard_and_its_fields_once(
     reader, monkeypatch, owner, name, expected
@@ -94,11 +94,11 @@ def test_concurrent_first_reads_open_a_shard_and_its_fields_once(
     pause.resume.set()
     assert [read.result(TIMEOUT) for read in reads] == [samples_of(0)] * 3
     assert len(calls) == expected
-    assert len(descriptors_below(reader.folder)) == shard_cache.DESCRIPTORS_PER_FILE
+    assert len(descriptors_below(reader.folder)) == 1
 
 
 def test_close_leaves_a_file_in_use_to_its_last_reader(reader, monkeypatch):
-    pause = pause_in(monkeypatch, shard_file, "read_rows")
+    pause = pause_in(monkeypatch, file_bytes, "read_rows")
     slow_read = in_thread(read_shard, reader, 0)
     pause.wait_reached()
     reader.close()
@@ -200,7 +200,7 @@ def test_prefetching_with_delays_and_few_descriptors(
     """Two prefetch threads and the main thread, which reads a validation set, share the limit."""
     validation = Reader(make_dataset(SAMPLES, shards=SHARDS, name="validation")[0])
     reader, rng = open_variant(variant), random.Random(0)
-    for owner, name in [(DirectRows, "read"), (shard_file, "read_ranges"), (os, "open")]:
+    for owner, name in [(StoredArray, "read"), (shard_file, "read_ranges"), (os, "open")]:
         monkeypatch.setattr(owner, name, with_delays(getattr(owner, name), rng))
     loader = Loader(reader, LaneSampler(len(reader), SHARDS, window=1))
     seen = []

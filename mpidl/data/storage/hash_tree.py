@@ -1,0 +1,180 @@
+"""Verifies any part of a file against one SHA-256, by a Merkle tree over blocks of 4 KiB.
+
+Level 0 is the data. Each further level lists the digests of the blocks of the level below, until a
+level fits into one block, whose digest is the root. The levels from 1 on are stored consecutively.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left, bisect_right
+from functools import partial
+from itertools import accumulate
+from threading import Lock
+
+import numpy as np
+
+from mpidl.backend.signature import C, Kernel
+from mpidl.comm import phases
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage.file_bytes import FileBytes, ReadBytes, check_extent
+from mpidl.data.storage.locations import Bytes
+from mpidl.data.storage.native import LibraryKernel, fitting_rows, runs
+from mpidl.data.storage.tasks import ReadTask, choose_task_bytes, run_tasks
+
+BLOCK = 4096
+DIGEST = 32
+MAX_BOUNDS = 1 << 14  # limits the record of a file's verified ranges if reads are scattered
+_HASH_BLOCKS = LibraryKernel(
+    "hash_blocks",
+    Kernel(
+        "chunks",
+        "functions:int64(3) data:uint8(bytes) digests:uint8 bytes:size block:size",
+        None,
+        (C,),
+    ),
+    "_hashlib",
+    ("SHA256_Init", "SHA256_Update", "SHA256_Final"),
+)
+
+
+def hash_blocks(data: Bytes) -> bytes:
+    """Return the concatenated SHA-256 digests of the blocks of `data`."""
+    starts = range(0, len(data), BLOCK)
+    if len(starts) > 1 and _HASH_BLOCKS.is_available:
+        digests = np.empty(len(starts) * DIGEST, np.uint8)
+        if not _HASH_BLOCKS(data, digests, len(data), BLOCK):
+            return digests.tobytes()
+    return b"".join(hashlib.sha256(data.data[start : start + BLOCK]).digest() for start in starts)
+
+
+def list_level_sizes(size: int) -> list[int]:
+    """Return the bytes of each level of the tree over `size` bytes of data."""
+    sizes = [size]
+    while sizes[-1] > BLOCK:
+        sizes.append(-(-sizes[-1] // BLOCK) * DIGEST)
+    return sizes
+
+
+class VerifiedBytes:
+    """Reads like `FileBytes`, and verifies each block on its first read. Any thread may read.
+
+    Args:
+        size: Bytes of `file` that the tree covers.
+        read_tree: Reads the file that stores the tree.
+        tree_end: Offset in that file at which the tree ends.
+        root: The trusted digest.
+        bounds: Ascending starts and stops of the byte ranges verified so far. Updated in place, so
+            that the record outlives the open file.
+
+    Attributes:
+        hashed_reads: Grows whenever a read has to be hashed.
+    """
+
+    def __init__(
+        self,
+        file: FileBytes,
+        size: int,
+        read_tree: ReadBytes,
+        tree_end: int,
+        root: bytes,
+        bounds: list[int],
+    ) -> None:
+        self.size = size
+        self.hashed_reads = 0
+        self._file = file
+        self._read_tree = read_tree
+        self._root = root
+        self._bounds = bounds
+        self._lock = Lock()
+        self._sizes = list_level_sizes(size)
+        self._offsets = [0, *accumulate(self._sizes[1:], initial=tree_end - sum(self._sizes[1:]))]
+        self._nodes: dict[tuple[int, int, int], Bytes] = {}  # 4 KiB for each 64 MiB of data
+
+    def is_verified(self, offset: int, size: int) -> bool:
+        """Return whether all of a byte range has been verified."""
+        with self._lock:
+            index = bisect_right(self._bounds, offset)
+            return index % 2 == 1 and offset + size <= self._bounds[index]
+
+    def read(self, offset: int, size: int) -> Bytes:
+        """Return `size` verified bytes from `offset` on.
+
+        Raises:
+            OSError: The read fails, or a block does not match its digest.
+        """
+        if not size or self.is_verified(offset, size):
+            return self._file.read(offset, size)
+        check_extent(offset, size, self.size)
+        data = self._read_level(0, offset, size)
+        self._record(*self._align(0, offset, size))
+        self.hashed_reads += 1
+        phases.note_progress()
+        return data
+
+    def _align(self, level: int, offset: int, size: int) -> tuple[int, int]:
+        stop = -(-(offset + size) // BLOCK) * BLOCK
+        return offset - offset % BLOCK, min(stop, self._sizes[level])
+
+    def _read_level(self, level: int, offset: int, size: int) -> Bytes:
+        """Read bytes of one level, and verify their blocks against the level above."""
+        start, stop = self._align(level, offset, size)
+        blocks = self._nodes.get((level, start, stop))
+        if blocks is None:
+            read = self._read_tree if level else self._file.read
+            blocks = read(self._offsets[level] + start, stop - start)
+            digests = hash_blocks(blocks)
+            expected = self._root
+            if level + 1 < len(self._sizes):
+                first = start // BLOCK * DIGEST
+                expected = self._read_level(level + 1, first, len(digests)).tobytes()
+            if digests != expected:
+                what = "its block checksums" if level else f"bytes {start:,} to {stop:,}"
+                raise OSError(f"{what} do not match their SHA-256")
+            if level > 1:
+                self._nodes[level, start, stop] = blocks
+        return blocks[offset - start : offset - start + size]
+
+    def _record(self, start: int, stop: int) -> None:
+        with self._lock:
+            low = bisect_left(self._bounds, start)
+            high = bisect_right(self._bounds, stop)
+            if low < high or len(self._bounds) < MAX_BOUNDS:
+                self._bounds[low:high] = [start] * (low % 2 == 0) + [stop] * (high % 2 == 0)
+
+    def read_rows(
+        self,
+        ranges: Indices,
+        offsets: Indices,
+        out: Bytes,
+        place: Indices | None = None,
+        *,
+        chunk_rows: int,
+        threads: int = 1,
+    ) -> None:
+        """Read and verify row ranges; for the arguments see `native.read_rows`."""
+        width = out.shape[1]
+        extents = list(runs(ranges, offsets, chunk_rows, width))
+        if all(self.is_verified(*extent) for extent in extents):
+            self._file.read_rows(
+                ranges, offsets, out, place, chunk_rows=chunk_rows, threads=threads
+            )
+            return
+        total = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
+        targets = np.arange(total) if place is None else place
+        limit = choose_task_bytes(total * width, threads)
+        step = max(1, limit // width)
+        tasks: list[ReadTask] = []
+        for offset, size in extents:
+            count = size // width
+            for row in range(0, count, step):
+                rows = targets[row : min(row + step, count)]
+                for column in range(0, width, limit):  # several only if `rows` is one long row
+                    columns = out[:, column : column + limit]
+                    tasks.append(partial(self._copy, offset + row * width + column, columns, rows))
+            targets = targets[count:]
+        # Threads would only compete for the GIL if each task has a few blocks.
+        run_tasks(tasks, threads if total * width > 8 * BLOCK * len(tasks) else 1)
+
+    def _copy(self, offset: int, out: Bytes, rows: Indices) -> None:
+        out[rows] = self.read(offset, len(rows) * out.shape[1]).reshape(len(rows), -1)

@@ -1,0 +1,133 @@
+"""Writes and reads a shard's index: its hash tree, followed by the headers of its HDF5 datasets.
+
+The index of a shard follows the end of its HDF5 data, where HDF5 ignores it. A file that is used in
+place gets a separate index file. The manifest has the SHA-256 of the `ShardIndex`, which has the
+root of the tree, so a signature of the manifest covers every block.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from mpidl.data.schema.field import Field
+from mpidl.data.schema.manifest import IndexLocation, Shard
+from mpidl.data.storage.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.file_bytes import ByteStream, FileBytes, ReadBytes
+from mpidl.data.storage.hash_tree import hash_blocks, list_level_sizes
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.storage.written_file import WrittenFile
+from mpidl.files import reading, sync, writing
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
+READ_BYTES = 4 << 20
+
+
+class ShardIndex(msgspec.Struct, frozen=True):
+    """What a reader needs to open a shard without HDF5.
+
+    Attributes:
+        size: Bytes of HDF5 data, all of which the hash tree covers.
+        root: Root digest of the hash tree.
+        arrays: Headers by HDF5 path; empty if the file has a group for each of several samples.
+    """
+
+    size: Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+    root: bytes
+    arrays: dict[str, ArrayHeader]
+
+
+def index_file_name(number: int) -> str:
+    """Return the name of the index of the `number`-th file that a dataset uses in place."""
+    return f"index-{number:05d}.bin"
+
+
+def list_arrays(shard: Shard, name: str, field: Field) -> list[str]:
+    """Return the paths of the HDF5 datasets that store a field; none for several groups."""
+    if shard.groups:
+        return [shard.dataset(name)] if len(shard.groups) == 1 else []
+    if not field.ragged:
+        return [shard.dataset(name)]
+    members = ("offsets", "values", "sizes") if field.axes[1:] else ("offsets", "values")
+    return [f"{shard.dataset(name)}/{member}" for member in members]
+
+
+def read_index(read: ReadBytes, location: IndexLocation) -> ShardIndex:
+    """Read and verify an index, or raise `OSError`."""
+    encoded = read(location.offset, location.bytes).data
+    if hashlib.sha256(encoded).hexdigest() != location.sha256:
+        raise OSError("its index does not match the SHA-256 in the manifest")
+    try:
+        return msgspec.json.decode(encoded, type=ShardIndex)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise OSError(f"its index is invalid: {error}") from error
+
+
+def append_index(target: WrittenFile, shard: Shard, fields: Mapping[str, Field]) -> Shard:
+    """Append the index to a file that HDF5 has closed, and return its complete manifest entry."""
+    size = target.size
+    digest = hashlib.sha256()
+    location = _write_index(target.read_at, size, target, shard, fields, digest)
+    for offset, length in _split(size, target.size):
+        digest.update(target.read_at(offset, length).data)
+    sha256 = digest.hexdigest()
+    return msgspec.structs.replace(shard, bytes=target.size, sha256=sha256, index=location)
+
+
+def write_index_file(
+    path: Path, shard: Shard, fields: Mapping[str, Field], seal: SealingKey | None
+) -> Shard:
+    """Write the index of a file that stays in place, and return its complete manifest entry."""
+    digest = hashlib.sha256()
+    with writing(path), WrittenFile(path, "w", seal) as target:
+        with reading(shard.file), closing(FileBytes(Path(shard.file))) as file:
+            try:
+                location = _write_index(file.read, file.size, target, shard, fields, digest)
+            except OSError:
+                if target.error is None:  # otherwise `commit` reports it, for the right file
+                    raise
+        target.commit()
+        sync(path)
+    return msgspec.structs.replace(shard, sha256=digest.hexdigest(), index=location)
+
+
+def _write_index(
+    read: ReadBytes,
+    size: int,
+    target: WrittenFile,
+    shard: Shard,
+    fields: Mapping[str, Field],
+    digest: hashlib._Hash,
+) -> IndexLocation:
+    """Append the index of `size` bytes of HDF5 data to `target`, and add the data to `digest`."""
+    paths = [path for name, field in fields.items() for path in list_arrays(shard, name, field)]
+    with h5py.File(ByteStream(read, size), "r") as file:
+        arrays = {path: describe_array(file[path], read) for path in paths}
+    start = 0
+    levels = list_level_sizes(size)
+    for level, level_bytes in enumerate(levels):
+        following = target.seek(target.size)
+        for offset, length in _split(start, start + level_bytes):
+            data = target.read_at(offset, length) if level else read(offset, length)
+            digests = hash_blocks(data)
+            if not level:
+                digest.update(data.data)
+            if level + 1 < len(levels):
+                target.write(digests)
+        start = following
+    encoded = msgspec.json.encode(ShardIndex(size, digests, arrays))
+    target.write(encoded)
+    return IndexLocation(start, len(encoded), hashlib.sha256(encoded).hexdigest())
+
+
+def _split(start: int, stop: int) -> Iterable[tuple[int, int]]:
+    borders = [*range(start, stop, READ_BYTES), stop]
+    return ((low, high - low) for low, high in pairwise(borders))
