@@ -149,7 +149,8 @@ int64_t mpidl_decode_chunks(const void *functions, const uint8_t *raw, const int
             if (entry->mask >> stage & 1) continue;
             uint8_t *next = data == scratch ? scratch + room : scratch;
             if (filters[stage] == GZIP) {
-                if (library->inflate(inflater, data, bytes, next, expected + CHECKSUM_BYTES, &bytes))
+                size_t limit = expected + CHECKSUM_BYTES;
+                if (library->inflate(inflater, data, bytes, next, limit, &bytes))
                     fault = BAD_STREAM;
                 data = next;
             } else if (filters[stage] == SHUFFLE) {
@@ -167,8 +168,9 @@ int64_t mpidl_decode_chunks(const void *functions, const uint8_t *raw, const int
         }
         struct box box;
         find_box(&box, corners + entry->tile * axes, chunk, sample, axes, item);
+        data += box.in_offset;
         for (int64_t r = entry->first; r < entry->last; r++)
-            copy_box(&box, box.axes - 1, data + (rows[r] - entry->start) * row_bytes + box.in_offset,
+            copy_box(&box, box.axes - 1, data + (rows[r] - entry->start) * row_bytes,
                      out + places[r] * sample_bytes + box.out_offset);
     }
     library->release(inflater);

@@ -46,8 +46,8 @@ class ShardCommand(Command, frozen=True):
     Attributes:
         source: Raw files, a folder, or a map-style Python dataset as in data.py:Molecules.
         out: Output folder of the dataset.
-        shards: Number of shard files (default: one per rank, at least 4; for a Python dataset or
-            --sample-per, by the size of the data).
+        shards: Number of shard files (default: one per 256 MiB, from 4 to 1,024; at least one per
+            rank, except for a Python dataset or --sample-per).
         shared: Write a single file that all ranks share.
         compress: Compress the shards.
         split: Split the samples into separate datasets with these fractions, as in 0.9,0.1.
@@ -120,7 +120,9 @@ class ShardCommand(Command, frozen=True):
             with context.fail_together("shuffling the samples"):
                 name = "train" if "train" in parts else next(iter(parts))
                 parts[name] = shuffle_source(parts[name], self.seed)
-        shards = self.shards or _default_shards(parts, context.size)
+        shards = self.shards or context.on_root(
+            lambda: _default_shards(parts, context.size), "reading the first sample", int
+        )
         replaced = self.overwrite, tuple(self.seal_for), tuple(self.source)
         options = WriteOptions(shards, self.shared, self.compress, *replaced)
         progress = Progress(
@@ -256,10 +258,11 @@ def _default_shards(parts: dict[str, Source], ranks: int) -> int:
     from mpidl.data.prepare.writer import stored_bytes
 
     largest = max(parts.values(), key=lambda part: part.samples)
-    count = ranks
+    count = min(stored_bytes(largest, largest.fields) // SHARD_BYTES, MOST_SHARDS)
     if largest.separate:  # the same files on any number of ranks
-        size = stored_bytes(largest, largest.fields)
-        count = min(max(size // SHARD_BYTES, largest.samples // SHARD_SAMPLES), MOST_SHARDS)
+        count = max(count, min(largest.samples // SHARD_SAMPLES, MOST_SHARDS))
+    else:
+        count = -(-max(count, 1) // ranks) * ranks  # so that all ranks write equally many
     return min(max(4, count), *(part.samples for part in parts.values()))
 
 

@@ -77,11 +77,10 @@ class DataConfig(Section, frozen=True):
         read_bytes: Wanted size of each read from a large dataset. The windows grow beyond
             data.window_bytes to reach it, up to 1/16 of the dataset; 0 disables that. Default:
             9 MiB, or 0 if data.window_bytes was changed. A resumed run follows its checkpoint.
-        driver: HDF5 I/O driver. With "posix", each rank opens the files it needs. With "mpio" or
-            "mpio-collective", all ranks open one shared file (parallel h5py). "auto" uses "mpio"
-            for a shared file and "posix" otherwise.
-        verify: Verify the SHA-256 of every shard before it is used (1 to 2 GB/s per rank): at
-            startup, or on first read if the training set exceeds data.window_bytes.
+        driver: I/O driver. With "posix", each rank opens the files it needs. With "mpio" or
+            "mpio-collective", all ranks read one shared file through MPI-IO (parallel h5py),
+            independently or together. "auto" is "posix", which needs the least CPU time.
+        verify: Verify the SHA-256 of each block of a dataset before its first use in a job.
             Indexed files are verified only if `mpidl index --checksum` stored checksums.
         train_args: Keyword arguments of the class or function that data.train names.
         validation_args: Keyword arguments of the class or function that data.validation names.

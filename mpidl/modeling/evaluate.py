@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import starmap
 from typing import Protocol
 
 import msgspec
@@ -12,9 +13,11 @@ import numpy as np
 
 from mpidl.comm.context import Context
 from mpidl.comm.objects import smallest
+from mpidl.data.loading.read_ahead import count_read_threads, read_ahead
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.modeling.inputs import Inputs
@@ -44,15 +47,21 @@ class CheckedReader:
     """Reads samples from a dataset and validates their values."""
 
     def __init__(self, reader: Reader, missing: Mapping[str, Sequence[float]]) -> None:
-        self._reader, self._missing = reader, missing
+        self._reader = reader
+        self._missing = missing
+        self._threads = count_read_threads(reader.context)
 
     def __len__(self) -> int:
         return len(self._reader)
 
     def read(self, low: int, high: int) -> Arrays:
-        arrays = self._reader.read([(low, high)])
+        arrays = self._reader.read([(low, high)], threads=self._threads)
         check_values(self._reader, arrays, [(low, high)], missing=self._missing)
         return arrays
+
+    def read_all(self, pieces: Ranges) -> Iterator[Arrays]:
+        """Yield the samples of each range, with prefetching."""
+        return read_ahead(self._reader, self.read, pieces)
 
 
 class EpochAverage:
@@ -151,6 +160,12 @@ def _preserving_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
         runtime.key = key
 
 
+def _read_pieces(samples: CheckedSamples, pieces: Ranges) -> Iterator[Arrays]:
+    if isinstance(samples, CheckedReader):
+        return samples.read_all(pieces)
+    return starmap(samples.read, pieces)
+
+
 def evaluate(
     model: Model,
     loss: Loss,
@@ -190,9 +205,8 @@ def evaluate(
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         if only is not None:
             pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
-        for piece in pieces:
+        for piece, arrays in zip(pieces, _read_pieces(samples, pieces), strict=True):
             model.runtime.key = 0, EVALUATION, piece[0]
-            arrays = samples.read(*piece)
             outputs, _ = through.forward(inputs.features(arrays))
             result = loss(outputs, inputs.targets(arrays), 1)
             task.add(sums, task.scored(model.ops.to_host(outputs), result, arrays))

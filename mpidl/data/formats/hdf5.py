@@ -33,7 +33,9 @@ from mpidl.data.sources.hdf5_discovery import (
     match_paths,
     remarks,
 )
+from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
+from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
@@ -115,6 +117,7 @@ class Hdf5Importer(Importer):
         beside = {name for name, path in datasets.items() if path in chosen.beside}
         unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         unused += [] if options.sample_per or roles.known else doubt_rows(files, roles.plan)
+        unused += note_unwritten(text for f in files for text in f.describe_unwritten(0, f.samples))
         source = replace(
             concatenated([_file_source(examined, opened, packings) for examined in files]),
             notes=(*chosen.notes, *ignored, *unused),
@@ -298,12 +301,16 @@ def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles
 def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> Source:
     """Load whole arrays into memory; needed if their first axis is not the sample axis."""
     parts, plans = [], {}
+    unwritten = []
     for path in paths:
         usable, arrays = list_variables(path)[0], {}
         with reading(path), open_file(path) as file:
             for name in names:
                 variable, short = usable[name], name.rpartition("/")[2]
-                stored = np.asarray(trusted_dataset(file, name, path)[()], variable.packing.stored)
+                dataset = trusted_dataset(file, name, path)
+                unwritten.append(find_unwritten(dataset, path, None).describe())
+                values = (open_gzip_rows(dataset, path) or dataset)[()]
+                stored = np.asarray(values, variable.packing.stored)
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
                     plans[short] = variable.plan
@@ -311,7 +318,9 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
         said = said.with_words(roles.plan)
         parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=said)))
     plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
-    return replace(concatenated(parts), notes=parts[0].notes, plan=plan)
+    return replace(
+        concatenated(parts), notes=(*parts[0].notes, *note_unwritten(unwritten)), plan=plan
+    )
 
 
 def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
@@ -366,10 +375,11 @@ def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
 
 
 def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
-    """Return a file's h5py datasets by field name; they keep the file open."""
+    """Return a file's sliceable arrays by field name; h5py datasets keep the file open."""
     with reading(path):
         file = open_file(path)
-        return {name: trusted_dataset(file, place, path) for name, place in datasets.items()}
+        items = {name: trusted_dataset(file, place, path) for name, place in datasets.items()}
+        return {name: open_gzip_rows(item, path) or item for name, item in items.items()}
 
 
 def _file_source(

@@ -6,7 +6,7 @@ import re
 import shlex
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -27,6 +27,7 @@ from mpidl.data.sources.hdf5_discovery import (
     field_names,
     list_variables,
 )
+from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
 from mpidl.data.sources.source import (
     LABEL_NAMES,
@@ -38,6 +39,7 @@ from mpidl.data.sources.source import (
     read_values,
     together,
 )
+from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
@@ -80,6 +82,7 @@ class Hdf5Samples:
         self._members: list[list[str]] = []
         self._starts: Sequence[int]
         self.notes: list[str] = []
+        self._unwritten: list[str] = []
         activity = f"listing the samples of {name_files(paths)}"
         with together(context, activity):
             self.files = _list_files(paths)
@@ -119,6 +122,10 @@ class Hdf5Samples:
         types = {}
         with reading(self.files[number]):
             for name, dataset in self._datasets(number, group, self.datasets):
+                if self._per != "row" or not row:
+                    axis = 0 if self._per == "row" else None
+                    if text := find_unwritten(dataset, self.files[number], axis).describe():
+                        self._unwritten.append(text)
                 is_text = kind_of(dataset.id) == "texts"
                 shape = dataset.shape[self._per == "row" :]
                 if is_text or is_variable_length(dataset):
@@ -203,7 +210,10 @@ class Hdf5Samples:
         return "it holds neither numbers nor one string or list per sample"
 
     def _value(self, dataset: Any, row: int) -> NDArray[Any]:
-        value = dataset[row] if self._per == "row" else dataset[()]
+        if self._per == "row":
+            value = dataset[row]
+        else:
+            value = (open_gzip_rows(dataset, self.files[self._open[0]]) or dataset)[()]
         if isinstance(value, bytes):
             return np.frombuffer(value, np.uint8)
         return np.asarray(value, _element(dataset))
@@ -320,6 +330,7 @@ class Hdf5Samples:
     def source(self, context: Context | None) -> Source:
         """Scan the shapes of all samples, and return the samples as a `Source`. Collective."""
         source = source_of_samples(self, name_files(self.files), context)
+        self.notes += note_unwritten(chain(*gather_ranks(context, self._unwritten, list[str])))
         with together(context, f"opening {self.files[0]}"):
             plan = self.plan()
             scalars = [n for n, f in source.fields.items() if f.role == "feature" and not f.shape]

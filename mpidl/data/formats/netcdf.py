@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,9 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import UNWRITTEN
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
+from mpidl.data.sources.hdf5_values import GzipRows, open_gzip_rows
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
+from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
 from mpidl.data.sources.variables import (
     ChosenVariables,
     VariableOptions,
@@ -75,11 +77,13 @@ def join_datasets(
     chosen = choose_variables(first, paths[0], roles, options)
     for path, dataset in zip(paths, opened, strict=True):
         check_variables((paths[0], first), (path, dataset), chosen)
+    files = zip(paths, opened, strict=True)
+    unwritten = note_unwritten(text for file in files for text in _list_unwritten(*file, chosen))
     return replace(
         concatenated([_part(path, each, chosen) for path, each in zip(paths, opened, strict=True)]),
         metadata={name: _describe(opened, name, chosen) for name in chosen.names},
         plan=ReadingPlan(arrays=chosen.plans, series=series_of(first, chosen)),
-        notes=chosen.notes,
+        notes=(*chosen.notes, *unwritten),
         grids=grids_of(first, chosen),
     )
 
@@ -174,14 +178,38 @@ def _open(path: Path, group: str = "") -> Any:
         )
     except (OSError, RuntimeError, KeyError, ValueError, TypeError, AttributeError) as error:
         raise read_error(error, path) from error
+    for name, variable in opened.data_vars.items():
+        variable.encoding["hdf5"] = f"{group}/{name}".lstrip("/")
     for name, number in unwritten.items():
         if name in opened.variables:
             opened[name].encoding["unwritten"] = number
     return opened
 
 
+def _list_unwritten(path: Path, dataset: Any, chosen: ChosenVariables) -> Iterator[str]:
+    variables = [dataset[name] for name in chosen.names if "hdf5" in dataset[name].encoding]
+    if not variables:
+        return
+    with reading(path), open_file(path) as file:
+        for variable in variables:
+            stored = trusted_dataset(file, variable.encoding["hdf5"], path)
+            axis = variable.dims.index(chosen.dim) if chosen.dim in variable.dims else None
+            yield find_unwritten(stored, path, axis).describe()
+
+
+def _open_decoder(path: Path, variable: Any) -> GzipRows | None:
+    """Return a decoder of an xarray variable, if it has exactly the values of its HDF5 dataset."""
+    if "hdf5" not in variable.encoding or not variable.encoding.get("zlib"):
+        return None
+    with open_file(path) as file:
+        stored = trusted_dataset(file, variable.encoding["hdf5"], path)
+        is_same = (stored.shape, stored.dtype.name) == (variable.shape, variable.dtype.name)
+        return open_gzip_rows(stored, path) if is_same else None
+
+
 def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
     dim = chosen.dim
+    decoder = cache(lambda name: _open_decoder(path, dataset[name]))
     packings = {name: chosen.packing(dataset, name) for name in chosen.names}
     samples = 1 if dim is None else int(dataset.sizes[dim])
 
@@ -189,9 +217,11 @@ def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
         variable = dataset[name]
         try:
             if dim is None:
-                cut = np.asarray(variable.values)[None][start:stop]
+                cut = np.asarray((decoder(name) or variable)[()])[None][start:stop]
             elif name in chosen.static:
                 cut = np.broadcast_to(variable.values, (stop - start, *variable.shape))
+            elif variable.dims[0] == dim and (rows := decoder(name)):
+                cut = rows[start:stop]
             else:
                 cut = variable.isel({dim: slice(start, stop)}).transpose(dim, ...).values
         except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # also of codecs

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.comm.journal import Span
 from mpidl.compat import with_former_names
+from mpidl.data.loading.read_ahead import count_read_threads
 from mpidl.data.loading.sampler import WINDOWS_HELD, EpochWindow, LaneSampler, sample_numbers
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
@@ -132,9 +132,7 @@ class Loader:
         self.sampler = sampler
         self._kept: _LoadedWindow | None = None
         # While this rank waits for data, nothing else needs its cores: they read
-        self._threads = context.threads if context else len(os.sched_getaffinity(0))
-        if isinstance(context, Context):  # launchers set OMP_NUM_THREADS=1 for ranks with a GPU
-            self._threads = max(context.threads, context.cores.used)
+        self._threads = count_read_threads(context)
         self._waits = True
         self._noted = False
         self._keep = keep and sampler.window is None

@@ -54,6 +54,7 @@ from mpidl.data.sources.hdf5_discovery import (
 )
 from mpidl.data.sources.series_windows import Windows, require_forecast, with_windows
 from mpidl.data.sources.source import Roles, infer_role
+from mpidl.data.sources.unwritten import note_unwritten
 from mpidl.data.storage.chunks import repack_command
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
@@ -245,6 +246,9 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     elif not options.sample_per:
         notes += doubt_rows(files, options.plan)
     rows = _select_rows([file.samples for file in files], options.rows)
+    notes += note_unwritten(
+        text for n, *span in rows for text in files[n].describe_unwritten(*span)
+    )
     shards = tuple(files[number].shard(low, high) for number, low, high in rows)
     variables = [files[number].variables for number, _, _ in rows]
     manifest = with_unpacking(new_manifest("in-place", fields, shards, plan), variables, scaled)

@@ -23,6 +23,7 @@ from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
+from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_dataset
@@ -330,7 +331,11 @@ def _hdf5_part(
                 single = _is_single_sample(variable)
                 ranges = [(0, variable.samples)] if single else pieces
                 rows = stored.reshape(variable.layout.shape) if single else stored
-                read_ranges(trusted_dataset(file, name, path), ranges, rows)
+                dataset = trusted_dataset(file, name, path)
+                if decoder := open_gzip_rows(dataset, path):
+                    decoder.read_into(ranges, rows)
+                else:
+                    read_ranges(dataset, ranges, rows)
                 arrays[name] = variable.packing.decode(stored)
         return arrays
 

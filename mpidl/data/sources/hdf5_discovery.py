@@ -26,6 +26,7 @@ from mpidl.data.sources.hdf5_attributes import (
     read_attributes,
     reference_system,
 )
+from mpidl.data.sources.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, stored_dtype, trusted_dataset
 from mpidl.errors import DataError, nearest, os_words
@@ -111,6 +112,7 @@ class ExaminedFile:
         variables: The variable of each field.
         paths: The HDF5 path of each field.
         left_out: For each unusable HDF5 dataset, the reason.
+        unwritten: The samples without storage, by HDF5 path.
         columns: The HDF5 datasets with one number per sample by path, fields or not.
     """
 
@@ -120,6 +122,7 @@ class ExaminedFile:
     variables: dict[str, Hdf5Variable]
     paths: dict[str, str]
     left_out: dict[str, str]
+    unwritten: dict[str, UnwrittenRows]
     columns: dict[str, Hdf5Variable]
 
     @property
@@ -163,6 +166,10 @@ class ExaminedFile:
             paths={name: self.paths[name] for name in names},
         )
 
+    def describe_unwritten(self, low: int, high: int) -> list[str]:
+        """Return `UnwrittenRows.describe` of each field for the rows [low, high)."""
+        return [self.unwritten[path].describe(low, high) for path in self.paths.values()]
+
     def shard(self, low: int, high: int) -> Shard:
         """Return the manifest entry for the rows [low, high)."""
         shard = Shard(str(self.path), high - low, self.bytes)
@@ -188,8 +195,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
         _check_lengths(chosen, maps, path)
         with open_file(path) as file:
-            for name in chosen:
-                trusted_dataset(file, name, path)
+            unwritten = {n: find_unwritten(trusted_dataset(file, n, path), path) for n in chosen}
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples
     return ExaminedFile(
@@ -199,6 +205,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         dict(zip(names, chosen.values(), strict=True)),
         dict(zip(names, chosen, strict=True)),
         left_out,
+        unwritten,
         {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
     )
 

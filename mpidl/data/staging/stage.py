@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,12 +16,13 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.broadcast import PieceExchange
 from mpidl.data.staging.receiver import CopyTask, Verify
-from mpidl.data.staging.store import Original, Store, describe_original
+from mpidl.data.staging.store import HeldCopy, NoRoomError, Original, Store, describe_original
 from mpidl.data.storage.gc_control import COLLECTOR
-from mpidl.data.storage.locations import StageConfig
+from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.shard_checks import verify_shard
-from mpidl.data.storage.staged_copy import NodeCopy
+from mpidl.data.storage.staged_copy import NodeCopy, find_copy
 from mpidl.errors import wrap
+from mpidl.log import logger
 
 _WATCH = 0.2  # seconds between checks on a copy that another job fills
 _PATIENCE = 60.0  # seconds without progress after which this job fills the copy too
@@ -38,7 +40,8 @@ class Staging:
     main thread only asks that thread to stop, and joins it before closing the copies.
 
     Args:
-        folders: Folders of the copies on this node, in the order of the datasets.
+        folders: Folders of the copies on this node, in the order of the datasets. A dataset that
+            does not fit keeps its original folder.
         holdings: The tasks that write the copies on the node's first rank; empty on other ranks.
         spread: Exchanges file data with the other nodes; None except on the node's first rank.
     """
@@ -76,7 +79,7 @@ class Staging:
         Raises:
             DataError: Copying has failed.
         """
-        for folder in self.folders:
+        for folder in filter(find_copy, self.folders):
             copy = NodeCopy(folder)
             for file in range(len(copy.about.files)):
                 copy.wait_done(file)
@@ -137,7 +140,8 @@ def close_stagings() -> None:
 def stage(places: Sequence[str], config: StageConfig, context: Context, *, verify: bool) -> Staging:
     """Start copying datasets to the local disks of the job's nodes. Collective.
 
-    Rank 0 reads their manifests. Each byte is then read by one node and sent to the others.
+    Rank 0 reads their manifests. Each byte is then read by one node and sent to the others. A
+    folder for which any node lacks space is not copied, and all ranks read it in place.
 
     Args:
         places: Folders or URLs of the datasets.
@@ -147,43 +151,76 @@ def stage(places: Sequence[str], config: StageConfig, context: Context, *, verif
         The copies on this node. Readers block until the parts that they need have arrived.
 
     Raises:
-        MpidlError: On every rank, if a dataset is unreadable or a node lacks space.
+        MpidlError: On every rank, if a dataset is unreadable or a node lacks space for a URL.
     """
     originals = context.on_root(
         lambda: [describe_original(place) for place in places],
         "reading the manifests",
         list[Original],
     )
-    return distribute(originals, config, context, partial(_shard_verifier, verify))
+    return distribute(originals, config, context, partial(_shard_verifier, verify), optional=True)
 
 
 def distribute(
-    originals: Sequence[Original], config: StageConfig, context: Context, verifier: MakeVerifier
+    originals: Sequence[Original],
+    config: StageConfig,
+    context: Context,
+    verifier: MakeVerifier,
+    *,
+    optional: bool = False,
 ) -> Staging:
     """Begin to copy files to the nodes of the job. Collective.
 
     Args:
         originals: The sources to copy, identical on every rank.
         verifier: Called once per copy. Its result raises an error if a complete file is damaged.
+        optional: Skip a local source that does not fit, with a note.
 
     Raises:
         MpidlError: A node has no room; on every rank.
     """
     holdings: list[CopyTask] = []
-    with context.fail_together("making room for copies"):
-        if context.local_rank == 0:
-            store = Store(config.folder, config.quota_gib)
-            for original in originals:
-                copy = store.hold(original)
-                holdings.append(CopyTask(copy, original, store.node, verifier(copy.copy.folder)))
-    spread = _connect(holdings, context)
-    mine = (context.node, [str(task.copy.folder) for task in holdings])
-    known = dict(
-        entry for entry in context.allgather_object(mine, tuple[int, list[str]]) if entry[1]
-    )
-    staging = Staging([Path(folder) for folder in known[context.node]], holdings, spread)
+    folders = []
+    for original in originals:
+        copy, folder = _hold_everywhere(original, config, context, optional=optional)
+        folders.append(folder)
+        with context.fail_together("preparing a copy"):
+            if copy is not None:
+                holdings.append(CopyTask(copy, original, socket.gethostname(), verifier(folder)))
+    is_copying = folders != [Path(original.place) for original in originals]
+    spread = _connect(holdings, context) if is_copying else None
+    staging = Staging(folders, holdings, spread)
     staging.start(background=context.threads_allowed)
     return staging
+
+
+def _hold_everywhere(
+    original: Original, config: StageConfig, context: Context, *, optional: bool
+) -> tuple[HeldCopy | None, Path]:
+    """Reserve a copy on all nodes or on none. Collective.
+
+    Returns:
+        The copy, on a node's first rank; and the folder from which this node reads.
+    """
+    copy = None
+    shortage = ""
+    with context.fail_together("making room for copies"):
+        try:
+            if context.local_rank == 0:
+                copy = Store(config.folder, config.quota_gib).hold(original)
+        except NoRoomError as error:
+            if not optional or is_remote(original.place):
+                raise
+            shortage = f"{error.where}: {error.what}"
+    local = (context.node, "" if copy is None else str(copy.copy.folder), shortage)
+    reports = context.allgather_object(local, tuple[int, str, str])
+    if shortages := [text for _, _, text in reports if text]:
+        if copy is not None:
+            copy.discard()
+        if context.is_root:
+            logger.notice(f"{shortages[0]}, so it is read in place")
+        return None, Path(original.place)
+    return copy, next(Path(name) for node, name, _ in reports if name and node == context.node)
 
 
 def _connect(holdings: Sequence[CopyTask], context: Context) -> PieceExchange | None:

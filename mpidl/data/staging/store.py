@@ -125,6 +125,10 @@ _SPARE = 0.02  # fraction of the file system to leave free
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
+class NoRoomError(DataError):
+    """A copy does not fit into a node's staging folder."""
+
+
 class Lock:
     """An flock on a file, which is created if missing. Held until `release` or process exit."""
 
@@ -189,6 +193,12 @@ class HeldCopy:
             self.copy.forget_failure()
         return self.fills
 
+    def discard(self) -> None:
+        """Release the copy, and free its reserved space if it is empty and no job uses it."""
+        if not self.copy.count_arrived() and self._using.take():
+            shutil.rmtree(self.copy.folder, ignore_errors=True)
+        self.release()
+
     def release(self) -> None:
         """Release the locks, so that other jobs can complete or delete the copy."""
         self._filling.release()
@@ -241,7 +251,7 @@ class Store:
         """Lock and return this node's copy of a dataset, creating an empty copy if there is none.
 
         Raises:
-            DataError: There is not enough space.
+            NoRoomError: There is not enough space.
         """
         with self._errors(), hold_lock(self.folder / "lock"):
             names = (f"{original.key}-{number}" for number in count(1))
@@ -310,7 +320,7 @@ class Store:
         unused = [path.with_suffix("") for path in old if _is_unused(path)]
         if (room := self._room(without=unused)) < original.size:
             limit = f"stage.quota_gib = {self.quota / GIB:g}" if self.quota else "the disk"
-            raise DataError(
+            raise NoRoomError(
                 f"{original.place} needs {original.size / GIB:.2f} GiB, but {limit} leaves "
                 f"{max(room, 0) / GIB:.2f} GiB besides the dataset copies that are in use",
                 where=f"node {self.node}, {self.folder}",

@@ -37,7 +37,7 @@ import h5py as h5py  # noqa: E402
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from mpidl.storage import SealedFile, SealingKey
+    from mpidl.storage import SealingKey
 
 T = TypeVar("T")
 MAX_SPARSITY = 1024  # declared bytes per stored byte; about what gzip can reach

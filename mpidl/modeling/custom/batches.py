@@ -13,11 +13,15 @@ from typing import Any, Literal
 import numpy as np
 
 from mpidl.config import Config, DataConfig
+from mpidl.data.admission import readers_of
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.custom.dataset import SampleIndices
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.custom.reader import CustomReader, ReadJob
+from mpidl.data.loading.read_ahead import count_read_threads, read_ahead
 from mpidl.data.loading.validate import check_values
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
@@ -88,11 +92,25 @@ class BatchSource:
         return shortened
 
     def prefetch(self, ranges: Sequence[range]) -> None:
-        """Announce the next calls of `batch`, so that workers can read ahead."""
+        """Announce the next calls of `batch`, so that workers or a thread can read ahead."""
+        self._expected = deque(ranges)
         if isinstance(self.reader, CustomReader):
-            self._expected = deque(ranges)
             jobs = (ReadJob([np.arange(piece.start, piece.stop)]) for piece in ranges)
             self._stream = self.reader.stream(jobs)
+        else:
+            self._stream = self._stream_stored([(piece.start, piece.stop) for piece in ranges])
+
+    def _stream_stored(self, pieces: Ranges) -> Iterator[list[Any]]:
+        assert self._collator is not None
+        loaded = read_ahead(self.reader, lambda low, high: self._read([(low, high)]), pieces)
+        for (low, high), arrays in zip(pieces, loaded, strict=True):
+            yield [self._collator(arrays, np.arange(low, high), 0, 0)]
+
+    def _read(self, pieces: Ranges) -> Arrays:
+        threads = count_read_threads(readers_of(self.reader)[0].context)
+        arrays = self.reader.read(pieces, threads=threads)
+        check_values(self.reader, arrays, pieces)
+        return arrays
 
     def batch(self, low: int, high: int) -> Any:
         """Return samples [low, high) as a batch. Random transforms use fixed seeds."""
@@ -102,7 +120,11 @@ class BatchSource:
         """Return `batch(low, high)`, in a `PartialBatch` if the collate function drops samples."""
         if self._expected and self._expected[0] == range(low, high):
             self._expected.popleft()
-            return next(self._stream)[0]
+            try:
+                return next(self._stream)[0]
+            except Exception:
+                self._expected.clear()  # the stream has ended, but prediction may skip the sample
+                raise
         return self.marked_take(np.arange(low, high))
 
     def take(self, indices: SampleIndices, *, seed: int = 0, epoch: int = 0) -> Any:
@@ -124,8 +146,7 @@ class BatchSource:
         unique, rows = np.unique(indices, return_inverse=True)
         runs = np.split(unique, np.flatnonzero(np.diff(unique) > 1) + 1)
         pieces = [(int(run[0]), int(run[-1]) + 1) for run in runs]
-        arrays = reader.read(pieces)
-        check_values(reader, arrays, pieces)
+        arrays = self._read(pieces)
         if not np.array_equal(unique, indices):
             arrays = {name: array[rows] for name, array in arrays.items()}
         return self._collator(arrays, np.asarray(indices), seed, epoch)

@@ -16,6 +16,7 @@ from mpidl.data.loading.training import Draw, build_sampler, sort_by_class
 from mpidl.data.storage import verification
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
+from tests.unit.data.storage.generated import drop_block_checksums
 
 pytestmark = pytest.mark.mpi
 
@@ -86,6 +87,7 @@ def test_ranks_share_the_labels_the_manifest_and_the_checksums(
     assert names.count("manifest.json") == context.is_root
     hashed, compute = [], verification._compute_digest
     monkeypatch.setattr(verification, "_compute_digest", lambda p: hashed.append(p) or compute(p))
+    context.on_root(lambda: drop_block_checksums(folder / "set"), "rewriting the manifest")
     deferred = verification.ChecksumPolicy(0, on_first_read=True)
     with Reader(folder / "set", context=context, verification=deferred) as reader:
         reader.verify_together([0, 599])

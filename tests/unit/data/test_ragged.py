@@ -63,7 +63,7 @@ def test_windows_are_sized_by_the_densest_run():
 )
 def test_batches_equal_the_dataset(tmp_path, keys, options):
     with Reader(shard(tmp_path / "set", *options)) as reader:
-        assert reader.manifest.version == 5 and reader.fields["edge_index"].axes == (1,)
+        assert reader.manifest.version == 6 and reader.fields["edge_index"].axes == (1,)
         assert_samples(reader.fields, reader.read([]), [])
         for window in (None, 2):
             loader = Loader(reader, LaneSampler(len(reader), 8, window=window))
@@ -73,9 +73,9 @@ def test_batches_equal_the_dataset(tmp_path, keys, options):
             loader.close()
 
 
-def test_dense_datasets_keep_the_earlier_format(make_dataset):
+def test_dense_datasets_have_no_entries_for_ragged_fields(make_dataset):
     tree = json.loads((make_dataset()[0] / "manifest.json").read_text())
-    assert tree["version"] == 4 and "groups" not in tree["shards"][0]
+    assert "groups" not in tree["shards"][0]
     assert not {"ragged", "encoded"} & tree["fields"]["x"].keys()
 
 

@@ -129,7 +129,7 @@ def test_the_manifest_says_what_is_there(tmp_path: Path, index: Index) -> None:
     exact = X[2:30].astype(np.float64)
     assert statistics.mean == pytest.approx(exact.mean(), rel=1e-12)
     assert statistics.std == pytest.approx(exact.std(), rel=1e-12)
-    assert list((tmp_path / "set").iterdir()) == [tmp_path / "set" / "manifest.json"]
+    assert {path.suffix for path in (tmp_path / "set").iterdir()} <= {".json", ".bin"}
 
 
 def test_statistics_may_be_left_out_or_estimated(tmp_path: Path, index: Index) -> None:

@@ -6,6 +6,7 @@ import json
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -340,3 +341,17 @@ def test_readers_do_not_wait_for_lost_ranks(
     close_stagings()
     monkeypatch.setattr(LocalSource, "read_into", read)
     check(begin(folder).folders[0], arrays)
+
+
+def test_a_folder_that_does_not_fit_is_read_in_place(make_dataset, tmp_path, context, capfd):
+    large, arrays = make_dataset(5000, name="large")
+    small, _ = make_dataset(20, name="small")
+    config = StageConfig(folder=str(tmp_path / "local"), quota_gib=1e-4)
+    for places in ([large], [large, small]):
+        with closing(stage(list(map(str, places)), config, context, verify=True)) as staging:
+            staging.wait()
+            assert staging.folders[0] == large and small not in staging.folders
+            check(large, arrays)
+        assert "in place" in capfd.readouterr().err
+    with raises(DataError, match="quota_gib"):
+        stage([f"file://{large}"], config, context, verify=True)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import zlib
 
 import numpy as np
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from mpidl.data import Field, Reader, Shard
-from mpidl.data.schema.manifest import new_manifest, save_manifest
+from mpidl.data.schema.manifest import load_manifest, new_manifest, save_manifest
 from mpidl.data.storage.hdf5 import h5py, stored_dtype
 
 DTYPES = ["?", "u1", "i1", "i2", "u2", "i4", "u4", "i8", "u8", "f2", "f4", "f8"]
@@ -83,3 +85,10 @@ def open_in_place(path, *, is_sample=False):
     shard = Shard(str(path), shape[0], status.st_size, mtime_ns=status.st_mtime_ns, **options)
     save_manifest(path.parent, new_manifest("in-place", {"x": field}, (shard,)))
     return Reader(path.parent)
+
+
+def drop_block_checksums(folder):
+    """Rewrite a manifest as 0.5.0 wrote it, with only a checksum for each whole shard."""
+    manifest = load_manifest(folder)
+    shards = tuple(replace(shard, index=UNSET) for shard in manifest.shards)
+    save_manifest(folder, replace(manifest, version=5, shards=shards))

@@ -60,7 +60,7 @@ def test_what_mpidl_writes_is_good(make_dataset: Any) -> None:
     for options in ({}, {"compression": "gzip"}):
         folder, _ = make_dataset(50, 1, name=str(len(options)), **options)
         found = layout(folder / "shard-00000.h5")
-        assert not found.is_bad and found.chunks == (50, 4, 3)
+        assert not found.is_bad and found.chunks == ((50, 4, 3) if options else None)
 
 
 @pytest.mark.skipif(shutil.which("h5repack") is None, reason="h5repack is not installed")

@@ -45,7 +45,8 @@ def compare_random_ranges(reader, expected, rng):
     assert (np.delete(out, place, axis=0) == 5).all()
 
 
-@pytest.mark.quick("c-0", "numpy-0")
+@pytest.mark.quick("c-0")
+@pytest.mark.exhaustive("c-0", "c-25", "c-50", "c-75", "c-100", "c-125", "numpy-0", "numpy-25")
 @pytest.mark.parametrize("first", range(0, 500, 25))
 def test_generated_files_equal_h5py(tmp_path, either_kernels, first):
     for seed in range(first, first + 25):
@@ -164,7 +165,8 @@ def read_all(reader: Reader):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.quick("None-fork", "gzip-fork")
 @pytest.mark.parametrize(
-    ("compression", "method"), [(None, "fork"), ("gzip", "fork"), ("lzf", "fork"), ("gzip", "spawn")]
+    ("compression", "method"),
+    [(None, "fork"), ("gzip", "fork"), ("lzf", "fork"), ("gzip", "spawn")],
 )
 def test_a_reader_in_use_works_in_a_worker_process(tmp_path, compression, method):
     with open_in_place(write_values(tmp_path, compression=compression)) as reader:

@@ -15,8 +15,8 @@ import pytest
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.stage import close_stagings, stage
-from mpidl.data.storage import reader as reader_module
 from mpidl.data.storage import file_bytes, shard_cache, shard_file
+from mpidl.data.storage import reader as reader_module
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.data.storage.mixture import Mixture
@@ -142,7 +142,7 @@ def test_an_idle_reader_gives_its_files_to_an_active_reader(make_dataset):
         cached = len(descriptors_below(folders[0]))
         active.read([(0, SAMPLES)])
         assert descriptors_below(folders[0]) == []
-        assert len(descriptors_below(folders[1])) >= cached - 2 > 10
+        assert len(descriptors_below(folders[1])) >= cached - 1 > 5
 
 
 # --- stress tests ---

@@ -28,6 +28,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.train.feed.data_sets import choose_verification
 from mpidl.train.trainer import Trainer
 from tests.raising import raises
+from tests.unit.data.storage.generated import drop_block_checksums
 
 SAMPLES, SHARDS, BATCH, BUDGET = 2400, 8, 2, 600  # a budget for windows of 4 steps
 
@@ -42,8 +43,9 @@ def folder(tmp_path: Path, context: Any) -> Path:
 
 
 @pytest.fixture
-def hashed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return the names of the shards whose checksums are computed, as they are computed."""
+def hashed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Make the dataset one of 0.5.0, and return the names of its shards as they are hashed."""
+    drop_block_checksums(folder / "data")
     names, compute = [], verification._compute_digest
     monkeypatch.setattr(
         verification, "_compute_digest", lambda path: names.append(path.name) or compute(path)
@@ -89,7 +91,10 @@ def test_shards_are_verified_on_first_read_and_once_for_all_jobs(folder, context
     assert sorted(hashed) == [f"shard-0000{index}.h5" for index in (0, 1, 4, 5)]
 
 
-def test_a_damaged_shard_is_rejected_before_its_samples_are_used(folder, context):
+@pytest.mark.parametrize("checksums", ["blocks", "shards"])
+def test_a_damaged_shard_is_rejected_before_its_samples_are_used(folder, context, checksums):
+    if checksums == "shards":
+        drop_block_checksums(folder / "data")
     damage(folder / "data" / "shard-00001.h5")
     train(context, folder, 300, shuffle=False)
     with raises(DataError, file=folder / "data" / "shard-00001.h5", match="SHA-256"):

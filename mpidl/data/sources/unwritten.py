@@ -1,0 +1,86 @@
+"""Finds the samples of an HDF5 file that were never written, which HDF5 reads as a fill value."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpidl.data.storage.array_header import describe_storage, has_declared_fill
+from mpidl.data.storage.chunk_table import locate_chunks
+from mpidl.data.storage.file_bytes import FileBytes
+
+MAX_LISTED = 3
+
+
+@dataclass(frozen=True)
+class UnwrittenRows:
+    """The samples of one HDF5 dataset that lack values.
+
+    Attributes:
+        where: The HDF5 dataset and its file, for messages.
+        ranges: Ascending (start, stop) rows; None if the HDF5 dataset is one sample, or if its
+            chunks cannot be located.
+    """
+
+    where: str
+    ranges: list[tuple[int, int]] | None = None
+
+    def describe(self, low: int = 0, high: int = 1 << 62) -> str:
+        """Name the affected rows among [low, high); return "" if there are none."""
+        if self.ranges is None:
+            return self.where
+        spans = [range(max(start, low), min(stop, high)) for start, stop in self.ranges]
+        spans = list(filter(None, spans))
+        listed = ", ".join(f"{span.start}:{span.stop}" for span in spans[:MAX_LISTED])
+        more = ", ..." if len(spans) > MAX_LISTED else ""
+        return f"{sum(map(len, spans)):,} rows ({listed}{more}) of {self.where}" if spans else ""
+
+
+def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> UnwrittenRows:
+    """Return the samples of an h5py dataset that have no storage.
+
+    A sample that lacks only some chunks counts too, unless the dataset declares a fill value: its
+    author has then masked a region.
+
+    Args:
+        axis: The axis of the samples; None if the dataset is one sample.
+    """
+    where = f"{dataset.name.lstrip('/')!r} in {path}"
+    written = dataset.id.get_num_chunks() if dataset.chunks else dataset.id.get_storage_size()
+    if dataset.size and not written:
+        return UnwrittenRows(where, None if axis is None else [(0, dataset.shape[axis])])
+    if not (dataset.size and dataset.chunks):
+        return UnwrittenRows(where, [])
+    grid = [-(-size // chunk) for size, chunk in zip(dataset.shape, dataset.chunks, strict=True)]
+    is_masked = has_declared_fill(dataset)
+    if written >= math.prod(grid) or (axis is None and is_masked):
+        return UnwrittenRows(where, [])
+    with closing(FileBytes(Path(path))) as file:
+        header = describe_storage(dataset, file.read)
+        if axis is None or not header.is_chunked:
+            return UnwrittenRows(where)
+        numbers = locate_chunks(header, dataset.name, file.read, file.size).numbers
+    layers, counts = np.unique(np.unravel_index(numbers, grid)[axis], return_counts=True)
+    complete = layers[is_masked | (counts == math.prod(grid) // grid[axis])]
+    starts = np.append(0, complete + 1) * dataset.chunks[axis]
+    stops = np.append(complete * dataset.chunks[axis], dataset.shape[axis])
+    gaps = np.stack([starts, stops], axis=1)[starts < stops]
+    return UnwrittenRows(where, [(start, stop) for start, stop in gaps.tolist()])
+
+
+def note_unwritten(descriptions: Iterable[str]) -> list[str]:
+    """Return one note for all results of `UnwrittenRows.describe`, or none if all are empty."""
+    places = list(dict.fromkeys(filter(None, descriptions)))
+    more = f"; and {len(places) - MAX_LISTED:,} more" if len(places) > MAX_LISTED else ""
+    note = (
+        "some samples were never written, wholly or in part, and read as the fill value (0 by "
+        f"default): {'; '.join(places[:MAX_LISTED])}{more}. Complete or omit these files, or "
+        "select the written samples with 'mpidl index --rows'"
+    )
+    return [note] if places else []

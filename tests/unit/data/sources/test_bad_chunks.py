@@ -1,0 +1,97 @@
+"""`mpidl shard` and `mpidl index` report unwritten samples, bad chunks and missing filters."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.data import Reader
+from mpidl.data.storage.hdf5 import h5py
+
+VALUES = np.random.default_rng(0).random((16, 8, 64), np.float32)
+COMMANDS = [
+    "index a.h5",
+    "shard a.h5",
+    "index a.h5 --sample-per file",
+    "shard a.h5 --sample-per file",
+    "shard a.nc --feature x",
+]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+
+    def call(command):
+        status = main([*command.split(), "--out", "set", "--overwrite"])
+        return status, " ".join("".join(capfd.readouterr()).split())
+
+    return call
+
+
+def write(command, box=..., **options):
+    options = {"chunks": (4, 4, 64), "compression": "gzip"} | options
+    with h5py.File(command.split()[1], "w", libver=options.pop("libver", None)) as file:
+        dataset = file.create_dataset("x", VALUES.shape, "f4", **options)
+        dataset[box] = VALUES[box]
+        for axis, name in enumerate(["time", "lat", "lon"] if ".nc" in command else []):
+            file[name] = np.arange(VALUES.shape[axis])
+            file[name].make_scale(name)
+            dataset.dims[axis].attach_scale(file[name])
+
+
+@pytest.mark.quick("index a.h5")
+@pytest.mark.parametrize("command", COMMANDS)
+def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command):
+    for box, options, is_reported in [
+        (np.s_[:], {}, False),
+        (np.s_[:8], {}, True),
+        (np.s_[:, :4], {}, True),
+        (np.s_[:, :4], {"fillvalue": -1}, False),
+        (np.s_[:, :4], {"fillvalue": -1, "compression": None}, False),
+    ]:
+        command = command.replace(" a", " aa")  # xarray keeps files open
+        write(command, box, **options)
+        status, output = run(command)
+        assert status == 0 and ("never written" in output) == is_reported, output
+
+
+@pytest.mark.parametrize("libver", ["earliest", "latest"])
+def test_the_report_lists_the_unwritten_rows_that_are_used(run, libver):
+    write("index a.h5", np.s_[4:12], fillvalue=-1, libver=libver)
+    assert "(0:4, 12:16)" in run("index a.h5")[1]
+    assert "never written" not in run("index a.h5 --rows 4:12")[1]
+
+
+@pytest.mark.quick("shard a.h5")
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_chunk_that_expands_too_far(run, command):
+    write(command)
+    name = command.split()[1]
+    with h5py.File(name, "r+") as file:
+        file["x"].id.write_direct_chunk((8, 0, 0), zlib.compress(bytes(1 << 20)))
+    status, output = run(command)
+    assert status and name in output and "declared size" in output
+
+
+def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
+    monkeypatch.setitem(sys.modules, "hdf5plugin", None)
+    write("index a.h5", compression=32999, allow_unknown_filter=True)
+    status, output = run("index a.h5")
+    assert status and "hdf5plugin" in output
+
+
+@pytest.mark.full
+def test_blosc_is_read_through_hdf5plugin(run, monkeypatch):
+    import hdf5plugin
+
+    write("index a.h5", **hdf5plugin.Blosc())
+    h5py.h5z.unregister_filter(hdf5plugin.BLOSC_ID)
+    monkeypatch.delitem(sys.modules, "hdf5plugin")  # as in a new process
+    assert run("index a.h5")[0] == 0
+    with Reader("set") as reader:
+        np.testing.assert_array_equal(reader.read([(0, 16)])["x"], VALUES)
