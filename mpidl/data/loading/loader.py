@@ -255,7 +255,7 @@ class Loader:
         if kept is not None and kept.window.pieces == window.pieces:
             return replace(kept, window=window, in_order=False)
         place = _batch_order(window)
-        threads = self._threads if self._waits or self.reader._is_cpu_bound else 1
+        threads = self._threads if self._waits or self.reader.is_cpu_bound else 1
         with Span("reading", "read a window"):
             arrays = self.reader.read(window.pieces, memory, place, threads=threads)
         check_values(self.reader, arrays, window.pieces, place)

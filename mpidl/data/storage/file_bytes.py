@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import read_exactly, read_rows
 from mpidl.data.storage.row_readers import RowReader, SealedRows
@@ -60,14 +61,20 @@ class FileBytes:
     def read(self, offset: int, size: int) -> Bytes:
         """Return `size` bytes from `offset` on."""
         check_extent(offset, size, self.size)
-        data = np.empty(size, np.uint8)
         if self.is_sealed:
-            extent = np.array([[0, size]])
-            self.read_rows(extent, np.array([offset]), data[:, None], chunk_rows=max(size, 1))
-            return data
+            return self.read_ranges(np.array([offset]), np.array([offset + size]))
+        data = np.empty(size, np.uint8)
         if self._arriving is not None:
             self._arriving.wait(offset, offset + size)
         read_exactly(self._descriptor, data.data, offset)
+        return data
+
+    def read_ranges(self, starts: Indices, stops: Indices) -> Bytes:
+        """Return the concatenation of byte ranges, which are read in one call without the GIL."""
+        check_extent(int(starts.min()), int(stops.max() - starts.min()), self.size)
+        data = np.empty(int((stops - starts).sum()), np.uint8)
+        ranges = np.stack([starts, stops], axis=1)
+        self.read_rows(ranges, np.zeros(1, np.int64), data[:, None], chunk_rows=self.size)
         return data
 
     def close(self) -> None:

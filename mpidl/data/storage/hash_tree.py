@@ -8,23 +8,27 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from threading import Lock
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from mpidl.backend.signature import C, Kernel
 from mpidl.comm import phases
-from mpidl.data.schema.ranges import Indices
-from mpidl.data.storage.file_bytes import FileBytes, ReadBytes, check_extent
+from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
+from mpidl.data.storage.file_bytes import FileBytes, check_extent
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import LibraryKernel, fitting_rows, runs
 from mpidl.data.storage.tasks import ReadTask, choose_task_bytes, run_tasks
 
 BLOCK = 4096
 DIGEST = 32
-MAX_BOUNDS = 1 << 14  # limits the record of a file's verified ranges if reads are scattered
+SMALL_READ = 64 << 10  # many reads below this size are verified together
+MANY_READS = 16
+MAX_BOUNDS = 1 << 17  # limits the record of a file's verified ranges if reads are scattered
 _HASH_BLOCKS = LibraryKernel(
     "hash_blocks",
     Kernel(
@@ -61,7 +65,7 @@ class VerifiedBytes:
 
     Args:
         size: Bytes of `file` that the tree covers.
-        read_tree: Reads the file that stores the tree.
+        tree: The file that stores the tree.
         tree_end: Offset in that file at which the tree ends.
         root: The trusted digest.
         bounds: Ascending starts and stops of the byte ranges verified so far. Updated in place, so
@@ -75,7 +79,7 @@ class VerifiedBytes:
         self,
         file: FileBytes,
         size: int,
-        read_tree: ReadBytes,
+        tree: FileBytes,
         tree_end: int,
         root: bytes,
         bounds: list[int],
@@ -83,7 +87,7 @@ class VerifiedBytes:
         self.size = size
         self.hashed_reads = 0
         self._file = file
-        self._read_tree = read_tree
+        self._tree = tree
         self._root = root
         self._bounds = bounds
         self._lock = Lock()
@@ -91,11 +95,15 @@ class VerifiedBytes:
         self._offsets = [0, *accumulate(self._sizes[1:], initial=tree_end - sum(self._sizes[1:]))]
         self._nodes: dict[tuple[int, int, int], Bytes] = {}  # 4 KiB for each 64 MiB of data
 
-    def is_verified(self, offset: int, size: int) -> bool:
-        """Return whether all of a byte range has been verified."""
+    def has_verified(self, extents: list[tuple[int, int]]) -> bool:
+        """Return whether all of these (offset, size) byte ranges have been verified."""
+        bounds = self._bounds
         with self._lock:
-            index = bisect_right(self._bounds, offset)
-            return index % 2 == 1 and offset + size <= self._bounds[index]
+            for offset, size in extents:
+                index = bisect_right(bounds, offset)
+                if size and (index % 2 == 0 or offset + size > bounds[index]):
+                    return False
+        return True
 
     def read(self, offset: int, size: int) -> Bytes:
         """Return `size` verified bytes from `offset` on.
@@ -103,12 +111,11 @@ class VerifiedBytes:
         Raises:
             OSError: The read fails, or a block does not match its digest.
         """
-        if not size or self.is_verified(offset, size):
+        if self.has_verified([(offset, size)]):
             return self._file.read(offset, size)
         check_extent(offset, size, self.size)
         data = self._read_level(0, offset, size)
         self._record(*self._align(0, offset, size))
-        self.hashed_reads += 1
         phases.note_progress()
         return data
 
@@ -121,7 +128,7 @@ class VerifiedBytes:
         start, stop = self._align(level, offset, size)
         blocks = self._nodes.get((level, start, stop))
         if blocks is None:
-            read = self._read_tree if level else self._file.read
+            read = self._tree.read if level else self._file.read
             blocks = read(self._offsets[level] + start, stop - start)
             digests = hash_blocks(blocks)
             expected = self._root
@@ -129,14 +136,14 @@ class VerifiedBytes:
                 first = start // BLOCK * DIGEST
                 expected = self._read_level(level + 1, first, len(digests)).tobytes()
             if digests != expected:
-                what = "its block checksums" if level else f"bytes {start:,} to {stop:,}"
-                raise OSError(f"{what} do not match their SHA-256")
+                raise _mismatch(level, start, stop)
             if level > 1:
                 self._nodes[level, start, stop] = blocks
         return blocks[offset - start : offset - start + size]
 
     def _record(self, start: int, stop: int) -> None:
         with self._lock:
+            self.hashed_reads += 1
             low = bisect_left(self._bounds, start)
             high = bisect_right(self._bounds, stop)
             if low < high or len(self._bounds) < MAX_BOUNDS:
@@ -154,8 +161,12 @@ class VerifiedBytes:
     ) -> None:
         """Read and verify row ranges; for the arguments see `native.read_rows`."""
         width = out.shape[1]
-        extents = list(runs(ranges, offsets, chunk_rows, width))
-        if all(self.is_verified(*extent) for extent in extents):
+        if len(offsets) == 1 and len(ranges) >= MANY_READS:
+            starts, stops = (ranges * width + offsets[0]).T
+            extents = list(zip(starts.tolist(), (stops - starts).tolist(), strict=True))
+        else:
+            extents = list(runs(ranges, offsets, chunk_rows, width))
+        if self.has_verified(extents):
             self._file.read_rows(
                 ranges, offsets, out, place, chunk_rows=chunk_rows, threads=threads
             )
@@ -163,18 +174,72 @@ class VerifiedBytes:
         total = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
         targets = np.arange(total) if place is None else place
         limit = choose_task_bytes(total * width, threads)
+        is_scattered = len(extents) >= MANY_READS and max(n for _, n in extents) < SMALL_READ
+        plan = self._join_reads if is_scattered else self._split_reads
+        run_tasks(plan(extents, out, targets, limit), threads if total * width > limit else 1)
+
+    def _split_reads(
+        self, extents: list[tuple[int, int]], out: Bytes, targets: Indices, limit: int
+    ) -> Iterator[ReadTask]:
+        """Yield tasks that each copy at most `limit` bytes of one extent to the rows `targets`."""
+        width = out.shape[1]
         step = max(1, limit // width)
-        tasks: list[ReadTask] = []
         for offset, size in extents:
             count = size // width
             for row in range(0, count, step):
                 rows = targets[row : min(row + step, count)]
                 for column in range(0, width, limit):  # several only if `rows` is one long row
                     columns = out[:, column : column + limit]
-                    tasks.append(partial(self._copy, offset + row * width + column, columns, rows))
+                    yield partial(self._copy, offset + row * width + column, columns, rows)
             targets = targets[count:]
-        # Threads would only compete for the GIL if each task has a few blocks.
-        run_tasks(tasks, threads if total * width > 8 * BLOCK * len(tasks) else 1)
 
     def _copy(self, offset: int, out: Bytes, rows: Indices) -> None:
         out[rows] = self.read(offset, len(rows) * out.shape[1]).reshape(len(rows), -1)
+
+    def _join_reads(
+        self, extents: list[tuple[int, int]], out: Bytes, targets: Indices, limit: int
+    ) -> Iterator[ReadTask]:
+        """Yield tasks like `_split_reads`, each for many extents, to save time under the GIL."""
+        offsets, sizes = np.array(extents).T
+        step = max(1, limit // (int(sizes.max()) + BLOCK))
+        firsts = np.append(0, sizes.cumsum() // out.shape[1])
+        for low, high in pairwise([*range(0, len(sizes), step), len(sizes)]):
+            if len(rows := targets[firsts[low] : firsts[high]]):
+                yield partial(self._copy_many, offsets[low:high], sizes[low:high], out, rows)
+
+    def _copy_many(self, offsets: Indices, sizes: Indices, out: Bytes, rows: Indices) -> None:
+        check_extent(0, int((offsets + sizes).max()), self.size)
+        data, positions = self._read_many(0, offsets, sizes)
+        width = out.shape[1]
+        counts = sizes // width
+        positions = positions.repeat(counts) + width * expand_ranges(0 * counts, counts)
+        out[rows] = sliding_window_view(data, width)[positions]
+        for extent in zip(offsets.tolist(), sizes.tolist(), strict=True):
+            if extent[1]:
+                self._record(*self._align(0, *extent))
+        phases.note_progress()
+
+    def _read_many(self, level: int, offsets: Indices, sizes: Indices) -> tuple[Bytes, Indices]:
+        """Verify like `_read_level`; return the blocks, and the position of each extent in them."""
+        low = offsets // BLOCK
+        firsts, lasts = merge_ranges(low, -(-(offsets + sizes) // BLOCK) - low)
+        numbers = expand_ranges(firsts, lasts - firsts)
+        base = self._offsets[level]
+        stops = np.minimum(lasts * BLOCK, self._sizes[level])
+        data = (self._tree if level else self._file).read_ranges(
+            base + firsts * BLOCK, base + stops
+        )
+        expected = np.frombuffer(self._root, np.uint8)
+        if level + 1 < len(self._sizes):
+            above, at = self._read_many(level + 1, numbers * DIGEST, np.full_like(numbers, DIGEST))
+            expected = above.reshape(-1, DIGEST)[at // DIGEST].reshape(-1)
+        differs = np.frombuffer(hash_blocks(data), np.uint8) != expected
+        if differs.any():
+            start = int(numbers[differs.argmax() // DIGEST]) * BLOCK
+            raise _mismatch(level, start, start + BLOCK)
+        return data, numbers.searchsorted(low) * BLOCK + offsets % BLOCK
+
+
+def _mismatch(level: int, start: int, stop: int) -> OSError:
+    what = "its block checksums" if level else f"bytes {start:,} to {stop:,}"
+    return OSError(f"{what} do not match their SHA-256")

@@ -58,8 +58,8 @@ class Mixture:
         return any(reader.verifies_on_read for reader in self.readers)
 
     @property
-    def _is_cpu_bound(self) -> bool:
-        return any(reader._is_cpu_bound for reader in self.readers)
+    def is_cpu_bound(self) -> bool:
+        return any(reader.is_cpu_bound for reader in self.readers)
 
     def verify_together(self, samples: Sequence[int]) -> None:
         for reader, start in zip(self.readers, self.starts, strict=False):

@@ -406,7 +406,7 @@ class Reader:
             count = sum(stop - start for start, stop in ranges)
             tasks.append(partial(read_shard, index, ranges, slice(row, row + count)))
             row += count
-        run_tasks(tasks, threads if self._is_cpu_bound else 1)
+        run_tasks(tasks, threads if self.is_cpu_bound else 1)
 
     @contextmanager
     def _using(self, index: int, names: Collection[str]) -> Iterator[ShardFile]:
@@ -426,7 +426,7 @@ class Reader:
                 self._cache.release(entry)
 
     @property
-    def _is_cpu_bound(self) -> bool:
+    def is_cpu_bound(self) -> bool:
         """Return whether recent reads had to decode or hash, so that more threads pay off."""
         return self._cheap_reads < RECENT_READS
 

@@ -150,10 +150,10 @@ class ShardFile:
                 self._index_file = FileBytes(checksums)
                 index = read_index(self._index_file.read, shard.index)
         self._headers = index.arrays
-        read_tree = (self._index_file or self._file).read
+        tree = self._index_file or self._file
         bounds = self._memory.verified.setdefault(shard.file, [])
         self._verifier = VerifiedBytes(
-            self._file, index.size, read_tree, shard.index.offset, index.root, bounds
+            self._file, index.size, tree, shard.index.offset, index.root, bounds
         )
 
     def verify_metadata(self) -> None:

@@ -28,7 +28,7 @@ from mpidl.files import reading, sync, writing
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
-READ_BYTES = 4 << 20
+READ_BYTES = 1 << 20
 
 
 class ShardIndex(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class ShardIndex(msgspec.Struct, frozen=True):
     """
 
     size: Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
-    root: bytes
+    root: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     arrays: dict[str, ArrayHeader]
 
 

@@ -122,7 +122,7 @@ class StoredArray:
         tasks = (
             partial(file.read, offset + start, min(MAX_TASK_BYTES, size - start))
             for offset, size in extents
-            if not file.is_verified(offset, size)
+            if not file.has_verified([(offset, size)])
             for start in range(0, size, MAX_TASK_BYTES)
         )
         run_tasks(tasks, threads)

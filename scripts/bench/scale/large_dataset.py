@@ -1,113 +1,153 @@
-"""Measure one of 4,096 ranks on a mock dataset of 100 TB: first batch, memory and read sizes.
+"""Measure what one of 64 to 4,096 ranks reads from a mock dataset, with default settings.
 
-    python scripts/bench/scale/large_dataset.py
+    python scripts/bench/scale/large_dataset.py [NAME ...]
 
-The manifest lists 10^9 samples of 100 kB in 100,000 shards. The shards are
-links to one sparse file of 1 GB, so the times include the checksums but no disk or network. The
-reader, the sampler and the loader are the real ones, with default settings and mixup.
+The reader, sampler, loader and block checksums are the real ones. The shards are links to one
+sparse file, so the times include no disk or network. A rank runs its first epoch for at most 256 MB
+and 4 windows, whichever is more; CPU times are extrapolated to the epoch's samples and files.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import os
-import resource
-import subprocess
+import hashlib
 import sys
 import tempfile
 import time
-from contextlib import nullcontext
-from itertools import islice
+from contextlib import closing, nullcontext
+from itertools import islice, product
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
+import msgspec
 import numpy as np
 
 from mpidl.config import DataConfig
-from mpidl.data import Loader, Reader
-from mpidl.data.loading.drawing import single_stratum
-from mpidl.data.loading.training import WindowSize, build_sampler
-from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import Shard, new_manifest, read_stored_manifest, save_manifest
-from mpidl.data.storage.verification import ChecksumPolicy
-from mpidl.storage import content_sha256
+from mpidl.data import Field, LaneSampler, Loader, Reader, Shard
+from mpidl.data.loading.training import WindowSize
+from mpidl.data.schema.manifest import (
+    IndexLocation,
+    new_manifest,
+    read_stored_manifest,
+    save_manifest,
+)
+from mpidl.data.storage.array_header import ArrayHeader
+from mpidl.data.storage.hash_tree import BLOCK, list_level_sizes
+from mpidl.data.storage.shard_file import ShardFile
+from mpidl.data.storage.shard_index import ShardIndex
 
-RANK, RANKS, BATCH = 1234, 4096, 32_768
-SHARDS, ROWS, SAMPLE_BYTES = 100_000, 10_000, 100_000
+RANKS = (64, 1024, 4096)
+JOBS = {  # samples, bytes of a sample, a rank's batch for each of RANKS, numbers of shards
+    "imagenet": (1_281_024, 196_608, (256, 32, 8), (4, 1024)),
+    "cosmoflow": (524_288, 16 << 20, (1, 1, 1), (64, 8192)),
+    "tokens": (1 << 27, 4098, (16, 2, 1), (64, 1024)),
+    "rows": (1 << 32, 160, (1024, 64, 16), (64, 1024)),
+}
+MEASURED_BYTES = 256_000_000
+HEADER_BYTES = 2048  # as in an HDF5 file, the rows are not aligned with the blocks
 
 
-def write_dataset(folder: Path) -> None:
-    """Write the manifest, and the shards that `RANK` reads or checks."""
-    import h5py
-
-    path = folder / "sparse.h5"
-    with h5py.File(path, "w") as file:
-        file["y"] = np.zeros(ROWS, np.int64)
-        file.create_dataset("x", (ROWS, SAMPLE_BYTES), np.uint8, fill_time="never")[-1] = 1
-    about = ROWS, path.stat().st_size, content_sha256(path)
-    shards = tuple(Shard(f"shard-{index:05}.h5", *about) for index in range(SHARDS))
-    fields = {
-        "x": Field(dtype="uint8", shape=(SAMPLE_BYTES,), role="feature"),
-        "y": Field(dtype="int64", shape=(), role="label", classes=2),
-    }
-    save_manifest(folder, new_manifest("shards", fields, shards))
+def write_dataset(folder: Path, count: int, rows: int, width: int) -> None:
+    """Write a shard of zeros. Each level of its hash tree repeats one digest, except at the end."""
+    size = HEADER_BYTES + rows * width
+    with open(folder / "sparse", "wb") as file:
+        file.seek(size)
+        usual = bytes(32)
+        last = bytes(32)
+        for level, length in enumerate(list_level_sizes(size)):
+            whole, rest = divmod(length - 1, BLOCK)
+            block = usual * (BLOCK // 32)
+            end = (block + last)[-(rest + 1) :]
+            if level:
+                file.writelines([block * 256] * (whole // 256) + [block * (whole % 256), end])
+            usual = hashlib.sha256(block).digest()
+            last = hashlib.sha256(end).digest()
+        header = ArrayHeader((rows, width), "|u1", "contiguous", HEADER_BYTES)
+        index = msgspec.json.encode(ShardIndex(size, last, {"x": header}))
+        location = IndexLocation(file.tell(), file.write(index), hashlib.sha256(index).hexdigest())
+        total = file.tell()
+    shards = tuple(Shard(f"{n}.h5", rows, total, "0" * 64, index=location) for n in range(count))
+    save_manifest(
+        folder, new_manifest("shards", {"x": Field("uint8", (width,), "feature")}, shards)
+    )
     for shard in shards:
-        (folder / shard.file).symlink_to(path)
+        (folder / shard.file).symlink_to("sparse")
 
 
-def count_reads() -> np.ndarray:
-    """Return the bytes that this process has read, and its number of read calls."""
-    counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
-    return np.array([int(counters["rchar"]), int(counters["syscr"])])
+def count_bytes_read() -> int:
+    return int(Path("/proc/self/io").read_text().split()[1])
 
 
-def run_rank(folder: Path, label: str) -> None:
-    """Open the dataset as `RANK`, take the batches of 50 windows, and print the measurements."""
-    context = SimpleNamespace(rank=RANK, size=RANKS, comm=None, is_connected=True)
-    context.threads = len(os.sched_getaffinity(0))
-    context.on_root = lambda *args: (str(folder), read_stored_manifest(folder))  # the broadcast
+class TimedReader(Reader):
+    """Records the CPU time of opening each file and locating its arrays."""
+
+    def __init__(self, folder: Path, context: SimpleNamespace) -> None:
+        super().__init__(folder, context=context)
+        self.opens: list[float] = []
+
+    def _open_shard(self, index: int) -> ShardFile:
+        start = time.thread_time()
+        file = super()._open_shard(index)
+        file.prepare(self.fields)
+        self.opens.append(time.thread_time() - start)
+        return file
+
+
+def count_files(sampler: LaneSampler, shard_rows: int) -> int:
+    """Return the number of shards that hold a rank's samples."""
+    positions = np.arange(*sampler.owned_range, sampler.depth)
+    samples = sampler.layouts[0].samples(positions) if sampler.layouts else positions
+    return len(np.unique(samples // shard_rows))
+
+
+def measure_rank(folder: Path, ranks: int, batch: int, order: str) -> str:
+    manifest = read_stored_manifest(folder)  # rank 0 broadcasts it
+    context = SimpleNamespace(rank=1, size=ranks, comm=None, is_connected=True, threads=1)
+    context.on_root = lambda *args: (str(folder), manifest)
     context.fail_together = lambda activity: nullcontext()
-    config, started = DataConfig(str(folder)), time.perf_counter()
-    verification = ChecksumPolicy(config.window_bytes, folder / "flight", on_first_read=True)
-    reader = Reader(folder, context=context, verification=verification)
-    opened, reads = time.perf_counter() - started, count_reads()
-    sampler = build_sampler(
-        reader,
-        single_stratum(len(reader)),
-        global_batch=BATCH,
-        ranks=(RANK, RANKS),
-        seed=0,
-        shuffle=True,
-        window_bytes=WindowSize(*config.window_size),
-        pairs=True,
-    )
-    sampler = dataclasses.replace(sampler, order=config.sample_order)
+    before = count_bytes_read()
+    with patch("mpidl.data.storage.reader.confirm_inputs"):
+        reader = TimedReader(folder, context)
+    size = WindowSize(*DataConfig("data").window_size)
+    window = size.steps(reader, len(reader), ranks * batch, pairs=False)
+    sampler = LaneSampler(len(reader), ranks * batch, 1, ranks, window=window, order=order)
+    width = reader.manifest.sample_bytes
+    window_bytes = sampler.depth * batch * width
+    windows = islice(sampler.windows(0), max(4, MEASURED_BYTES // window_bytes))
+    marks = []
+
+    def list_windows(*args: object):
+        for each in windows:
+            marks.append(count_bytes_read())  # the second is taken when the first batch is ready
+            yield each
+
+    start = time.process_time()
     loader = Loader(reader, sampler, context=context)
-    batches = loader.epoch(0)
-    next(batches)
-    first, processor = time.perf_counter() - started, time.process_time()
-    for _ in islice(batches, 50 * sampler.depth):
-        pass
-    loader.close()
-    nbytes, calls = count_reads() - reads
-    ranges = np.diff(
-        [piece for window in islice(sampler.windows(0), 50) for piece in window.pieces]
-    )
-    print(
-        f"{label}: opened in {opened:.1f} s; first batch after {first:.1f} s ({processor:.1f} s of "
-        f"processor time); peak {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 977:.0f} MB; "
-        f"{sampler.depth} steps per window; mean range {ranges.mean() * SAMPLE_BYTES / 2**20:.1f} "
-        f"MiB; {nbytes / 1e9:.1f} GB in {calls:,} read calls of {nbytes / calls / 2**20:.2f} MiB"
+    with reader, closing(loader), patch.object(LaneSampler, "windows", list_windows):
+        samples = sum(batch.count for batch in loader.epoch(0))
+    seconds = (time.process_time() - start - sum(reader.opens)) * len(reader) / ranks / samples
+    assert len(reader.opens) == len(reader.files_read), "raise ulimit -n"
+    files = count_files(sampler, reader.starts[1])
+    opening = files * np.mean(reader.opens)
+    return (
+        f"{(marks[1] - before) / window_bytes:.2f} "
+        f"| {(count_bytes_read() - before) / (samples * width):.3f} "
+        f"| {files:,} | {opening / (opening + seconds):.1%}"
     )
 
 
 def main() -> None:
-    if len(sys.argv) == 3:
-        return run_rank(Path(sys.argv[1]), sys.argv[2])
-    with tempfile.TemporaryDirectory() as folder:
-        write_dataset(Path(folder))
-        for label in ("first job", "requeued job"):
-            subprocess.run([sys.executable, __file__, folder, label], check=True)
+    print(
+        "| job | shards | ranks | order | windows before step 1 | read / used | opens | opening |"
+    )
+    for name in sys.argv[1:] or JOBS:
+        samples, width, batches, counts = JOBS[name]
+        for count in counts:
+            with tempfile.TemporaryDirectory() as folder:
+                write_dataset(Path(folder), count, samples // count, width)
+                for job, order in product(zip(RANKS, batches, strict=True), ("blocks", "lanes")):
+                    result = measure_rank(Path(folder), *job, order)
+                    print(f"| {name} | {count} | {job[0]} | {order} | {result} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -195,7 +195,7 @@ sys.exit(mpidl.cli.main.main(sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("driver", ["auto", "mpio-collective"])
+@pytest.mark.parametrize("driver", ["mpio", "mpio-collective"])
 def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     """The shared file is open on all ranks when one of them finds a bad label.
 

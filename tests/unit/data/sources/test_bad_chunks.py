@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import zlib
 
@@ -86,12 +87,11 @@ def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
 
 
 @pytest.mark.full
-def test_blosc_is_read_through_hdf5plugin(run, monkeypatch):
+def test_blosc_is_read_through_hdf5plugin(run):
     import hdf5plugin
 
     write("index a.h5", **hdf5plugin.Blosc())
-    h5py.h5z.unregister_filter(hdf5plugin.BLOSC_ID)
-    monkeypatch.delitem(sys.modules, "hdf5plugin")  # as in a new process
-    assert run("index a.h5")[0] == 0
+    command = [sys.executable, "-m", "mpidl", "index", "a.h5", "--out", "set"]
+    subprocess.run(command, check=True)  # a process that has not imported the package
     with Reader("set") as reader:
         np.testing.assert_array_equal(reader.read([(0, 16)])["x"], VALUES)

@@ -113,6 +113,23 @@ def test_verified_neighbors_do_not_hide_a_damaged_block(write):
                 assert (reader.read([rows])["x"] == VALUES[slice(*rows)]).all()
 
 
+@pytest.mark.quick("plain")
+@pytest.mark.parametrize("variant", ["plain", "encrypted", "indexed"])
+def test_scattered_rows(write, variant):
+    folder = write(variant)
+    rng = np.random.default_rng(0)
+    for count in (60, 300, 1200):
+        ranges = np.sort(rng.choice(2401, 2 * count, replace=False)).reshape(-1, 2).tolist()
+        expected = np.concatenate([VALUES[start:stop] for start, stop in ranges])
+        place = rng.permutation(len(expected))
+        with Reader(folder) as reader:
+            for _ in range(2):
+                assert (reader.read(ranges, None, place, threads=2)["x"][place] == expected).all()
+    flip(reader.path(0), 300_000)
+    with Reader(folder) as reader, raises(DataError, file=reader.path(0)):
+        reader.read(ranges)
+
+
 def test_rows_that_are_longer_than_a_task_reach_their_places(write):
     values = VALUES.reshape(4, -1)
     place = np.array([2, 0, 1])
