@@ -70,12 +70,18 @@ def train(
         callbacks: Callback objects, which settings cannot hold.
     """
     shows_progress = verbose and context.is_root
+    resumes = start.resume or start.auto_resume
 
     def make(config: Config, context: Context, *, again: bool) -> Trainer:
         observers = default_observers(config, context, quiet=True)
         observers += progress_observers(enabled=shows_progress)
         return Trainer(
-            config, context, say=current_writer(), observers=observers, callbacks=callbacks
+            config,
+            context,
+            say=current_writer(),
+            observers=observers,
+            callbacks=callbacks,
+            _may_resume=resumes and not again,
         )
 
     def prepare(trainer: Trainer) -> None:
@@ -92,7 +98,6 @@ def train(
 
     with context.fail_together("reading the settings"):
         config = build(tree, logger.info)
-    resumes = start.resume or start.auto_resume
     config = follow_checkpoint(config, context, resumes=resumes)
     with using_resumed_base(config, context, resumes=resumes):
         outcome = TrainingJob(config, make, prepare, _finish).run(context)

@@ -103,7 +103,8 @@ class _Run:
         if (faults := self._args.simulate) is not None:
             output = Path(config.train.output)
             observers += self._simulated(faults, context, output, again=again)
-        return Trainer(config, context, say=self.write, observers=observers)
+        resumes = (self._args.resume or self._args.auto_resume) and not again
+        return Trainer(config, context, say=self.write, observers=observers, _may_resume=resumes)
 
     def _simulated(
         self, faults: str, context: Context, output: Path, *, again: bool
@@ -154,7 +155,8 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
 def _describe_run(trainer: Trainer) -> str:
     """Return the first log line: model, data, ranks and device."""
     context, parts = trainer.context, trainer.parts
-    reason = f" ({parts.unsplit_reason})" if parts.unsplit_reason else ""
+    is_unsplit = parts.unsplit_reason and parts.feed.micro_batches == 1
+    reason = f" ({parts.unsplit_reason})" if is_unsplit else ""
     custom = "train" in trainer.config.data.custom_splits
     origin = (
         "in a custom dataset" if custom else f"in {len(parts.data.train.manifest.shards)} shard(s)"

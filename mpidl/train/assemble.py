@@ -83,7 +83,7 @@ class Parts:
         shares: Detects stragglers and may rebalance the batch; None if speeds are not measured.
         private: The differential privacy mechanism, if any.
         ema: The moving average of the weights; None without `optim.ema`.
-        unsplit_reason: Why one micro-batch was chosen for a run that does not set
+        unsplit_reason: Why one micro-batch is chosen for a new run that does not set
             `train.micro_batches`; otherwise empty. `feed.micro_batches` is the number in use.
     """
 
@@ -122,17 +122,20 @@ class Parts:
         return nullcontext() if isinstance(self.rate, Rates) else self.rate.applied()
 
 
-def assemble(config: Config, context: Context, observers: Observers) -> Parts:
+def assemble(
+    config: Config, context: Context, observers: Observers, saved_micro_batches: int = 0
+) -> Parts:
     """Open the datasets and build all components of a run. Collective.
 
     Args:
         observers: Notified before and after the forward and backward passes of each step.
+        saved_micro_batches: If not 0, it replaces the automatic choice of `train.micro_batches`.
 
     Raises:
         MpidlError: An input is missing, or settings and data do not match; on all ranks.
     """
     with _constructing_for_run(config):
-        return _assemble_all(config, context, observers)
+        return _assemble_all(config, context, observers, saved_micro_batches)
 
 
 def _constructing_for_run(config: Config) -> AbstractContextManager[None]:
@@ -144,7 +147,7 @@ def _constructing_for_run(config: Config) -> AbstractContextManager[None]:
     return constructing(seed=train.seed, precision=train.precision, trains=True, **choices)
 
 
-def _assemble_all(config: Config, context: Context, observers: Observers) -> Parts:
+def _assemble_all(config: Config, context: Context, observers: Observers, saved: int) -> Parts:
     data, has_step = open_data(config, context)
     division = _divide_ranks(config, context)
     with _kernels_of_run(config, context):
@@ -154,7 +157,7 @@ def _assemble_all(config: Config, context: Context, observers: Observers) -> Par
         ops = create_model_ops(name, config.model, context, make_task, tf32=tf32, sharding=sharding)
         prepare_cublas(config.backend, ops)
         return assemble_on(
-            config, data, division, ops, observers, build_strategy, has_step=has_step
+            config, data, division, ops, observers, build_strategy, has_step=has_step, saved=saved
         )
 
 
@@ -182,6 +185,7 @@ def assemble_on(
     connect: Callable[[SyncConfig, FlatParameters, Context, RunInfo], AnyStrategy],
     *,
     has_step: bool,
+    saved: int = 0,
 ) -> Parts:
     """Build the components of a run on open datasets and a backend. Collective.
 
@@ -190,12 +194,13 @@ def assemble_on(
 
     Args:
         connect: Builds the gradient synchronization strategy.
+        saved: The `saved_micro_batches` of `assemble`.
     """
     context = data.context
     data_ranks = division.data_ranks if division else context
     task, inputs, run = _build_model(config, data, division, ops, has_step=has_step)
     model = inputs.model
-    config, reason = choose_micro_batches(config, model, data, has_step=has_step)
+    config, reason = choose_micro_batches(config, model, data, has_step=has_step, saved=saved)
     teacher = private = None
     if config.task.distill.run:
         from mpidl.train.feed.teacher import open_teacher

@@ -23,15 +23,18 @@ def with_micro_batches(config: Config, count: int) -> Config:
 
 
 def choose_micro_batches(
-    config: Config, model: Model, data: DataSets, *, has_step: bool
+    config: Config, model: Model, data: DataSets, *, has_step: bool, saved: int = 0
 ) -> tuple[Config, str]:
     """Set `train.micro_batches` unless it is set already. Collective.
 
     A pipeline needs several micro-batches to keep its stages busy. Differential privacy computes
     each sample's gradient separately, so the split cannot change its result. Both keep the default.
 
+    Args:
+        saved: The number of a run that may be resumed, which replaces the choice; 0 if none.
+
     Returns:
-        The configuration, and the reason if one micro-batch was chosen instead of the default.
+        The configuration, and the reason if a new run uses one micro-batch instead of the default.
     """
     if config.train.sets_micro_batches:
         return config, ""
@@ -40,6 +43,8 @@ def choose_micro_batches(
         reason = _agree(data, _find_reason(model))
         if has_step and not reason:
             reason = _agree(data, _describe_state(_try_training_step(config, model, data)))
+        if 0 < saved <= config.train.global_batch:
+            return with_micro_batches(config, saved), reason
     return with_micro_batches(config, 1 if reason else config.train.micro_batches), reason
 
 

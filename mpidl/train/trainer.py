@@ -1,6 +1,6 @@
 """The training loop: epochs, evaluation, checkpoints, and a coordinated stop.
 
-`Trainer.__init__` builds the components (`assemble`), `prepare` initializes or restores them, and
+`Trainer.__init__` builds the components (`Assembler`), `prepare` initializes or restores them, and
 `run` repeats: one epoch of steps (`step/engine.py`), an evaluation, a checkpoint.
 
 Every rank runs the same loop and must make the same collective calls in the same order. Decisions
@@ -15,11 +15,11 @@ import dataclasses
 import gc
 import math
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from mpidl.comm.context import Context, init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.compat import provide_former_names, with_former_names
 from mpidl.config import Config
+from mpidl.errors import MpidlError
 from mpidl.fault.limits import start_watchdog
 from mpidl.log import Writer, logger, route_messages
 from mpidl.modeling.build import fill_model
@@ -38,9 +39,8 @@ from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.assemble import assemble
+from mpidl.train.assembler import Assembler
 from mpidl.train.final_test import run_final_test
-from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
 from mpidl.train.observers.defaults import default_observers as default_observers
@@ -52,20 +52,18 @@ from mpidl.train.observers.events import (
     RunTotals,
     StepRecord,
 )
-from mpidl.train.state.former_release import follow_resumed_run
-from mpidl.train.state.frozen_fallback import with_fallback
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import AsynchronousEpoch
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
 from mpidl.train.step.results import PendingSteps
 from mpidl.train.torch_flags import torch_flags
-from mpidl.train.trial_batches import fits_memory, try_last_batches
-from mpidl.usercode.construction import constructing
+from mpidl.train.trial_batches import try_last_batches
 
 if TYPE_CHECKING:
     from mpidl.train.callbacks.runner import CallbackRunner
 
+T = TypeVar("T")
 TRUSTED_AFTER_STEPS = 10  # successful steps after which the checkpoint of a resume is trusted
 
 
@@ -112,6 +110,7 @@ class Trainer:
         say: Writer = lambda text: None,
         observers: list[Observer] | None = None,
         callbacks: Sequence[Any] = (),
+        _may_resume: bool = True,
     ) -> None:
         self.context = context = context or init()
         phases.enter("setup", 0)
@@ -121,10 +120,9 @@ class Trainer:
             config = config.within(site)
         check_open(context, config.security.channel)
         config = replace(config, parallel=config.parallel.over(context.size))
-        self.config = self._given = config
+        self.config = config
         self._operation = Operation(config.security, managed=True)
         self._say = say
-        self._is_conservative = False
         self.output = Path(config.train.output)
         confirm_inputs(context, [config.model.weights or ""], "model.weights")
         self._lock = RunLock(self.output)
@@ -140,8 +138,8 @@ class Trainer:
 
                 self.callbacks = CallbackRunner(self, callbacks)
             self.observers += [self.callbacks, *self.callbacks.trackers]
-            self._assemble(config)
-        self.position = Position()
+            self._assembler = Assembler(config, context, may_resume=_may_resume)
+            self._assemble()
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
 
@@ -149,25 +147,37 @@ class Trainer:
         self._started = time.monotonic()
         self._first = 0  # finished steps when this job began
 
-    def _assemble(self, config: Config) -> None:
+    def _assemble(self) -> None:
         """Build the components of the run. Collective."""
-        with constructing(conservative=True) if self._is_conservative else nullcontext():
-            self.parts = parts = assemble(config, self.context, self.observers)
-        self.config = with_micro_batches(config, parts.feed.micro_batches)
+        self.config, parts = self._assembler.build(self.config, self.observers)
+        self.parts = parts
+        self.position = Position()
         is_open = self.callbacks.adds_metrics
-        choose_best_metric(config.task.best, parts, self.context, is_open=is_open)
+        choose_best_metric(self.config.task.best, parts, self.context, is_open=is_open)
         self._average = EpochAverage(parts.task)
         self.saver = Saver(self.config, self.context, parts, self._average, self.observers)
         self.saver.add_callbacks = self.callbacks.add_state
         self._guard = ReplicaGuard(parts.step)
 
-    def _reassemble(self, micro_batches: int) -> None:
-        """Replace the components with new ones for another number of micro-batches. Collective."""
+    def _reassemble(self) -> None:
+        """Replace the components after the assembler has revised its choices. Collective."""
         self.parts.feed.loader.close()
         self._release_parts()
         del self.parts, self.saver, self._guard, self._average
         gc.collect()  # free the old model before the new one is allocated
-        self._assemble(with_micro_batches(self.config, micro_batches))
+        self._assemble()
+
+    def with_fallback(self, first: Callable[[], T], second: Callable[[], T]) -> T:
+        """Call `first`. If other components can avoid its error, build them and call `second`."""
+        try:
+            return first()
+        except MpidlError as error:
+            with route_messages(self._say):
+                if not self._assembler.revise_for_error(self.parts, error):
+                    raise
+        with self._closing_if_failed():  # after the handler, whose traceback holds the old model
+            self._reassemble()
+        return second()
 
     @property
     def _steps(self) -> int:
@@ -205,14 +215,7 @@ class Trainer:
         """
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
         with self._closing_if_failed():
-            with_fallback(self, prepare, prepare)
-
-    def _rebuild_conservatively(self, warning: str) -> None:
-        """Replace the components with new ones that store frozen parameters in float32."""
-        with self._closing_if_failed():
-            logger.status(warning)
-            self._is_conservative, self.position = True, Position()
-            self._reassemble(self.config.train.micro_batches)
+            self.with_fallback(prepare, prepare)
 
     def _prepare(
         self, resume: bool, auto_resume: bool, resume_from: Path | None, overwrite: bool
@@ -220,14 +223,14 @@ class Trainer:
         state: RunState | None = None
         self._lock.acquire(self.context)
         if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
-            kept = follow_resumed_run(self.config, self._given, self.context, resume_from)
-            if kept is not self.config:
-                self.config = kept
-                self._reassemble(kept.train.micro_batches)
+            if self._assembler.revise_for_resume(self.parts, resume_from):
+                self._reassemble()
             with self.saver.refusing():
                 self.position, state = self.saver.restore(resume_from)
             self.saver.check_protection()
         else:
+            if self._assembler.revise_for_new_run(self.parts):
+                self._reassemble()
             self._initialize()
             self.saver.check_protection()
             self.saver.prepare_folder(overwrite)  # last: it may delete an earlier run
@@ -244,13 +247,8 @@ class Trainer:
         fill_model(
             self.parts.model, self.config.model.weights, self.parts.data.access, self.context
         )
-        if self.parts.unsplit_reason and not fits_memory(self.parts):
-            count = self._given.train.micro_batches
-            logger.status(
-                f"warning: one micro-batch does not fit into memory, so train.micro_batches is "
-                f"{count}, although {self.parts.unsplit_reason}; set it to avoid this warning"
-            )
-            self._reassemble(count)
+        if self._assembler.revise_for_memory(self.parts):
+            self._reassemble()
             self._initialize()
         else:
             try_last_batches(self.parts, self.planned_steps)
@@ -306,7 +304,7 @@ class Trainer:
         Returns:
             The result of the run, which is the same on every rank.
         """
-        return with_fallback(self, self._run_with_flags, partial(self._run_with_flags, again=True))
+        return self.with_fallback(self._run_with_flags, partial(self._run_with_flags, again=True))
 
     def _run_with_flags(self, *, again: bool = False) -> RunResult:
         if again:

@@ -27,7 +27,6 @@ from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
 from mpidl.train.state.former_release import follow_micro_batches
-from mpidl.train.state.frozen_fallback import with_fallback
 from mpidl.train.state.position import Position
 from mpidl.train.trainer import Trainer
 
@@ -231,7 +230,7 @@ class TrainingJob(Generic[T]):
             def restore() -> tuple[Position, RunState]:
                 return trainer.saver.restore_snapshots(self._rescued)
 
-            trainer.position, state = with_fallback(trainer, restore, restore)
+            trainer.position, state = trainer.with_fallback(restore, restore)
             step, local = self._local_state
             if step == trainer.position.step:
                 state.own = dict(local.own)

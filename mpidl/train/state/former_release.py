@@ -87,23 +87,42 @@ def using_resumed_base(
     return using_stored(context.on_root(read, "looking for checkpoints", dict[str, StoredModel]))
 
 
-def follow_resumed_run(
-    config: Config, given: Config, context: Context, file: Path | None
-) -> Config:
-    """Return `config` with the seeds and micro-batches of the run to resume. Collective.
+def read_kept_settings(config: Config, context: Context) -> tuple[int, bool | None]:
+    """Read the settings that the run in the output directory keeps if it resumes. Collective.
 
-    Args:
-        config: The configuration of the assembled run. It is returned itself if nothing changes.
-        given: The configuration before `train.micro_batches` was chosen.
-        file: The checkpoint to resume from. If None, the newest checkpoint or snapshot.
+    They come from config.json. The run may still be overwritten, so no checkpoint is opened, which
+    could need a key.
+
+    Returns:
+        The run's `train.micro_batches` (0 if it is not known), and `data.legacy_seeds`.
     """
-    config = follow_seeds(config, context, file, in_memory=True)
-    kept = follow_micro_batches(given, context, file, in_memory=True)
-    count = kept.train.micro_batches
-    if kept is given or count == config.train.micro_batches:
-        return config
-    logger.info(f"train.micro_batches = {count}, as in the run to resume")
-    return with_micro_batches(config, count)
+    data = config.data
+
+    def read() -> tuple[int, bool]:
+        with suppress(*_UNREADABLE):
+            tree = _read_settings_file(config)
+            return _stored_micro_batches(tree), _has_legacy_seeds(tree)
+        return 0, False
+
+    count, is_legacy = context.on_root(read, "looking for an earlier run", tuple[int, bool])
+    return count, True if is_legacy and _follows_seeds(data) else data.legacy_seeds
+
+
+def _read_settings_file(config: Config) -> Any:
+    return msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
+
+
+def _stored_micro_batches(tree: Any) -> int:
+    count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
+    return count if count.bit_count() == 1 else 0
+
+
+def _has_legacy_seeds(tree: Any) -> bool:
+    return msgspec.convert(tree["data"], DataConfig).has_legacy_seeds
+
+
+def _follows_seeds(data: DataConfig) -> bool:
+    return data.legacy_seeds is None and bool(data.custom_splits or data.source)
 
 
 def follow_micro_batches(
@@ -118,9 +137,7 @@ def follow_micro_batches(
 
     def read() -> int:
         with suppress(*_UNREADABLE):
-            tree = _read_resumed(config, file, in_memory=in_memory)
-            count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
-            return count if count.bit_count() == 1 else 0
+            return _stored_micro_batches(_read_resumed(config, file, in_memory=in_memory))
         return 0
 
     if config.train.sets_micro_batches:
@@ -140,11 +157,10 @@ def follow_seeds(
 
     def is_legacy() -> bool:
         with suppress(*_UNREADABLE):
-            stored = _read_resumed(config, file, in_memory=in_memory)["data"]
-            return msgspec.convert(stored, DataConfig).has_legacy_seeds
+            return _has_legacy_seeds(_read_resumed(config, file, in_memory=in_memory))
         return False
 
-    if data.legacy_seeds is not None or not (data.custom_splits or data.source):
+    if not _follows_seeds(data):
         return config
     if not context.on_root(is_legacy, "looking for checkpoints", bool):
         return config
@@ -156,7 +172,7 @@ def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
     """Return the stored settings of the run to resume; {} if there is no such run."""
     meta, is_new_run = _read_start(config, resumes=True, file=file)
     if is_new_run and in_memory:
-        return msgspec.json.decode(Path(config.train.output, "config.json").read_bytes())
+        return _read_settings_file(config)
     return {} if is_new_run or meta is None else meta.config
 
 

@@ -213,3 +213,32 @@ def test_stopping_at_max_steps_does_not_use_up_patience(
     assert stop < expected < 45
     run(folder, context, max_steps=stop, **settings)
     assert run(folder, context, resume=True, **settings).steps == expected
+
+
+@pytest.mark.parametrize(
+    ("saved", "start", "expected", "is_rebuilt"),
+    [
+        (2, "resume", 2, False),
+        (2, "auto_resume", 2, False),
+        (4, "overwrite", 4, False),
+        (2, "overwrite", 4, True),
+        (2, "resume_from", 2, True),
+    ],
+)
+def test_components_are_rebuilt_only_for_the_settings_of_another_run(
+    folder, context, saved, start, expected, is_rebuilt
+):
+    earlier = run(folder, context, micro_batches=saved, max_steps=2)
+    output = folder / ("other" if start == "resume_from" else "run")
+    tree = {
+        "data": {"train": str(folder / "data"), "test": str(folder / "data")},
+        "model": {"name": "mlp", "hidden": [8]},
+        "optim": {"lr": 0.01},
+        "train": {"epochs": 2, "global_batch": BATCH, "output": str(output)},
+    }
+    trainer = Trainer(build_config(tree, "test"), context, observers=[])
+    parts = trainer.parts
+    trainer.prepare(**{start: Path(earlier.checkpoint) if start == "resume_from" else True})
+    trainer.close()
+    assert trainer.config.train.micro_batches == trainer.parts.step.micro_batches == expected
+    assert (trainer.parts is not parts) == is_rebuilt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -200,3 +201,23 @@ def test_samples_without_a_label_do_not_divide_the_loss(
     np.testing.assert_allclose(
         step.strategy.values(), other.parameters.values, rtol=1e-4, atol=1e-6
     )
+
+
+def test_a_subclass_can_override_run_and_use_the_names_of_the_parts(context):
+    class Recording(TrainingStep):
+        def run(self, batches, lr, **arguments):
+            self.results.append(super().run(batches, lr, **arguments))
+            return self.results[-1]
+
+    plain = make(build(), context)
+    step = Recording(plain.model, plain.loss, plain.strategy, plain.optimizer, context)
+    step.passes = step.update = step._update = step.results = step._results = []
+    assert [step.take(batches(), 0.1)()] == step.results
+
+
+def test_a_step_is_freed_without_the_garbage_collector(context):
+    step = make(build(), context)
+    step.run(batches(), 0.1)
+    reference = weakref.ref(step)
+    del step
+    assert reference() is None

@@ -1,0 +1,116 @@
+"""Decides how a trainer's components are built, and when they must be built again.
+
+The settings that a resumed run keeps are read before the components are built. Three facts are
+known only later, and each can require new components:
+
+* which run `Trainer.prepare` starts, if it is not the one in the output directory;
+* whether one micro-batch fits into memory;
+* whether a module works with external frozen parameters.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.errors import FrozenWeightsError, MpidlError
+from mpidl.log import logger
+from mpidl.train.assemble import Parts, assemble
+from mpidl.train.micro_batches import with_micro_batches
+from mpidl.train.observers.events import Observers
+from mpidl.train.state.former_release import (
+    follow_micro_batches,
+    follow_seeds,
+    read_kept_settings,
+)
+from mpidl.train.trial_batches import fits_memory
+from mpidl.usercode.construction import constructing
+
+
+class Assembler:
+    """Builds the components of a run. All methods are collective.
+
+    Each `revise_*` method returns True if `build` must be called again.
+
+    Args:
+        config: The configuration as the user has written it.
+        may_resume: Start from the settings of the run in the output directory, if there is one.
+    """
+
+    def __init__(self, config: Config, context: Context, *, may_resume: bool) -> None:
+        self._original = config
+        self._context = context
+        self._micro_batches = config.train.micro_batches  # chosen by `assemble` if it is not set
+        self._legacy_seeds = config.data.legacy_seeds
+        self._is_conservative = False
+        self._saved_micro_batches = 0  # replaces the choice of `assemble`
+        if may_resume:
+            self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
+
+    def build(self, config: Config, observers: Observers) -> tuple[Config, Parts]:
+        """Build the components, and return `config` with the settings that they use."""
+        train = replace(config.train, micro_batches=self._micro_batches)
+        data = replace(config.data, legacy_seeds=self._legacy_seeds)
+        config = replace(config, train=train, data=data)
+        with constructing(conservative=True) if self._is_conservative else nullcontext():
+            parts = assemble(config, self._context, observers, self._saved_micro_batches)
+        return with_micro_batches(config, parts.feed.micro_batches), parts
+
+    def revise_for_new_run(self, parts: Parts) -> bool:
+        """Drop the settings of the earlier run in the output directory."""
+        self._saved_micro_batches = 0
+        return self._revise(parts, self._count_of_new_run(parts), self._original.data.legacy_seeds)
+
+    def revise_for_resume(self, parts: Parts, file: Path | None) -> bool:
+        """Adopt the settings of the checkpoint `file`, or of the newest checkpoint or snapshot."""
+        saved = follow_seeds(self._original, self._context, file, in_memory=True)
+        saved = follow_micro_batches(saved, self._context, file, in_memory=True)
+        count = parts.feed.micro_batches
+        if saved.train.sets_micro_batches:
+            count = saved.train.micro_batches
+        if count != self._count_of_new_run(parts):
+            logger.info(f"train.micro_batches = {count}, as in the run to resume")
+        self._micro_batches = count
+        return self._revise(parts, count, saved.data.legacy_seeds)
+
+    def revise_for_memory(self, parts: Parts) -> bool:
+        """Split the batch after all, if the one micro-batch that was chosen is too large."""
+        if not parts.unsplit_reason or fits_memory(parts):
+            return False
+        self._micro_batches = int(self._original.train.micro_batches)
+        logger.status(
+            f"warning: one micro-batch does not fit into memory, so train.micro_batches is "
+            f"{self._micro_batches}, although {parts.unsplit_reason}; set it to avoid this warning"
+        )
+        return True
+
+    def revise_for_error(self, parts: Parts, error: MpidlError) -> bool:
+        """Keep frozen parameters in the flat state buffer, if external ones have caused `error`.
+
+        External parameters are read-only and keep their dtype. A module may modify or unfreeze
+        them, or rely on their conversion to float32, and it can do so at any step.
+        """
+        is_cause = isinstance(error, FrozenWeightsError) or error.setting == "sync.stage"
+        is_agreed = error.agreed or self._context.size == 1
+        if not (is_cause and is_agreed and parts.model.parameters.external):
+            return False
+        self._is_conservative = True
+        self._micro_batches = parts.feed.micro_batches
+        cause = error.what.partition("\n")[0]
+        logger.status(
+            f"warning: {cause}\n  each rank now keeps all frozen parameters in float32, which "
+            "needs more memory; any steps after the last checkpoint are repeated"
+        )
+        return True
+
+    def _count_of_new_run(self, parts: Parts) -> int:
+        return 1 if parts.unsplit_reason else self._micro_batches
+
+    def _revise(self, parts: Parts, count: int, legacy_seeds: bool | None) -> bool:
+        is_outdated = count != parts.feed.micro_batches or legacy_seeds != self._legacy_seeds
+        self._legacy_seeds = legacy_seeds
+        return is_outdated
