@@ -11,7 +11,7 @@ from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.options import Positive, Section
 from mpidl.sync.asynchronous.memory import ADD, GET, MemoryAccess, open_parameter_memory
-from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
+from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import UPDATES, Tickets
 from mpidl.sync.strategy import RunInfo, StepScalars
@@ -77,7 +77,7 @@ class AsyncGossip(AsynchronousStrategy):
         self.context.barrier()
 
     def _access_own(self, kind: MemoryAccess) -> None:
-        self._engine.run(self._memory.access(kind, self.context.rank, self._before), "parameters")
+        run_local(self._memory.access(kind, self.context.rank, self._before))
 
     def begin_epoch(self, budget: int) -> None:
         self._tickets.open(budget)

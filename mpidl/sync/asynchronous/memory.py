@@ -6,7 +6,9 @@ owner's MPI calls, so the owner's progress engine answers messages instead.
 
 from __future__ import annotations
 
+import threading
 from enum import IntFlag
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -67,7 +69,7 @@ class WindowMemory:
 class MessageMemory:
     """Like `WindowMemory`, but other ranks' accesses are messages, answered while `engine` is open.
 
-    The engine's lock protects the array. Over TCP, data travels in pieces, and the owner replies
+    A lock protects the array. Over TCP, data travels in pieces, and the owner replies
     to each piece on arrival, so that `ADD | GET` uses both directions of a link at once.
     """
 
@@ -75,6 +77,7 @@ class MessageMemory:
         self._engine = engine
         self._comm = clone(engine.group.comm)
         self._array = np.zeros(length, dtype)
+        self._lock = threading.Lock()
         self._piece = (engine.group.piece or BLOCK) // self._array.itemsize
         self._tags: set[int] = set()  # of this rank's requests in flight
         if length:
@@ -106,10 +109,11 @@ class MessageMemory:
 
     def _apply(self, kind: MemoryAccess, values: NDArray[Any], offset: int) -> None:
         elements = self._array[offset : offset + values.size]
-        if ADD in kind:
-            elements += values
-        if GET in kind:
-            values[...] = elements
+        with self._lock:
+            if ADD in kind:
+                elements += values
+            if GET in kind:
+                values[...] = elements
 
     def _split(self, values: NDArray[Any]) -> list[NDArray[Any]]:
         return [values[start:stop] for start, stop in segments((0, values.size), self._piece)]
@@ -131,13 +135,8 @@ class MessageMemory:
         MPI = mpi.load()
         status = MPI.Status()
         header = np.empty(4, np.int64)
-
-        def has_request() -> bool:
-            # Open MPI looks for a match before it reads its sockets.
-            return any(self._comm.Iprobe(MPI.ANY_SOURCE, REQUEST, status) for _ in range(2))
-
         while True:
-            yield has_request
+            yield partial(self._comm.Iprobe, MPI.ANY_SOURCE, REQUEST, status)
             rank = status.Get_source()
             self._comm.Recv(header, rank, REQUEST)
             kind, offset, length, tag = header.tolist()

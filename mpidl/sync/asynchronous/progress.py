@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from functools import cache
@@ -24,13 +25,16 @@ from mpidl.log import logger
 
 T = TypeVar("T")
 Condition = Callable[[], bool]
-# A transfer yields what it waits for: MPI requests, or a condition that may stay false for long.
+# A transfer yields what it waits for: MPI requests in the expected order of completion, or a
+# condition that may stay false for long.
 Transfer = Generator[list[Any] | Condition, None, T]
 
-SHORT_SLEEP = 2e-4  # seconds between polls while requests are pending
-LONG_SLEEP = 2e-3  # the longest time between polls, in seconds
+# Seconds between polls
+SHORT_SLEEP = 3e-4  # of a thread that waits for a transfer
+BUSY_SLEEP = 1e-3  # of the engine's thread, while requests are pending
+LONG_SLEEP = 4e-3  # of the engine's thread otherwise
 BARRIER = 0  # tag, below those of collectives
-TESTS = 3  # per poll and request; MPI may move only one fragment of a message in each call
+TESTS = 2  # failed tests per poll; MPI may move only one fragment of a message in each call
 
 
 @dataclass(eq=False)
@@ -70,8 +74,8 @@ class RunningTransfer(Generic[T]):
             return self.awaited()
         misses = 0
         while self.awaited and misses < TESTS:
-            if self.awaited[-1].Test():
-                self.awaited.pop()
+            if self.awaited[0].Test():
+                del self.awaited[0]
             else:
                 misses += 1
         return not self.awaited
@@ -80,8 +84,8 @@ class RunningTransfer(Generic[T]):
 class ProgressEngine:
     """Runs a strategy's transfers, on a thread from `open` to `close`. Creation is collective.
 
-    Transfers run one at a time under a lock, on the engine's thread or on the thread that starts
-    or awaits a transfer. The first error of any transfer is raised by all later calls.
+    Transfers run one at a time under a lock, on the engine's thread or on the thread that
+    awaits a transfer. The first error of any transfer is raised by all later calls.
 
     Args:
         overlap: Use a thread even on a single node.
@@ -103,10 +107,12 @@ class ProgressEngine:
         # Not the group's record, whose count of collectives must be equal on all ranks
         self._activity = Activity(group.comm, f"{group.name} transfers")
         self._running: list[RunningTransfer[Any]] = []
-        self._lock = threading.RLock()
+        self._started: deque[RunningTransfer[Any]] = deque()  # since the last poll
+        self._lock = threading.Lock()
         self._wake = threading.Event()
         self._thread: threading.Thread | None = None
-        self._is_awaited = False
+        self._unawaited = threading.Event()
+        self._unawaited.set()
         self._error: Exception | None = None
 
     @property
@@ -135,7 +141,7 @@ class ProgressEngine:
 
     def _is_idle(self) -> bool:
         with self._lock:
-            return len(self._running) <= len(self.services)
+            return len(self._running) + len(self._started) <= len(self.services)
 
     def _barrier(self) -> Transfer[None]:
         """Wait for all ranks. An encrypted communicator has no `Ibarrier`."""
@@ -154,18 +160,20 @@ class ProgressEngine:
             self._wake.set()
             thread.join()
             self._running = []
+            self._started.clear()
 
     def start(self, transfer: Transfer[T]) -> RunningTransfer[T]:
-        """Run a transfer until it has to wait, and leave the rest to the engine."""
+        """Hand a transfer to the thread. Without a thread, run it until it has to wait."""
+        if self._error is not None:
+            raise self._error
         running = RunningTransfer(transfer, [])
-        with self._lock:
-            if self._error is not None:
-                raise self._error
-            running.advance()
-            if not running.is_done:
-                self._running.append(running)
-                if self.is_threaded:
-                    self._wake.set()
+        if self.is_open:
+            self._started.append(running)  # without the lock, which a poll can hold for long
+            self._wake.set()
+            return running
+        running.advance()
+        if not running.is_done:
+            self._started.append(running)
         return running
 
     def run(self, transfer: Transfer[T], what: str) -> T:
@@ -181,13 +189,13 @@ class ProgressEngine:
 
     def wait(self, condition: Condition, *, spin: bool = False) -> None:
         """Poll the transfers until `condition` holds, sleeping between polls unless `spin`."""
-        self._is_awaited = True
+        self._unawaited.clear()
         try:
             while not condition():
                 if not self._poll() and not spin:
                     time.sleep(SHORT_SLEEP)
         finally:
-            self._is_awaited = False
+            self._unawaited.set()
 
     def _poll(self) -> bool:
         """Advance all transfers; return whether any has advanced."""
@@ -195,7 +203,10 @@ class ProgressEngine:
             if self._error is not None:
                 raise self._error
             try:
-                advanced = [running.advance() for running in tuple(self._running)]
+                advanced = [running.advance() for running in self._running]
+                while self._started:
+                    self._running.append(self._started.popleft())
+                    advanced.append(self._running[-1].advance())
             except Exception as error:
                 self._error = error
                 raise
@@ -203,21 +214,30 @@ class ProgressEngine:
         return any(advanced)
 
     def _work(self) -> None:
-        pause = SHORT_SLEEP
         try:
             while self.is_open and self._error is None:
-                if self._is_awaited:  # the waiting thread polls
-                    pause = LONG_SLEEP
-                elif self._poll() or any(isinstance(r.awaited, list) for r in self._running):
-                    pause = SHORT_SLEEP
-                else:
-                    pause = min(2 * pause, LONG_SLEEP)
-                self._wake.wait(pause if self._running else None)
+                self._unawaited.wait()  # a waiting thread polls by itself
                 self._wake.clear()
+                is_busy = self._poll()
+                is_busy |= any(isinstance(running.awaited, list) for running in self._running)
+                if self._running:
+                    self._wake.wait(BUSY_SLEEP if is_busy else LONG_SLEEP)
+                elif self.is_open:
+                    self._wake.wait()
         except Exception as error:
             self._error = error
         finally:
             _open_engines().discard(self)
+
+
+def run_local(transfer: Transfer[T]) -> T:
+    """Run a transfer that never waits, such as an access to this rank's memory, on this thread."""
+    try:
+        next(transfer)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a local transfer must not wait")
 
 
 @cache

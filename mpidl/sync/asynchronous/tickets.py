@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mpidl.sync.asynchronous.memory import GET, MessageMemory, WindowMemory
-from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
+from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer, run_local
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -46,13 +46,12 @@ class Tickets:
         self._engine = engine
         self._workers = workers
         length = CLOCKS + workers if everywhere or self.rank == home else 0
-        uses_messages = engine.is_threaded and node is None
+        self._uses_messages = engine.is_threaded and node is None
         self._counters = (
             MessageMemory(engine, length, np.int64)
-            if uses_messages
+            if self._uses_messages
             else WindowMemory(self.comm, length, np.int64)
         )
-        self._prefetches = uses_messages and self.rank != home
         self._claims: deque[RunningTransfer[int]] = deque()
 
     def open(self, budget: int) -> None:
@@ -72,7 +71,7 @@ class Tickets:
         Between nodes, a number is claimed during the previous pass, or several passes ahead if
         passes are shorter than a round trip.
         """
-        if not self._prefetches:
+        if not self._uses_messages or self.rank == self.home:
             return self._add_now(TICKETS, 1)
         claims = self._claims
         if not claims or (not claims[0].is_done and len(claims) < MAX_PREFETCH):
@@ -105,7 +104,10 @@ class Tickets:
         return self._engine.run(self.read_slowest(), "the workers' clocks")
 
     def _add_now(self, counter: int, increment: int, rank: int | None = None) -> int:
-        return self._engine.run(self.add(counter, increment, rank), "a shared counter")
+        adding = self.add(counter, increment, rank)
+        if self._uses_messages and self.rank != (self.home if rank is None else rank):
+            return self._engine.run(adding, "a shared counter")
+        return run_local(adding)
 
     # --- nonblocking operations ---
     def add(self, counter: int, increment: int, rank: int | None = None) -> Transfer[int]:

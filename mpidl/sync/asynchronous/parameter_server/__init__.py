@@ -16,7 +16,7 @@ from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
 from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
 from mpidl.sync.asynchronous.parameter_server.one_sided import OneSidedWorker, await_update
 from mpidl.sync.asynchronous.parameter_server.protocol import GradientWorker, ShardServer
-from mpidl.sync.asynchronous.progress import ProgressEngine
+from mpidl.sync.asynchronous.progress import ProgressEngine, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
 from mpidl.sync.strategy import RunInfo, StepScalars
@@ -309,8 +309,7 @@ class OneSidedParameterServer(ServerStrategy):
         self.context.barrier()
         values = self._worker.values
         if self.serves:
-            reading = self._memory.access(GET, self.context.rank, values[slice(*self.own)])
-            self._engine.run(reading, "parameters")
+            run_local(self._memory.access(GET, self.context.rank, values[slice(*self.own)]))
         for root, (start, stop) in enumerate(self.ranges, self.workers):
             broadcast(values[start:stop], comm=self.group, root=root, name="parameters")
         return StepScalars()
