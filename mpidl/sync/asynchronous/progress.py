@@ -7,6 +7,7 @@ them all, and sleeps between polls.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
@@ -103,6 +104,7 @@ class ProgressEngine:
         )
         if is_wanted and not self.is_threaded and context.is_root:
             _report_missing_threads()
+        self._ranks_per_core = max(context.local_size / (os.cpu_count() or 1), 1.0)
         self.services: list[Callable[[], Transfer[None]]] = []
         # Not the group's record, whose count of collectives must be equal on all ranks
         self._activity = Activity(group.comm, f"{group.name} transfers")
@@ -188,16 +190,21 @@ class ProgressEngine:
         return running.result  # type: ignore[return-value]
 
     def wait(self, condition: Condition, *, spin: bool = False) -> None:
-        """Poll the transfers until `condition` holds, sleeping between polls unless `spin`."""
+        """Poll the transfers until `condition` holds.
+
+        Args:
+            spin: Do not sleep between polls, unless the node has far more ranks than cores.
+        """
+        spin = spin and self._ranks_per_core <= 2
         self._unawaited.clear()
         try:
             while not condition():
-                if not self._poll() and not spin:
-                    time.sleep(SHORT_SLEEP)
+                if not self.poll() and not spin:
+                    time.sleep(SHORT_SLEEP * self._ranks_per_core)
         finally:
             self._unawaited.set()
 
-    def _poll(self) -> bool:
+    def poll(self) -> bool:
         """Advance all transfers; return whether any has advanced."""
         with self._lock:
             if self._error is not None:
@@ -218,7 +225,7 @@ class ProgressEngine:
             while self.is_open and self._error is None:
                 self._unawaited.wait()  # a waiting thread polls by itself
                 self._wake.clear()
-                is_busy = self._poll()
+                is_busy = self.poll()
                 is_busy |= any(isinstance(running.awaited, list) for running in self._running)
                 if self._running:
                     self._wake.wait(BUSY_SLEEP if is_busy else LONG_SLEEP)

@@ -166,6 +166,7 @@ class ParameterServer(ServerStrategy):
 
     # --- an epoch ---
     def begin_epoch(self, budget: int) -> None:
+        self.context.barrier()  # or a fast worker's requests could count for the previous epoch
         if self.server is not None:
             self.server.begin_epoch(budget)
         if self.worker is not None:

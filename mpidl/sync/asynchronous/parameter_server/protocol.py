@@ -19,6 +19,7 @@ from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentu
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 
 TAG = 1  # of MPI
+OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
 HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
 
 
@@ -186,8 +187,7 @@ class ShardServer:
         self._budget = 0  # steps of the epoch
         self._taken = 0
         self._incoming = ServerMessage(shard.length, shard.dtype)
-        self._outgoing = ServerMessage(shard.length, shard.dtype)
-        self._answering: RunningTransfer[None] | None = None  # sends `_outgoing`
+        self._outbox: deque[tuple[RunningTransfer[None], ServerMessage]] = deque()  # oldest first
 
     def begin_epoch(self, budget: int) -> None:
         """Reset the clocks for an epoch of `budget` steps."""
@@ -221,7 +221,8 @@ class ShardServer:
             self._finish_round(optimizer)
             for free in self.clocks.release():
                 self._answer(free)
-        _wait(self.engine, self._answering, "a worker to take its parameters")
+        while self._outbox:
+            self._complete_response()
         if self._momentum is not None:
             self._momentum.merge()
             self._momentum = None
@@ -261,16 +262,29 @@ class ShardServer:
 
     def _answer(self, worker: int) -> None:
         """Send a worker the parameters and its next step number, or the end of the epoch."""
-        _wait(self.engine, self._answering, "a worker to take its parameters")
-        answer = self._outgoing
+        answer = self._free_message()
         answer.step = self._taken if self._taken < self._budget else None
         self._taken += 1
         answer.body[...] = self.shard.ops.to_host((self._momentum or self.shard).values)
         pulled = answer.body.copy() if self.delay_compensation else None
         self._pulled[worker].append((self._version, pulled))
         request = self.group.comm.Isend(answer.words, dest=worker, tag=TAG)
-        self._answering = self.engine.start(_complete([request]))  # overlaps the next receive
+        self._outbox.append((self.engine.start(_complete([request])), answer))
         self.sent += answer.words.nbytes
+
+    def _free_message(self) -> ServerMessage:
+        """Return a buffer for a response, without waiting for a worker if memory allows it."""
+        outbox = self._outbox
+        limit = min(2 * self.workers, OUTBOX_BYTES / self._incoming.words.nbytes)
+        self.engine.poll()
+        if outbox and (outbox[0][0].is_done or len(outbox) >= limit):
+            return self._complete_response()
+        return ServerMessage(self.shard.length, self.shard.dtype)
+
+    def _complete_response(self) -> ServerMessage:
+        sending, message = self._outbox.popleft()
+        _wait(self.engine, sending, "a worker to take its parameters")
+        return message
 
 
 @dataclass(eq=False)
