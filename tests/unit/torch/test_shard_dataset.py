@@ -122,7 +122,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive
 def test_torchrun_needs_no_mpi(data, tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     (tmp_path / "loop.py").write_text(TORCHRUN)

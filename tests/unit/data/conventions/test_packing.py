@@ -92,10 +92,13 @@ def test_files_are_copied_and_shown_by_these_rules(every_rule: Path) -> None:
         assert shown[f"v{number}"]["mean"] == pytest.approx(np.nanmean(values)), rule
 
 
-def test_files_in_place_are_read_by_these_rules(every_rule: Path, context: Context) -> None:
-    """Numbers stay packed there; means stand for the same missing ones."""
+@pytest.mark.parametrize("unpack", [True, False])
+def test_files_in_place_are_read_by_these_rules(
+    every_rule: Path, context: Context, unpack: bool
+) -> None:
+    """Means replace the same missing values, whether or not the values stay packed."""
     names = [f"v{number}" for number in range(len(RULES))]
-    options = IndexOptions(features=names, missing=True)
+    options = IndexOptions(features=names, missing=True, unpack=unpack)
     index_files([every_rule], every_rule.parent / "set", options, context)
     with Reader(every_rule.parent / "set") as reader:
         arrays = reader.read([(0, 3)])
@@ -104,6 +107,8 @@ def test_files_in_place_are_read_by_these_rules(every_rule: Path, context: Conte
             names, RULES.items(), strict=True
         ):
             numbers = Packing.of(dtype, attributes).signed(np.array(stored, dtype))
+            if unpack and "scale_factor" in attributes:
+                numbers = np.array(values)
             good = ~np.isnan(values)
             np.testing.assert_array_equal(arrays[name][good], numbers[good], err_msg=rule)
             mean = numbers[good].astype(np.float64).mean()

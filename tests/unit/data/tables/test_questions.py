@@ -148,7 +148,11 @@ def test_a_finer_date_part_is_no_series_key(capsys, parts, window):
     months, numbers = zip(*days, strict=True)
     levels = [n + 0.5 for n in range(len(days))]
     write({"y": levels, "year": [2010], "month": months, "n": numbers}, len(days))
-    assert shard(capsys, "--frames", "2", "--ahead", "1")[0] == 0
+    options = ["--frames", "2", "--ahead", "1"]
+    if parts[0] == 5:  # weeks of a month, or stations
+        assert shard(capsys, *options)[0] == 1
+        options += ["--read", "n=series"]
+    assert shard(capsys, *options)[0] == 0
     first = Reader("data").read([(0, 1)])
     assert [*first["features"][0, :, -1], first["label"][0]] == [n + 0.5 for n in window]
 
