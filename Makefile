@@ -68,7 +68,7 @@ test-all: setup ## make test-full, the matrices that CI omits, Chromium, KServe,
 	@scripts/setup.sh clients
 	@scripts/setup.sh embeddings
 	@$(MAKE) --no-print-directory test-full
-	@scripts/test.sh --tier exhaustive jobs unit mpi devices
+	@TYPES_FOR=3.12 scripts/test.sh --tier exhaustive jobs unit mpi devices types
 	@$(MAKE) --no-print-directory test-versions
 
 # With these variables every Python process records its lines, also ranks under mpirun
@@ -183,9 +183,8 @@ style: setup ## ruff and import-linter
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/lint-imports
 
-types: setup ## mypy for Python 3.11 and 3.12
-	$(VENV)/bin/mypy --python-version 3.11
-	$(VENV)/bin/mypy --python-version 3.12
+types: setup ## mypy for Python 3.11 (TYPES_FOR=3.12 for another version)
+	$(VENV)/bin/mypy --python-version $(or $(TYPES_FOR),3.11)
 
 mpi-env:
 	@echo '$(MPI_ENV)'

@@ -39,7 +39,28 @@ def _select(cases, tier, ranks):
     _check_ids(cases)
     seen = defaultdict(list)
     wanted = ("quick", "rest") if tier == "both" else (tier,)
-    return [case for case in cases if _runs_on(case, ranks, seen) and _tier(case, ranks) in wanted]
+    repeated = _repeated(cases, ranks)
+    return [
+        case
+        for case in cases
+        if _runs_on(case, ranks, seen)
+        and ("exhaustive" if case in repeated else _tier(case, ranks)) in wanted
+    ]
+
+
+def _repeated(cases, ranks):
+    """Return the cases that CI omits on 2 ranks because it runs them on 3, or the reverse."""
+    on_both = [case for case in cases if _is_in_rest_on_2_and_3(case)]
+    if ranks not in (2, 3) or len(on_both) < 2:
+        return set()
+    # The parity of the bits, unlike that of the index, does not follow one two-valued parameter.
+    return {case for index, case in enumerate(on_both) if index.bit_count() % 2 == ranks % 2}
+
+
+def _is_in_rest_on_2_and_3(item):
+    if not item.get_closest_marker("mpi") or item.get_closest_marker("alternating"):
+        return False
+    return {2, 3} <= set(_rank_counts(item)) and _tier(item, 3) == "rest"
 
 
 def _tier(item, ranks):

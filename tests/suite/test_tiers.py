@@ -88,6 +88,15 @@ def test_rank_tests_run_once_for_each_count(collect, order, ranks, quick, rest):
     assert collect(ranks, "--tier=exhaustive", *options) == ({"any"} if ranks == 4 else set())
 
 
+def test_ci_divides_a_matrix_between_2_and_3_ranks(collect, pytester):
+    suite = SUITE.replace("@mark.alternating\n@mark.ranks(3, 4)", "@mark.ranks(2, 3)")
+    pytester.makepyfile(test_suite=suite)
+    halves = {2: {"pairs[x-b]", "pairs[y-a]"}, 3: {"pairs[x-a]", "pairs[y-b]"}}
+    for ranks, half in halves.items():
+        assert collect(ranks, "--tier=rest", "-k", "pairs") == half
+        assert collect(ranks, "--tier=exhaustive", "-k", "pairs") == halves[5 - ranks]
+
+
 def test_without_a_tier_only_explicit_rank_counts_apply(collect):
     assert collect(5, "-m", "mpi") == {"default"}
 
