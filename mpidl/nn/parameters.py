@@ -16,6 +16,7 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
 from mpidl.compat import with_former_names
+from mpidl.nn.rows import SparseTables
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, current_name, layers_of
 from mpidl.nn.storage import ParameterShard as ParameterShard
 from mpidl.nn.storage import Reduce, locate_in_shard
@@ -71,6 +72,7 @@ class FlatParameters:
             buffers are then never allocated.
         requests: The `ShardingProtocol` of a module with `on_demand`.
         external: The `ExternalWeights` of a module that keeps its frozen parameters itself.
+        tables: The embedding tables whose gradients are sparse, and thus not in `gradients`.
     """
 
     def __init__(
@@ -107,6 +109,7 @@ class FlatParameters:
         self.on_demand = bool(self.slots) and all(s.spec.on_demand for s in self.slots.values())
         self.requests: Any = None
         self.external: Any = None
+        self.tables = SparseTables(length=self.length)
         length = 0 if self.on_demand else self.length
         values, message = zeros(length, self.dtype), zeros(length + spare, self.dtype)
         self.untouched = True

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.optim import Slots
+from mpidl.nn.rows import SparseTables
 from mpidl.nn.specs import Slot
 
 
@@ -121,6 +122,7 @@ class ParameterShard:
             on output, over the whole tensor.
         ranges: A cache, keyed by buffer length, of the tensor boundaries that are passed to
             kernels.
+        tables: The shard's rows of the embedding tables whose gradients are sparse.
     """
 
     ops: Ops
@@ -132,6 +134,7 @@ class ParameterShard:
     reduce_layers: Reduce | None = None
     reduce_parts: Reduce | None = None
     ranges: dict[int, Slots] = field(default_factory=dict)
+    tables: SparseTables = field(default_factory=SparseTables)
 
     @property
     def length(self) -> int:

@@ -24,6 +24,8 @@ OPTIMIZERS: Registry[type[Optimizer]] = Registry(
         "lars": "mpidl.optim.algorithms:LARS",
         "lamb": "mpidl.optim.algorithms:LAMB",
         "lbfgs": "mpidl.optim.algorithms:LBFGS",
+        "adagrad": "mpidl.optim.sparse:Adagrad",
+        "sparse_adam": "mpidl.optim.sparse:SparseAdam",
     },
 )
 

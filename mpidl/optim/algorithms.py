@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import ClassVar
 
 import numpy as np
 
 from mpidl.backend import Array, Ops, StepRate, rate_of
 from mpidl.compat import provide_former_names
+from mpidl.nn.rows import TableRows
 from mpidl.optim.optimizer import Optimizer, Parameters, sum_over_tensors
 from mpidl.options import Fraction, Rate, Section
 
@@ -115,8 +117,11 @@ class SGD(Optimizer):
     @classmethod
     def is_sparse(cls, options: Section) -> bool:
         """Return whether parameters with a zero gradient stay unchanged (no momentum or decay)."""
-        assert isinstance(options, cls.Options)
-        return not options.momentum and not options.weight_decay
+        return not cls.dense_option(options)
+
+    @classmethod
+    def dense_option(cls, options: Section) -> str:
+        return next((name for name in ("momentum", "weight_decay") if getattr(options, name)), "")
 
     def _update(self, lr: StepRate) -> None:
         parameters = self.parameters
@@ -129,6 +134,9 @@ class SGD(Optimizer):
                 weight_decay=self.options.weight_decay,
                 nesterov=self.options.nesterov,
             )
+        for table in self._table_updates(lr):
+            change = TableRows(table.gradient.ids, table.gradient.values * -table.lr)
+            change.add_to(table.values, self.ops)
 
 
 class MomentOptions(Optimizer.Options, frozen=True):
@@ -176,6 +184,9 @@ class Adam(Optimizer):
     def _update(self, lr: StepRate) -> None:
         parameters, moments = self.parameters, (self.state["first"], self.state["second"])
         for count, views in self.spans(parameters.values, parameters.gradients, *moments):
+            self._update_span(views, lr, count)
+
+    def _update_span(self, views: Sequence[Array], lr: StepRate, count: int) -> None:
             self.ops.adam_step(
                 *views,
                 lr=lr,

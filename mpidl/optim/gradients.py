@@ -58,15 +58,17 @@ def clip_by_global_norm(
     Returns:
         The norm before clipping.
     """
-    gradients = parameters.gradients
-    squares = squared_norm(parameters, gradients)
+    parts = parameters.tables.gradient_parts(parameters.gradients)
+    if parameters.tables:  # never sharded
+        squares = sum(float(ops.xp.square(part, dtype=np.float64).sum()) for part in parts)
+    else:
+        squares = squared_norm(parameters, parameters.gradients)
     if extra is not None:
         squares += float(ops.xp.square(extra).sum(dtype=np.float64))
     norm = math.sqrt(squares)
     if norm > limit:
-        ops.xp.multiply(gradients, limit / norm, out=gradients)
-        if extra is not None:
-            ops.xp.multiply(extra, limit / norm, out=extra)
+        for part in parts if extra is None else [*parts, extra]:
+            ops.xp.multiply(part, limit / norm, out=part)
     return norm
 
 

@@ -17,6 +17,7 @@ from mpidl.backend import Array, Ops, StepRate
 from mpidl.backend.contract.optim import scale_rate
 from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
+from mpidl.nn.rows import TableRows
 from mpidl.options import NotNegativeNumber, Place, Section
 
 Arrays = dict[str, NDArray[Any]]
@@ -99,6 +100,8 @@ class Stateful(Protocol):
 
 Parameters = FlatParameters | ParameterShard
 EMA = "ema"  # key in `Optimizer.state` of the moving average of the values, if a run keeps it
+HOST_CHUNK = 1 << 16  # elements of a temporary array in an update without a fused kernel
+DEVICE_CHUNK = 1 << 24
 
 
 @dataclass(frozen=True)
@@ -114,6 +117,23 @@ class ParameterGroup:
     names: frozenset[str]
     lr_factor: float = 1.0
     options: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class TableUpdate:
+    """The inputs of the update of one embedding table.
+
+    Attributes:
+        values: (rows, width) view of the table.
+        state: (rows, width) view of each optimizer buffer.
+        count: The step count of the table, from 1.
+    """
+
+    values: NDArray[Any]
+    state: Arrays
+    gradient: TableRows
+    lr: float
+    count: int
 
 
 def sum_over_ranks(parameters: Parameters, total: NDArray[np.float64]) -> None:
@@ -187,6 +207,7 @@ class Optimizer(ABC):
     reads_sums: ClassVar[bool] = False  # whether the update reads reductions on the host
     momentum_option: ClassVar[str] = "momentum"  # which option is the momentum; empty: none
     uses_spans: ClassVar[bool] = False  # whether its rule skips parameters itself; see `spans`
+    takes_control_array: ClassVar[bool] = True  # whether `lr` may be on a GPU; see `StepRate`
     groups: Sequence[ParameterGroup] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -220,6 +241,11 @@ class Optimizer(ABC):
     def is_sparse(cls, options: Section) -> bool:
         """Return whether, with these options, parameters with a zero gradient stay unchanged."""
         return False
+
+    @classmethod
+    def dense_option(cls, options: Section) -> str:
+        """Return the option that rules out sparse gradients: "name" for the rule itself, or ""."""
+        return "name"
 
     def use_momentum(self, value: float) -> None:
         """Override the momentum option for subsequent steps."""
@@ -271,7 +297,7 @@ class Optimizer(ABC):
         Returns:
             For each range, the step count of its parameters, from 1, and its view of each buffer.
         """
-        if not (self.missed or self._skipped):
+        if not (self.missed or self._skipped or self.parameters.tables):
             return [(self.count, buffers)]
         slots = [item for item in self.parameters.slots.items() if item[1].start < item[1].stop]
         spans: list[tuple[int, Sequence[Array]]] = []
@@ -283,7 +309,24 @@ class Optimizer(ABC):
         return spans
 
     def _missed_unless_skipped(self, name: str) -> int | None:
-        return None if name in self._skipped else self.missed.get(name, 0)
+        is_skipped = name in self._skipped or name in self.parameters.tables.slots
+        return None if is_skipped else self.missed.get(name, 0)
+
+    def _table_updates(self, lr: StepRate) -> Iterator[TableUpdate]:
+        """Yield the tables with sparse gradients that this step updates. `spans` omits them."""
+        tables = self.parameters.tables
+        for name in tables.gradients.keys() - self._skipped:
+            gradient = tables.gradients[name]
+            rate = float(lr)
+            if tables.rate_divisor != 1 and gradient.ids is not None:
+                # Most rows occur in one worker's batch only. An adaptive rule gives them the step
+                # of a synchronous run if the gradient is divided instead of the learning rate.
+                gradient = TableRows(gradient.ids, gradient.values / tables.rate_divisor)
+                rate *= tables.rate_divisor
+            values = tables.view(name, self.parameters.values)
+            state = {key: tables.view(name, self.state[key]) for key in self.buffers}
+            count = max(self.count - self.missed.get(name, 0), 1)
+            yield TableUpdate(values, state, gradient, rate, count)
 
     def _skipped_slices(self) -> list[slice]:
         slots = self.parameters.slots

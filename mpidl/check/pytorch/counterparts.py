@@ -19,7 +19,7 @@ from mpidl.nn.losses.custom import OwnLoss
 from mpidl.nn.torch.tensors import channels_second, to_channels_last
 
 Criterion = Callable[[Any, Any], Any]  # (the module's outputs, targets with channels last) -> loss
-OPTIMIZERS = ("sgd", "adam", "adamw")
+OPTIMIZERS = ("sgd", "adam", "adamw", "adagrad")
 ELEMENTWISE = {
     "mse": functional.mse_loss,
     "mae": functional.l1_loss,
@@ -39,6 +39,8 @@ def make_optimizer(name: str, options: Any, parameters: list[Any]) -> Any:
             weight_decay=options.weight_decay,
             nesterov=nesterov,
         )
+    if name == "adagrad":
+        return torch.optim.Adagrad(parameters, **asdict(options))
     kind = torch.optim.Adam if name == "adam" else torch.optim.AdamW
     betas = options.beta1, options.beta2
     return kind(parameters, betas=betas, eps=options.eps, weight_decay=options.weight_decay)

@@ -166,8 +166,10 @@ class _Phase:
     loss_scale: float
     loss: float | None = None
     first: Tensors = field(default_factory=dict)
+    keeps_sparse: bool = False
 
     def update(self, position: StepContext, updates: _Updates, config: Config, seeded: Any) -> None:
+        self.keeps_sparse = updates.requires_sparse(position.phase)
         loss, is_finite = self._evaluate(position, config.optim.clip_norm)
         if loss is None:
             return
@@ -197,7 +199,8 @@ class _Phase:
                 self.training.backward(loss * self.loss_scale, position)
         used = [parameter for parameter in self.optimized if parameter.grad is not None]
         for parameter in used:
-            parameter.grad = parameter.grad.to_dense() / self.loss_scale
+            gradient = parameter.grad if self.keeps_sparse else parameter.grad.to_dense()
+            parameter.grad = gradient / self.loss_scale
         norm = math.hypot(*(l2_norm(copy_to_host(parameter.grad)) for parameter in used))
         if 0 < clip_norm < norm < math.inf:  # not `clip_grad_norm_`, which adds 1e-6 to the norm
             for parameter in used:
@@ -223,6 +226,10 @@ class _Updates(ABC):
     @abstractmethod
     def step(self, phase: int, closure: Callable[[], Any]) -> None:
         """Step optimizer number `phase`. The gradients have been computed already."""
+
+    def requires_sparse(self, phase: int) -> bool:
+        """Return whether optimizer number `phase` rejects dense gradients."""
+        return False
 
     def finish(self, position: StepContext, updated: set[int]) -> None:
         """End a training step; `updated` has the indices of the optimizers that were stepped."""
@@ -276,6 +283,9 @@ class _ModuleUpdates(_Updates):
             groups = self._optimizers[phase].param_groups  # the reference has no metrics
             for group, lr in zip(groups, start.group_rates[phase], strict=True):
                 group["lr"] = lr
+
+    def requires_sparse(self, phase: int) -> bool:
+        return isinstance(self._optimizers[phase], torch.optim.SparseAdam)
 
     def step(self, phase: int, closure: Callable[[], Any]) -> None:
         method = self._optimizers[phase].step

@@ -491,6 +491,7 @@ class TorchModule(Layer, PythonState):
                 self._user_code(this, this.seeding, part),
                 torch.set_grad_enabled(train or self._trial.needs_autograd),
                 cast,
+                self._binding.fetching_rows() if train else _NOTHING,
             ):
                 this.result = self._binding.keep(call())
         except BaseException:

@@ -15,6 +15,8 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 from mpidl.backend import Array
 from mpidl.errors import CheckpointError, ConfigError, MpidlError, nearest
 from mpidl.log import logger
+from mpidl.nn.rows import TableRows, describe_dense_cost
+from mpidl.nn.torch.binding.tables import accepts_sparse, to_gradient_tensor
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.hyperparameters import (
     LEARNING_RATES,
@@ -132,11 +134,6 @@ def _check_optimizer(optimizer: Any) -> Any:
     methods = ("param_groups", "step", "state_dict", "load_state_dict")
     if not all(hasattr(optimizer, name) for name in methods):
         raise optimizer_error(f"expected an optimizer, got {type(optimizer).__name__}", _FORMS)
-    if isinstance(optimizer, torch.optim.SparseAdam):
-        raise optimizer_error(
-            "SparseAdam requires sparse gradients, but gradients are dense after the all-reduce",
-            "use Adam, Adagrad or SGD; embeddings may keep sparse=True",
-        )
     return optimizer
 
 
@@ -178,8 +175,8 @@ def _read_scheduler(entry: Any, monitor: Any, optimizers: list[Any]) -> Schedule
     return SchedulerConfig(scheduler, phase, interval, frequency, monitor, strict)
 
 
-# The loss of the global batch, and the flat gradient of each parameter that has a gradient
-Evaluated = tuple[float, Mapping[str, Array]]
+# The loss of the global batch, and the flat or sparse gradient of each parameter that has one
+Evaluated = tuple[float, Mapping[str, Array | TableRows]]
 SEED_KEY = -2  # in place of the index of a micro-batch, so that all ranks draw the same numbers
 
 
@@ -231,7 +228,7 @@ class BoundOptimizers:
         self.optimizers, self.schedulers = read_optimizers(result)
         layer.phases = len(self.optimizers)
         for phase in range(layer.phases):
-            self.tensors(phase)
+            self._check_tables(phase)
         for item in (*self.optimizers, *(config.scheduler for config in self.schedulers)):
             SAVED_BY_RUN[id(item)] = item
         with self.running("the optimizer's train", 0):
@@ -271,6 +268,21 @@ class BoundOptimizers:
                 )
         return {self._names[id(tensor)]: tensor for tensor in tensors}
 
+    def _check_tables(self, phase: int) -> None:
+        """Reject dense gradients for SparseAdam, and log the sparse ones that become dense."""
+        optimizer = self.optimizers[phase]
+        tables = self._layer.parameters.tables.slots
+        for name, tensor in self.tensors(phase).items():
+            is_dense = name in self._layer.parameters.slots and name not in tables
+            if is_dense and isinstance(optimizer, torch.optim.SparseAdam):
+                raise optimizer_error(
+                    f"SparseAdam requires sparse gradients, but the gradient of {name} is dense",
+                    "give it only embeddings with sparse=True, with the settings of "
+                    "docs/how-to/embeddings.md; or use Adam, Adagrad or SGD",
+                )
+            if name in tables and not accepts_sparse(optimizer, tensor):
+                logger.info(describe_dense_cost([name], f"the module's {type(optimizer).__name__}"))
+
     @property
     def may_repeat(self) -> bool:
         """Whether a step may run several passes over its batch, as L-BFGS does."""
@@ -308,12 +320,12 @@ class BoundOptimizers:
                 self._release(tensors)
                 loss, gradients = evaluate()
             pending.clear()
-            self._attach(tensors, gradients, copy=not is_builtin)
+            self._attach(optimizer, tensors, gradients)
             return torch.tensor(loss, dtype=getattr(torch, self._layer.parameters.dtype.name))
 
         try:
             if not is_builtin:  # it may ignore the closure
-                self._attach(tensors, first[1], copy=True)
+                self._attach(optimizer, tensors, first[1])
             takes_closure = is_builtin or "closure" in inspect.signature(optimizer.step).parameters
             optimizer.step(**({"closure": closure} if takes_closure else {}))
         finally:
@@ -327,11 +339,16 @@ class BoundOptimizers:
         return view.view(tensor.shape)
 
     def _attach(
-        self, tensors: Mapping[str, Any], gradients: Mapping[str, Array], *, copy: bool
+        self, optimizer: object, tensors: Mapping[str, Any], gradients: Mapping[str, Array | TableRows]
     ) -> None:
+        copy = not _is_builtin(optimizer)
         for name, tensor in tensors.items():
-            if name in gradients:
-                tensor.grad = self._like(gradients[name], tensor).to(tensor.dtype, copy=copy)
+            gradient = gradients.get(name)
+            if isinstance(gradient, TableRows):
+                rows = to_gradient_tensor(gradient, tensor).to(copy=copy)
+                tensor.grad = rows if accepts_sparse(optimizer, tensor) else rows.to_dense()
+            elif gradient is not None:
+                tensor.grad = self._like(gradient, tensor).to(tensor.dtype, copy=copy)
             else:
                 tensor.grad = None
 

@@ -9,11 +9,10 @@ import numpy as np
 
 from mpidl.collectives.schedule import segments
 from mpidl.optim import EMA, Optimizer
+from mpidl.optim.optimizer import DEVICE_CHUNK, HOST_CHUNK
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.divided import DividedStep
 from mpidl.train.step.engine import TrainingStep
-
-HOST_CHUNK, DEVICE_CHUNK = 1 << 16, 1 << 24  # elements of the temporary difference
 
 
 class WeightAverage:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from mpidl.backend import Array
 from mpidl.nn import FlatParameters, GradientsReady
+from mpidl.nn.rows import TableRows
 from mpidl.optim import LossScaler
 
 
@@ -34,6 +35,8 @@ class TreeSum:
     ) -> None:
         self.start, self.stop = part or (0, parameters.length)
         self._message = parameters.message[slice(*part)] if part else parameters.message
+        self._parameters = parameters
+        self._partial_rows: list[dict[str, TableRows]] = []  # a stack, the lowest level last
         self._count = count
         self._seen = 0
         self._partial: list[Array] = [
@@ -52,7 +55,10 @@ class TreeSum:
 
     def add_part(self, start: int, stop: int) -> None:
         """Add elements [start, stop) of the current micro-batch. Add each element only once."""
-        start, stop = start - self.start, stop - self.start
+        for low, high in self._parameters.tables.dense_within(start, stop):
+            self._add_dense(low - self.start, high - self.start)
+
+    def _add_dense(self, start: int, stop: int) -> None:
         gradients = self._message[start:stop]
         level = 0
         bits = self._seen
@@ -66,11 +72,20 @@ class TreeSum:
             self._partial[level][start:stop] = gradients
 
     def advance(self) -> None:
-        """Move on to the next micro-batch."""
+        """Add the sparse gradients along the same tree, and move on to the next micro-batch."""
+        if tables := self._parameters.tables:
+            bits = self._seen
+            while bits & 1:
+                tables.add(self._partial_rows.pop().items(), self._parameters.ops)
+                bits >>= 1
+            if not self.is_last:
+                self._partial_rows.append(tables.gradients)
+                tables.gradients = {}
         self._seen = (self._seen + 1) % self._count
 
     def reset(self) -> None:
         """Discard the partial sums of an unfinished step."""
+        self._partial_rows.clear()
         self._seen = 0
 
 
@@ -96,7 +111,6 @@ class GradientAccumulator(TreeSum):
     ) -> None:
         super().__init__(parameters, count, part)
         self.send = send
-        self._parameters = parameters
         self._scaler = scaler
 
     @property

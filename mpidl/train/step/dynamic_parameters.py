@@ -318,8 +318,10 @@ class DynamicParameters:
             self._discard_others(self.optimized)
 
     def _discard_others(self, optimized: Container[str]) -> None:
+        tables = self._parameters.tables
+        tables.gradients = {n: rows for n, rows in tables.gradients.items() if n in optimized}
         for name in self._parameters.slots:
-            if name not in optimized:
+            if name not in optimized and name not in tables.slots:
                 self._parameters.gradient(name)[...] = 0
         for name, gradient in self._unfrozen_gradients.items():
             if name not in optimized:
@@ -341,7 +343,8 @@ class DynamicParameters:
         self._skipped = frozenset(usage.unused)
         shard = self._strategy.shard
         if not self._strategy.sums_gradients(self._strategy.options):
-            for name in usage.unused:  # a compressor may have filled them, which clipping would see
+            # A compressor may have filled these gradients, which clipping would see.
+            for name in self._skipped.difference(shard.tables.slots):
                 shard.gradients[shard.slots[name].start : shard.slots[name].stop] = 0
 
     def step(self, lr: float) -> None:

@@ -81,10 +81,11 @@ def intercepting_data() -> AbstractContextManager[None]:
     """Return a context in which `Parameter.data` behaves the same, but notifies the tracker."""
 
     def get(parameter: Any) -> Any:
+        data = super(Parameter, parameter).data  # first, because it may fetch the rows of a table
         _unaccessed.discard(id(parameter))
         if _active is not None:
             _active.accessed(parameter)
-        return super(Parameter, parameter).data
+        return data
 
     def assign(parameter: Any, value: Any) -> None:
         _unaccessed.discard(id(parameter))
@@ -146,6 +147,9 @@ class ChangeTracker:
         relied_on: For the parameters in `originals`, the elements that had a nonzero gradient.
         overlooked: Indices of the parameters whose changes in earlier steps may have been missed.
         uneven: Indices of the parameters that the micro-batches of this step change inconsistently.
+        tables: Indices of the tables with sparse gradients. Their checksums are compared only at
+            powers of two, so that the mean cost of a step does not depend on their size.
+        audits_tables: False if rows are fetched during a pass, which would look like a change.
     """
 
     def __init__(
@@ -165,6 +169,8 @@ class ChangeTracker:
         self.uneven: set[int] = set()
         self.overlooked: set[int] = set()
         self._untraceable: set[int] = set()  # changed without a trace, so possibly in every pass
+        self.tables: set[int] = set()
+        self.audits_tables = True
         self._steps = 0
         self._checksums: Any = None
         self._comparison: _Comparison | None = None
@@ -181,7 +187,8 @@ class ChangeTracker:
         if is_first:
             self._has_trained, self._has_run = not temporary, True
             copied = enumerate(self._tensors if self._copies_all else ())
-            self._audit = {index: t.detach().to("cpu", copy=True) for index, t in copied}
+            exempt = self._exempt()
+            self._audit = {i: t.detach().to("cpu", copy=True) for i, t in copied if i not in exempt}
             self._checksums = None if self._copies_all else self._compute_checksums()
         elif not temporary and not self._is_between and _is_audited(self._steps):
             self._checksums = self._compute_checksums()
@@ -198,8 +205,15 @@ class ChangeTracker:
         """Whether `scan` will compare all parameters with their values before this pass."""
         return bool(self._audit) or self._checksums is not None
 
+    def _exempt(self) -> set[int]:
+        """Return the indices of the parameters whose values are not compared in this step."""
+        is_due = self.audits_tables and self._steps & (self._steps - 1) == 0
+        return set() if is_due else self.tables
+
     def _compute_checksums(self) -> Any:
         words = [as_real(tensor).reshape(-1).view(torch.int32) for tensor in self._tensors]
+        for index in self._exempt():
+            words[index] = words[index][:0]
         return torch.stack([each.sum(dtype=torch.int32) for each in words]) if words else None
 
     def _find_hidden(self, changed: set[int]) -> set[int]:

@@ -13,6 +13,7 @@ import torch
 from mpidl.backend import Array
 from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.torch.binding.tables import read_gradient_rows
 from mpidl.nn.torch.device import TorchDevice
 
 Ready = Callable[[int, int], None]
@@ -149,6 +150,7 @@ class Gradients:
         self._ready, self._unsent = ready, len(self._tensors)
         self._waiting, self._reported = set(self._all), set()
         self._in_backward = True
+        self._drop_rows()
         if self.early and ready is not None and had_unused and roots:
             self._report(self._find_unreached(roots))
 
@@ -169,6 +171,8 @@ class Gradients:
         """
         if counts:
             self.unused = self.unused & self._waiting
+        else:
+            self._drop_rows()  # SparseAdam would update these rows even with a zero gradient
         self._clear()
         self._report(self._all - self._reported)
 
@@ -182,6 +186,21 @@ class Gradients:
         self._stray.clear()
         for tensor in self._tensors:
             tensor.grad = None
+
+    def _drop_rows(self) -> None:
+        if gradients := self._parameters.tables.gradients:
+            for name in gradients.keys() & self._names:
+                del gradients[name]
+
+    def _take_rows(self, index: int, tensor: torch.Tensor) -> None:
+        """Add the gradient of a table to its earlier parts. All are sent after the pass."""
+        parameters = self._parameters
+        name = self._names[index]
+        if tensor.shape != self._slots[index].spec.shape:
+            raise shape_error(name, self._slots[index].spec.shape, tensor.shape)
+        rows = read_gradient_rows(tensor.grad, parameters)
+        parameters.tables.add([(name, rows)], parameters.ops)
+        tensor.grad = None
 
     def _view(self, index: int) -> Any:
         """Return a tensor that views parameter `index`'s part of the flat gradient buffer."""
@@ -206,6 +225,9 @@ class Gradients:
             return
         self._observe(index, gradient)
         self._waiting.discard(index)
+        if self._names[index] in self._parameters.tables.slots:
+            self._take_rows(index, tensor)
+            return
         if index in self._reported:
             self.add_extra(self._names[index], gradient)
             tensor.grad = None
@@ -233,7 +255,8 @@ class Gradients:
             self._report_in_order()
             return
         for index in self._waiting.intersection(indices):
-            self._view(index).zero_()
+            if self._names[index] not in self._parameters.tables.slots:
+                self._view(index).zero_()
         if self._ready is not None:
             for _, run in groupby(enumerate(sorted(indices, reverse=True)), sum):
                 slots = [self._slots[index] for _, index in run]

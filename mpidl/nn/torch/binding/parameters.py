@@ -13,11 +13,10 @@ from mpidl.errors import ConfigError, FrozenWeightsError
 from mpidl.nn.parameters import FlatParameters, Storage
 from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch, Structure, intercepting_data
 from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
+from mpidl.nn.torch.binding.tables import EMBEDDINGS, RowFetcher
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.usage import ParameterChange, ParameterUsage, Tracking
 from mpidl.patches.private import parameter_table
-
-_EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 
 
 def is_trainable(tensor: Any) -> bool:
@@ -104,6 +103,14 @@ class ParameterBinding:
         order, and an error inside a context is raised on all ranks.
         """
         return nullcontext()
+
+    def fetching_rows(self) -> AbstractContextManager[object]:
+        """Return a context in which a forward pass gets the rows that it reads from the servers."""
+        tables = self._parameters.tables
+        if tables.fetch is None:
+            return nullcontext()
+        named = zip(self.names, self._tensors, strict=False)
+        return RowFetcher({name: t for name, t in named if name in tables.slots}, tables.fetch)
 
     def before_collective(self) -> None:
         """Prepare for a collective, such as a batch norm all-reduce, during a pass."""
@@ -273,13 +280,16 @@ class ParameterBinding:
         self._tracking, self._is_tracked = tracking, True
         self._gradients.early = tracking.early
         self._gradients.reset()
-        layers = [layer for layer in self._module.modules() if isinstance(layer, _EMBEDDINGS)]
+        layers = [layer for layer in self._module.modules() if isinstance(layer, EMBEDDINGS)]
         tables = {id(parameter_table(layer).get("weight")) for layer in layers if layer.max_norm}
         watched = [index for index, tensor in enumerate(self._tensors) if id(tensor) in tables]
         # A `WriteAudit` cannot see into compiled code.
         is_scripted = any(isinstance(m, torch.jit.ScriptModule) for m in self._module.modules())
         copies_all = self.is_compiled or is_scripted or not self._gradients.is_sharded
         changes = ChangeTracker(self._tensors, watched, copies_all=copies_all)
+        sparse = self._parameters.tables
+        changes.tables = {index for index, name in enumerate(self.names) if name in sparse.slots}
+        changes.audits_tables = sparse.fetch is None
         self._changes = changes if tracking.changes else None
 
     def add_usage(self, usage: ParameterUsage) -> None:

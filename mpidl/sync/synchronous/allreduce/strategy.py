@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
+from mpidl.backend import Array
 from mpidl.collectives import all_reduce, checks
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.comm import objects
@@ -24,6 +26,7 @@ from mpidl.sync.synchronous.allreduce.exchange import (
     share_message,
     split_state,
 )
+from mpidl.sync.synchronous.allreduce.rows import all_reduce_rows
 from mpidl.sync.synchronous.buckets import (
     Bucket,
     BucketDispatcher,
@@ -167,7 +170,7 @@ class AllReduce(SynchronousStrategy):
         tunes = chosen.tune_buckets and self.overlap != "off"
         self.tuner = BucketTuner(TUNED) if tunes else None
         # without overlap, gradients and scalars share one message
-        self._single = self.compressor is None and self.overlap == "off"
+        self._single = self.compressor is None and self.overlap == "off" and not parameters.tables
         if self._single and on_host and chosen.algorithm == "auto":
             share_message(parameters, self.group)
         self._lengths = lengths(parameters)
@@ -202,8 +205,13 @@ class AllReduce(SynchronousStrategy):
         else:
             elements = max(nbytes // self.parameters.dtype.itemsize, 1)
             cuts = order.find_cuts(elements) if self._cuts_freely else ()
-            buckets = order.sort(cut_buckets(self.parameters, self._lengths, nbytes, cuts))
-        self.dispatcher = BucketDispatcher(buckets, self._send, order)
+            buckets = cut_buckets(self.parameters, self._lengths, nbytes, cuts)
+        dense = [
+            Bucket(start, stop, bucket.name)
+            for bucket in buckets
+            for start, stop in self.parameters.tables.dense_within(bucket.start, bucket.stop)[::-1]
+        ]
+        self.dispatcher = BucketDispatcher(order.sort(dense), self._send, order)
 
     def _agree_on_order(self) -> None:
         """In some steps, adopt the order in which the gradients were ready on all ranks."""
@@ -237,6 +245,9 @@ class AllReduce(SynchronousStrategy):
         if self.meter is not None and not sums.failed:
             self.meter.measure(sums)
         if not sums.failed and math.isfinite(sums.loss):
+            if self.parameters.tables and self.group.size > 1:
+                reduce = partial(self._sum, name="gradient rows")
+                self.sent += all_reduce_rows(self.parameters, self.group, reduce)
             update()
         return sums
 
@@ -265,17 +276,12 @@ class AllReduce(SynchronousStrategy):
         self.dispatcher.flush()
         self.exchange.finish()
         if not self._single:
-            self._sum_scalars()
+            self._sum(self.parameters.spare, "scalars")
             self._agree_on_order()
 
-    def _sum_scalars(self) -> None:
-        all_reduce(
-            self.parameters.spare,
-            comm=self.group,
-            algorithm=self.options.algorithm,
-            exact=self.run.exact,
-            name="scalars",
-        )
+    def _sum(self, array: Array, name: str) -> None:
+        algorithm = self.options.algorithm
+        all_reduce(array, comm=self.group, algorithm=algorithm, exact=self.run.exact, name=name)
 
     def _tune(self, tuner: BucketTuner) -> None:
         now = time.monotonic()
