@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops
+from mpidl.log import logger
 from mpidl.nn.specs import ALIGNMENT, Slot
 from mpidl.usercode.python_state import list_names
 
@@ -99,12 +100,19 @@ class SparseTables:
         self.gradients: dict[str, TableRows] = {}
         self.rate_divisor = 1.0
         self.fetch: Callable[[str, NDArray[Any] | None], None] | None = None
+        self._noted: set[str] = set()
         starts = [0, *(slot.stop + -slot.stop % ALIGNMENT for slot in self.slots.values())]
         stops = [*(slot.start for slot in self.slots.values()), length]
         self.dense_ranges = [(a, b) for a, b in zip(starts, stops, strict=True) if a < b]
 
     def __bool__(self) -> bool:
         return bool(self.slots)
+
+    def note_direct_use(self, name: str) -> None:
+        """Log, once per table, that the module uses a table without a lookup."""
+        if name not in self._noted:
+            self._noted.add(name)
+            logger.info(describe_dense_cost([name], "a use of the weight other than a lookup"))
 
     def view(self, name: str, flat: Array) -> NDArray[Any]:
         """Return a table's part of a flat buffer, as (rows, width)."""

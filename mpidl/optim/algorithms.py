@@ -187,16 +187,16 @@ class Adam(Optimizer):
             self._update_span(views, lr, count)
 
     def _update_span(self, views: Sequence[Array], lr: StepRate, count: int) -> None:
-            self.ops.adam_step(
-                *views,
-                lr=lr,
-                beta1=self.options.beta1,
-                beta2=self.options.beta2,
-                eps=self.options.eps,
-                weight_decay=self.options.weight_decay,
-                step=count,
-                decoupled=self.decoupled,
-            )
+        self.ops.adam_step(
+            *views,
+            lr=lr,
+            beta1=self.options.beta1,
+            beta2=self.options.beta2,
+            eps=self.options.eps,
+            weight_decay=self.options.weight_decay,
+            step=count,
+            decoupled=self.decoupled,
+        )
 
 
 class AdamW(Adam):

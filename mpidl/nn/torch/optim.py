@@ -339,7 +339,10 @@ class BoundOptimizers:
         return view.view(tensor.shape)
 
     def _attach(
-        self, optimizer: object, tensors: Mapping[str, Any], gradients: Mapping[str, Array | TableRows]
+        self,
+        optimizer: object,
+        tensors: Mapping[str, Any],
+        gradients: Mapping[str, Array | TableRows],
     ) -> None:
         copy = not _is_builtin(optimizer)
         for name, tensor in tensors.items():

@@ -1,5 +1,7 @@
 """Trains the modules of `models` with mpidl, and yields the same batches for plain PyTorch."""
 
+import inspect
+
 import numpy as np
 import torch
 
@@ -7,7 +9,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
 from mpidl.data import LaneSampler
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import source_from_arrays
 from mpidl.modeling.frozen import read_external
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
@@ -35,19 +37,23 @@ class History(Observer):
 class Job:
     """A run in `folder`; sections of settings are merged into the defaults."""
 
-    def __init__(self, context, folder, module="Net", **sections):
+    def __init__(self, context, folder, module="Net", *, inputs=X, **sections):
+        kind = getattr(models, module) if isinstance(module, str) else module
+        self.notes = []
         self.context, self.folder, self.history = context, folder, History()
         data = folder / "data"
         if not context.on_root(data.exists, "looking for the dataset", bool):
-            source = Source(SAMPLES, lambda a, b: {"x": X[a:b].numpy(), "label": Y[a:b].numpy()})
+            source = source_from_arrays(
+                {"x": inputs.numpy(), "label": Y[: len(inputs)].numpy()}, "test"
+            )
             write_dataset(source, data, WriteOptions(1), context, lambda count: None)
         self.tree = {
             "data": {"train": str(data), "validation": str(data)},
-            "model": {"name": f"{models.__file__}:{module}"},
+            "model": {"name": f"{inspect.getfile(kind)}:{kind.__name__}"},
             "train": {"epochs": EPOCHS, "global_batch": BATCH, "micro_batches": 4},
         }
-        if not hasattr(getattr(models, module), "training_step"):
-            self.tree["data"] |= {"mean": 0.0, "std": 1.0}
+        if not hasattr(kind, "training_step"):
+            self.tree["data"] |= {"mean": 0.0, "std": 1.0} if inputs.is_floating_point() else {}
             self.tree["task"] = {"name": "regression", "normalize": False}
         for name, section in sections.items():
             self.tree[name] = self.tree.get(name, {}) | section
@@ -56,7 +62,9 @@ class Job:
         """Train, on the ranks of `context` if it is given, and return the newest checkpoint."""
         train = self.tree["train"] | {"max_steps": steps, "output": str(self.folder / output)}
         config = build_config(self.tree | {"train": train}, "test")
-        self.trainer = Trainer(config, context or self.context, observers=[self.history])
+        self.trainer = Trainer(
+            config, context or self.context, observers=[self.history], say=self.notes.append
+        )
         try:
             self.trainer.prepare(resume=resume)
             self.result = self.trainer.run()
@@ -89,14 +97,15 @@ class Job:
             np.testing.assert_array_equal(resumed.buffers[name], array, name)
 
 
-def batches():
+def batches(inputs=X):
     """Yield the step, and the inputs and targets of its global batch."""
-    sampler = LaneSampler(SAMPLES, BATCH, seed=0, order="blocks")
+    sampler = LaneSampler(len(inputs), BATCH, seed=0, order="blocks")
+    steps = -(-len(inputs) // BATCH)
     for epoch in range(EPOCHS):
         lanes = [sampler.lane_order(epoch, lane) for lane in range(BATCH)]
-        for index in range(STEPS):
+        for index in range(steps):
             rows = [int(lane[index]) for lane in lanes if index < len(lane)]
-            yield epoch * STEPS + index, X[rows], Y[rows]
+            yield epoch * steps + index, inputs[rows], Y[rows]
 
 
 def assert_close(actual, module, tolerance=1e-5):

@@ -199,6 +199,8 @@ class Gradients:
         if tensor.shape != self._slots[index].spec.shape:
             raise shape_error(name, self._slots[index].spec.shape, tensor.shape)
         rows = read_gradient_rows(tensor.grad, parameters)
+        if rows.ids is None:
+            parameters.tables.note_direct_use(name)
         parameters.tables.add([(name, rows)], parameters.ops)
         tensor.grad = None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,18 @@ def may_need_gpu(error: BaseException | None) -> bool:
     return not isinstance(error, FileNotFoundError) and bool(_GPU.search(f"{error} {lines}"))
 
 
+def _describe_invalid_id(layer: object, ids: Any) -> str:
+    """Name an id outside an embedding's table, which PyTorch's message omits; else return ""."""
+    torch = sys.modules["torch"]
+    is_lookup = isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)
+    if is_lookup and torch.is_tensor(ids) and ids.is_cpu and not ids.is_floating_point():
+        rows = vars(layer)["num_embeddings"]
+        with suppress(RuntimeError):  # a traced or nested tensor has no plain values
+            for value in ids[(ids < 0) | (ids >= rows)][:1].tolist():
+                return f": id {value} is outside its {rows:,} rows"
+    return ""
+
+
 def describe_failure(error: BaseException, module: Any = None) -> str:
     """Return the exception, the submodule that raised it, and the traceback of the user's code."""
     torch = sys.modules.get("torch")
@@ -64,7 +77,8 @@ def describe_failure(error: BaseException, module: Any = None) -> str:
     for frame, _ in traceback.walk_tb(error.__traceback__):
         layer = frame.f_locals.get("self")
         if id(layer) in names:
-            place = f" (in the layer {names[id(layer)]}, a {type(layer).__name__})"
+            place = f" (in the layer {names[id(layer)]}, a {type(layer).__name__}"
+            place += _describe_invalid_id(layer, frame.f_locals.get("input")) + ")"
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
