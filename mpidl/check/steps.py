@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from mpidl.accelerator.array import TensorArray
 from mpidl.backend import Array
 from mpidl.nn import Model
+from mpidl.nn.rows import TableRows
 from mpidl.nn.specs import Slot
 from mpidl.optim import EMA
 from mpidl.train.assemble import Parts
@@ -115,12 +116,17 @@ class StepCapture:
             self._used = {}
             parts.rate.on_gradients = self._note_phase
 
-    def _note_phase(self, phase: int, gradients: Mapping[str, Array]) -> None:
+    def _note_phase(self, phase: int, gradients: Mapping[str, Array | TableRows]) -> None:
         assert self._used is not None
         model, used = self._parts.model, {}
         for name, slot in model.parameters.slots.items():
-            if name in gradients:
-                values = np.array(model.ops.to_host(gradients[name]))
+            gradient = gradients.get(name)
+            if isinstance(gradient, TableRows):
+                table = np.zeros(slot.spec.shape, gradient.values.dtype)
+                table[gradient.index] = gradient.values
+                used[module_name(model, name)] = table
+            elif gradient is not None:
+                values = np.array(model.ops.to_host(gradient))
                 used[module_name(model, name)] = values.reshape(slot.spec.shape)
         add_phase(self._used, phase, used)
 
@@ -164,6 +170,9 @@ class StepCapture:
             return {name: np.zeros_like(values) for name, values in parameters.items()} | used
         strategy = self._parts.strategy
         gradients = self._gather(strategy.gather_full(strategy.shard.gradients))
+        tables = strategy.parameters.tables
+        for name, rows in tables.gradients.items():
+            tables.view(name, gradients)[rows.index] = rows.values
         gradients *= self._parts.step.read_gradient_factor()
         return self._split(gradients)
 

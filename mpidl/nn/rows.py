@@ -19,6 +19,27 @@ from mpidl.nn.specs import ALIGNMENT, Slot
 from mpidl.usercode.python_state import list_names
 
 RowIds = NDArray[np.int64]
+# Special row counts in messages. They are ordered like counts, and exact in float64.
+ABSENT = -1  # the table has no gradient
+DENSE = 1 << 52  # all rows, without ids
+
+
+def count_rows(gradient: TableRows | None) -> int:
+    """Return the row count that describes a gradient in a message."""
+    if gradient is None:
+        return ABSENT
+    return DENSE if gradient.ids is None else gradient.ids.size
+
+
+def check_ids(ids: RowIds, height: int) -> None:
+    """Raise IndexError for an id outside a table of `height` rows. Kernels do not check ids."""
+    if ids.size and (ids.min() < 0 or ids.max() >= height):
+        raise IndexError(f"row ids must be from 0 to {height - 1}, got {ids.min()} to {ids.max()}")
+
+
+def padded_stop(slot: Slot) -> int:
+    """Return the end of the padding that follows a parameter in the flat buffer."""
+    return slot.stop + -slot.stop % ALIGNMENT
 
 
 def unique_ids(ids: NDArray[Any]) -> RowIds:
@@ -101,7 +122,7 @@ class SparseTables:
         self.rate_divisor = 1.0
         self.fetch: Callable[[str, NDArray[Any] | None], None] | None = None
         self._noted: set[str] = set()
-        starts = [0, *(slot.stop + -slot.stop % ALIGNMENT for slot in self.slots.values())]
+        starts = [0, *map(padded_stop, self.slots.values())]
         stops = [*(slot.start for slot in self.slots.values()), length]
         self.dense_ranges = [(a, b) for a, b in zip(starts, stops, strict=True) if a < b]
 

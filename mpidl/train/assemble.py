@@ -56,6 +56,7 @@ from mpidl.train.optimization.build import (
     build_run_optimizer,
 )
 from mpidl.train.step.engine import StepOptions, TrainingStep
+from mpidl.train.optimization.tables import select_sparse_tables
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import constructing, construction_options
@@ -211,6 +212,7 @@ def assemble_on(
     feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete_run_info(run, feed, context, division)
     replicas = division.replicas if division else context
+    select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context)

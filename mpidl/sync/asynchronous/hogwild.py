@@ -13,8 +13,10 @@ from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, WholeStorage
+from mpidl.nn.rows import TableRows
 from mpidl.options import Positive, Section
 from mpidl.sync.asynchronous.node_average import average_nodes, repeat_when_due
+from mpidl.sync.asynchronous.node_rows import ChangedRows
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
@@ -88,6 +90,8 @@ class Hogwild(AsynchronousStrategy):
             shared[...] = parameters.values
         self.node.Barrier()
         parameters.use(WholeStorage(shared, parameters.message))
+        has_remote_rows = parameters.tables and self.group.node_count > 1
+        self._changed = ChangedRows(parameters, self.node) if has_remote_rows else None
         self._rounds = 0  # blocking averages in this epoch
         self._round_limit = 0
         self._has_ended = False
@@ -133,10 +137,23 @@ class Hogwild(AsynchronousStrategy):
         nodes = self.group.node_count if self._corrections.is_enabled else 1
         rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers
         if self.options.sparse:
-            self.parameters.ops.sparse_sgd(self.parameters.values, self.parameters.gradients, rate)
+            self._apply_nonzero(rate)
         else:
+            self.parameters.tables.rate_divisor = lr / rate if rate else 1.0
             update(rate)
+        if self._changed is not None:
+            self._changed.mark()
         self.staleness[self._node_counters.count_update() - self._seen] += 1
+
+    def _apply_nonzero(self, rate: float) -> None:
+        """Take a step of plain SGD that writes only to elements with a gradient."""
+        parameters = self.parameters
+        values = parameters.values
+        for start, stop in parameters.tables.dense_ranges:
+            parameters.ops.sparse_sgd(values[start:stop], parameters.gradients[start:stop], rate)
+        for name, rows in parameters.tables.gradients.items():
+            change = TableRows(rows.ids, rows.values * -rate)
+            change.add_to(parameters.tables.view(name, values), parameters.ops)
 
     def add(self, indices: NDArray[np.integer[Any]], values: NDArray[Any]) -> None:
         """Add `values` to the flat buffer at `indices`, without locking.
@@ -163,8 +180,11 @@ class Hogwild(AsynchronousStrategy):
     def _average_nodes(self) -> Transfer[None]:
         assert self.leaders is not None
         values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
-        yield from average_nodes(values, self.leaders)
-        self.count_all_reduce(values, self.leaders)
+        for start, stop in self.parameters.tables.dense_ranges:
+            yield from average_nodes(values[start:stop], self.leaders)
+            self.count_all_reduce(values[start:stop], self.leaders)
+        if self._changed is not None:
+            self.sent += yield from self._changed.average(self.leaders)
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""

@@ -12,6 +12,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import logger
 from mpidl.modeling.evaluate import TermSums
+from mpidl.nn.rows import TableRows
 from mpidl.optim import Optimizer, RunState
 from mpidl.step import EPOCH_MEAN, StepContext, activate
 from mpidl.sync import AnyStrategy
@@ -41,11 +42,13 @@ class GradientRecorder(Optimizer):
 
     def __init__(self, strategy: AnyStrategy) -> None:
         super().__init__(strategy.shard, strategy.parameters.ops)
-        self.gradients: dict[str, Array] = {}
+        self.gradients: dict[str, Array | TableRows] = {}
 
     def _update(self, lr: StepRate) -> None:
+        tables = self.parameters.tables
+        self.gradients.update(tables.gradients)
         for name, slot in self.parameters.slots.items():
-            if name not in self._skipped:
+            if name not in self._skipped and name not in tables.slots:
                 self.gradients[name] = self.parameters.gradients[slot.start : slot.stop]
 
 
@@ -62,7 +65,7 @@ class ModuleOptimizers:
     """
 
     warmup = 0
-    on_gradients: Callable[[int, Mapping[str, Array]], None] | None = None
+    on_gradients: Callable[[int, Mapping[str, Array | TableRows]], None] | None = None
 
     def __init__(
         self, layer: Any, context: Context, position: StepContext, evaluator: Evaluator | None

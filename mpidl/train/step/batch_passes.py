@@ -112,7 +112,7 @@ class BatchPasses(ABC):
     def zero_gradients(self) -> None:
         """Produce the gradients of an empty micro-batch."""
         parameters = self.step.model.parameters
-        parameters.gradients[...] = 0
+        parameters.tables.zero_gradients(parameters.gradients)
         if (ready := self.accumulator.callback) is not None:
             ready(0, parameters.length)
 

@@ -30,7 +30,7 @@ Staged = Sequence[MicroBatch | None]
 def can_queue(ops: Ops, strategy: AnyStrategy, optimizer: Optimizer, options: StepOptions) -> bool:
     """Return whether a step with these components can run without host synchronization."""
     queues = isinstance(strategy, SynchronousStrategy) and strategy.queues
-    is_allowed = options.queued and options.private is None
+    is_allowed = options.queued and options.private is None and optimizer.takes_control_array
     # Per-tensor norms that span several shards are summed on the host.
     needs_host = optimizer.reads_sums or (
         optimizer.per_tensor and strategy.shard.reduce is not None

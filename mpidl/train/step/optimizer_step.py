@@ -61,8 +61,8 @@ class OptimizerStep:
     def _correct(gradients: Parameters, scalars: StepScalars) -> None:
         """Rescale the gradients so that ignored targets do not count in the mean."""
         if (factor := scalars.correction) != 1:
-            values = gradients.gradients
-            values *= values.dtype.type(factor)
+            for values in gradients.tables.gradient_parts(gradients.gradients):
+                values *= values.dtype.type(factor)
 
     def _update(self, lr: float) -> None:
         """Clip the gradients and run the optimizer. Skip both after a float16 overflow."""

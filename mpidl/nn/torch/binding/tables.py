@@ -13,7 +13,7 @@ from torch.nn import Module, functional
 from torch.overrides import TorchFunctionMode
 
 from mpidl.nn.parameters import FlatParameters
-from mpidl.nn.rows import TableRows
+from mpidl.nn.rows import TableRows, check_ids
 from mpidl.nn.torch.sharded import pager
 from mpidl.patches import private
 
@@ -75,11 +75,8 @@ def read_gradient_rows(gradient: Tensor, parameters: FlatParameters) -> TableRow
         return TableRows(None, gradient.to_dense().to(dtype).contiguous().numpy())
     ids = private.sparse_indices(gradient).numpy()[0]
     values = private.sparse_values(gradient).to(dtype).numpy()
-    rows = TableRows.coalesce(ids, values, parameters.ops)
-    # PyTorch does not check the sparse tensors of custom functions, nor do the update kernels.
-    if ids.size and (ids.min() < 0 or ids.max() >= len(gradient)):
-        raise IndexError(f"a sparse gradient has a row outside its table of {len(gradient)} rows")
-    return rows
+    check_ids(ids, len(gradient))  # a custom autograd function may return any ids
+    return TableRows.coalesce(ids, values, parameters.ops)
 
 
 def to_gradient_tensor(rows: TableRows, table: Tensor) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any, Literal
 
 import numpy as np
@@ -12,10 +13,13 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
+from mpidl.optim import RunState
 from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
 from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
+from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout, narrow_optimizer, narrow_shard, pair_slices
 from mpidl.sync.asynchronous.parameter_server.one_sided import OneSidedWorker, await_update
 from mpidl.sync.asynchronous.parameter_server.protocol import GradientWorker, ShardServer
+from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
 from mpidl.sync.asynchronous.progress import ProgressEngine, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
@@ -148,21 +152,36 @@ class ParameterServer(ServerStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        self.shard = shard = parameters.make_shard([self.own])
+        servers = self.options.servers
+        self._layouts = [ServerLayout.of(parameters, index, servers) for index in range(servers)]
+        layout = self._layouts[context.rank - self.workers] if self.serves else ServerLayout([], [])
+        self._slices = pair_slices(layout.pieces)
+        self.shard = shard = parameters.make_shard(layout.pieces)
+        self._table_counts: Counter[str] = Counter()
+        if tables := parameters.tables:
+            self.partition = layout.pieces  # so that checkpoints do not gather the optimizer state
         self.server: ShardServer | None = None
         self.worker: GradientWorker | None = None
         if self.serves:
             bound, factor = self.options.bound, self.options.delay_compensation
-            self.server = ShardServer(shard, self._engine, self._corrections, bound, factor)
+            dense = narrow_shard(shard, 0, layout.dense_length) if tables else shard
+            self.server = ShardServer(dense, self._engine, self._corrections, bound, factor)
             self.staleness = self.server.staleness
+            if tables:
+                self.server.rows = RowServer(tables, shard, self.group, self._table_counts)
         else:
             self.worker = GradientWorker(
-                parameters, self._engine, self.workers, self.ranges, self._overlaps
+                parameters, self._engine, self.workers, self._layouts, self._overlaps
             )
+            if tables:
+                ranks = range(self.workers, context.size)
+                self.worker.rows = RowClient(parameters, self._engine, ranks)
+                tables.fetch = self.worker.rows.fetch
 
     def load_values(self, whole: Any) -> None:
         self.parameters.values[...] = whole
-        self.shard.values[...] = whole[slice(*self.own)]
+        for flat, packed in self._slices:
+            self.shard.values[packed] = whole[flat]
 
     # --- an epoch ---
     def begin_epoch(self, budget: int) -> None:
@@ -175,7 +194,12 @@ class ParameterServer(ServerStrategy):
     def serve(self) -> None:
         if self.server is not None:
             assert self.optimizer is not None, "set before the first epoch"
-            self.server.serve(self.optimizer)
+            dense = self.optimizer
+            if self.server.rows is not None:
+                self.server.rows.attach(self.optimizer)
+                dense = narrow_optimizer(self.optimizer, self.server.shard, 0)
+            self.server.serve(dense)
+            self.optimizer.count = dense.count
 
     def next_step(self) -> int | None:
         return self.worker.next_step() if self.worker is not None else None
@@ -196,22 +220,51 @@ class ParameterServer(ServerStrategy):
     # --- consistency ---
     def synchronize(self) -> StepScalars:
         """Broadcast the servers' parameters to all ranks."""
-        self.parameters.values[...] = self.gather_full(self.shard.values)
+        self._gather(self.shard.values, self.parameters.values)
         return StepScalars()
 
     def gather_full(self, array: Array) -> Array:
         full: Array = self.parameters.ops.xp.zeros(self.parameters.length, self.parameters.dtype)
-        full[slice(*self.own)] = array
-        for root, (start, stop) in enumerate(self.ranges, self.workers):
-            broadcast(full[start:stop], comm=self.group, root=root, name="parameters")
+        self._gather(array, full)
         return full
 
+    def _gather(self, array: Array, full: Array) -> None:
+        for flat, packed in self._slices:
+            full[flat] = array[packed]
+        for root, layout in enumerate(self._layouts, self.workers):
+            for start, stop in layout.pieces:
+                broadcast(full[start:stop], comm=self.group, root=root, name="parameters")
+
     def load_shard(self, whole: Any, array: Array) -> None:
-        array[...] = self.parameters.ops.to_device(np.ascontiguousarray(whole[slice(*self.own)]))
+        for flat, packed in self._slices:
+            array[packed] = self.parameters.ops.to_device(np.ascontiguousarray(whole[flat]))
+
+    def meet(self, scalars: StepScalars) -> StepScalars:
+        """Also give all ranks the servers' update counts: any rank may serve after a resume."""
+        local = self.optimizer.count if self.optimizer else 0, dict(self._table_counts)
+        count, tables = self.context.bcast_object(local, tuple[int, dict[str, int]], self.workers)
+        self._table_counts |= Counter(tables)
+        if self.optimizer is not None:
+            self.optimizer.count = count
+        return super().meet(scalars)
+
+    def state(self) -> RunState:
+        state = super().state()
+        for name, slot in self.parameters.tables.slots.items():
+            state.shared[f"table_updates:{slot.start}"] = np.array([self._table_counts[name]], float)
+        return state
+
+    def load_state(self, state: RunState) -> None:
+        super().load_state(state)
+        count = self.optimizer.count if self.optimizer else 0
+        for name, slot in self.parameters.tables.slots.items():
+            self._table_counts[name] = int(state.take_number(f"table_updates:{slot.start}", count))
 
     # --- figures ---
     def report_sent(self) -> int:
-        return (self.server or self.worker).sent  # type: ignore[union-attr]
+        role = self.server or self.worker
+        assert role is not None
+        return role.sent + (role.rows.sent if role.rows is not None else 0)
 
     def report(self) -> dict[str, Any]:
         applied = sum(self.server.clocks.applied.values()) if self.server is not None else 0

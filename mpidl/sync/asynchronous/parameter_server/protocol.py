@@ -6,7 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,11 @@ from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentum
+from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout, pair_slices
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
+
+if TYPE_CHECKING:
+    from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
 
 TAG = 1  # of MPI
 OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
@@ -30,6 +34,7 @@ class RequestKind(IntEnum):
     ASK = 1  # wants parameters, without a gradient: its first step of an epoch
     DONE = 2  # takes no more steps in this epoch
     PAUSE = 3  # takes none until it asks again
+    ROWS = 4  # wants rows of a table, during its pass; see rows.py
 
 
 class ServerMessage:
@@ -157,6 +162,7 @@ class ShardServer:
     Attributes:
         staleness: Histogram of the number of updates between a worker's pull and its push.
         sent: Number of bytes that this rank has sent.
+        rows: Serves the tables with sparse gradients, which are not part of `shard`.
     """
 
     def __init__(
@@ -177,6 +183,7 @@ class ShardServer:
         self.clocks = Clocks(staleness)
         self.staleness: Counter[int] = Counter()
         self.sent = 0
+        self.rows: RowServer | None = None
         self._version = 0  # updates so far
         # Per worker, the pulls whose gradients are outstanding (two with overlap): their version
         # and, for compensation, their parameters
@@ -209,7 +216,12 @@ class ShardServer:
                     self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG))
                 self.group.comm.Recv(message.words, MPI.ANY_SOURCE, TAG, status)
             worker = status.Get_source()
+            if message.kind is RequestKind.ROWS and self.rows is not None:
+                self.rows.answer(worker, message.head)
+                continue
             if message.kind is RequestKind.PUSH:
+                if self.rows is not None:
+                    self.rows.receive(worker, message.lr)
                 self._use(worker, message)
             elif message.kind is RequestKind.ASK:
                 self.clocks.ask(worker)
@@ -219,6 +231,8 @@ class ShardServer:
                 if message.kind is RequestKind.DONE:
                     left.discard(worker)
             self._finish_round(optimizer)
+            if self.rows is not None and not self._summed:
+                self.rows.update(1 if self.clocks.staleness == 0 else self.workers)
             for free in self.clocks.release():
                 self._answer(free)
         while self._outbox:
@@ -283,7 +297,7 @@ class ShardServer:
 
     def _complete_response(self) -> ServerMessage:
         sending, message = self._outbox.popleft()
-        _wait(self.engine, sending, "a worker to take its parameters")
+        await_transfer(self.engine, sending, "a worker to take its parameters")
         return message
 
 
@@ -294,22 +308,25 @@ class GradientWorker:
     Args:
         parameters: The model's parameters, which each pull overwrites.
         first: Rank of the first server; all higher ranks are servers too.
-        ranges: The elements [start, stop) that each server holds.
+        layouts: The elements that each server holds.
         overlap: Whether a push and its pull continue during the next pass.
+        rows: Pulls and pushes the tables with sparse gradients.
     """
 
     parameters: FlatParameters
     engine: ProgressEngine
     first: int
-    ranges: Sequence[tuple[int, int]]
+    layouts: Sequence[ServerLayout]
     overlap: bool = False
+    rows: RowClient | None = None
 
     def __post_init__(self) -> None:
         self.group = self.engine.group
         self.sent = 0
         dtype = self.parameters.dtype
-        self._outbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
-        self._inbox = [ServerMessage(stop - start, dtype) for start, stop in self.ranges]
+        self._slices = [pair_slices(layout.dense) for layout in self.layouts]
+        self._outbox = [ServerMessage(layout.dense_length, dtype) for layout in self.layouts]
+        self._inbox = [ServerMessage(layout.dense_length, dtype) for layout in self.layouts]
         self._gradients = 0  # sent so far: their numbers
         self._asked = False  # for parameters, in this epoch
         self._exchange: RunningTransfer[None] | None = None  # a request and its responses
@@ -328,6 +345,8 @@ class GradientWorker:
                 self._send(RequestKind.ASK)
         if not self.overlap:
             self._receive()
+        if self.rows is not None and self._step is not None:
+            self.rows.begin_step()
         return self._step
 
     def push(self, lr: float) -> None:
@@ -357,16 +376,19 @@ class GradientWorker:
         ]
         requests = []
         with host_view(self.parameters.gradients) as gradients:
-            for index, (start, stop) in enumerate(self.ranges):
+            for index, slices in enumerate(self._slices):
                 message = self._outbox[index]
                 message.say(kind, self._gradients, lr)
                 if kind is RequestKind.PUSH:
-                    message.body[...] = gradients[start:stop]
+                    for flat, packed in slices:
+                        message.body[packed] = gradients[flat]
                 outgoing = message.words if kind is RequestKind.PUSH else message.head
                 requests.append(comm.Isend(outgoing, dest=self.first + index, tag=TAG))
                 self.sent += outgoing.nbytes
+        if self.rows is not None and kind is RequestKind.PUSH:
+            requests += self.rows.push()
         if not (expects_answer and self.engine.is_open):
-            _wait(self.engine, self.engine.start(_complete(requests)), "the servers")
+            await_transfer(self.engine, self.engine.start(_complete(requests)), "the servers")
             requests = []
         if expects_answer:
             self._exchange = self.engine.start(_complete(receives + requests))
@@ -375,10 +397,11 @@ class GradientWorker:
         """Wait for the servers' outstanding responses, if any, and use their parameters."""
         if self._exchange is None:
             return
-        _wait(self.engine, self._exchange, "parameters from the servers")
+        await_transfer(self.engine, self._exchange, "parameters from the servers")
         self._exchange = None
-        for message, (start, stop) in zip(self._inbox, self.ranges, strict=True):
-            self.parameters.values[start:stop] = self.parameters.ops.to_device(message.body)
+        for message, slices in zip(self._inbox, self._slices, strict=True):
+            for flat, packed in slices:
+                self.parameters.values[flat] = self.parameters.ops.to_device(message.body[packed])
         self._step = self._inbox[0].step  # servers may number steps differently; use the first
 
 
@@ -386,7 +409,7 @@ def _complete(requests: list[Any]) -> Transfer[None]:
     yield requests
 
 
-def _wait(engine: ProgressEngine, running: RunningTransfer[None] | None, what: str) -> None:
+def await_transfer(engine: ProgressEngine, running: RunningTransfer[None] | None, what: str) -> None:
     """Wait for a transfer. On one node, a response can take less time than the shortest sleep."""
     if running is not None and not running.is_done:
         with engine.group.during(what):

@@ -17,7 +17,16 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group
 from mpidl.collectives.schedule import block_range
 from mpidl.nn import FlatParameters, ParameterShard
-from mpidl.nn.rows import ABSENT, DENSE, RowIds, SparseTables, TableRows, check_ids, count_rows, unique_ids
+from mpidl.nn.rows import (
+    ABSENT,
+    DENSE,
+    RowIds,
+    SparseTables,
+    TableRows,
+    check_ids,
+    count_rows,
+    unique_ids,
+)
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.parameter_server.layout import narrow_optimizer, narrow_shard
 from mpidl.sync.asynchronous.parameter_server.protocol import TAG, RequestKind, await_transfer
@@ -48,6 +57,7 @@ class RowServer:
         self._tables = SparseTables({name: shard.slots[name] for name in self._names})
         self._optimizers: dict[str, Optimizer] = {}
         self._pushed: dict[int, dict[str, TableRows]] = {}  # by worker
+        self._lr = 0.0
         self.sent = 0
 
     def attach(self, optimizer: Optimizer) -> None:
@@ -68,11 +78,12 @@ class RowServer:
             self._group.comm.Send(values, worker, PULL_TAG)
         self.sent += values.nbytes
 
-    def receive(self, worker: int) -> None:
+    def receive(self, worker: int, lr: float) -> None:
         """Receive the gradients that follow a PUSH request, and keep them until `update`."""
         comm = self._group.comm
         counts = np.empty(len(self._names), np.int64)
         gradients = self._pushed[worker] = {}
+        self._lr = lr
         with self._group.during(f"gradient rows from worker {worker}"):
             comm.Recv(counts, worker, PUSH_TAG)
             for name, count in zip(self._names, counts.tolist(), strict=True):
@@ -92,8 +103,8 @@ class RowServer:
         check_ids(ids, height)
         return ids
 
-    def update(self, lr: float, divisor: int) -> None:
-        """Apply the mean of the gradients received since the last update, at `lr / divisor`."""
+    def update(self, divisor: int) -> None:
+        """Apply the mean of the gradients since the last update, at their rate / `divisor`."""
         total = self._tables
         total.gradients = {}
         for worker in sorted(self._pushed):
@@ -105,7 +116,7 @@ class RowServer:
             optimizer.parameters.tables.gradients = {name: rows}
             optimizer.parameters.tables.rate_divisor = divisor
             optimizer.count = self._counts[name]
-            optimizer.step(lr / divisor)
+            optimizer.step(self._lr / divisor)
             self._counts[name] += 1
         self._pushed.clear()
 

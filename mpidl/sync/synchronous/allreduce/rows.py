@@ -15,10 +15,7 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.nn import FlatParameters
-from mpidl.nn.rows import RowIds, SparseTables, TableRows, unique_ids
-
-ABSENT = -1  # the row count of a table without a gradient, and the id that pads a message
-DENSE = np.iinfo(np.int64).max  # the row count of a dense gradient
+from mpidl.nn.rows import ABSENT, DENSE, RowIds, SparseTables, TableRows, count_rows, unique_ids
 
 
 def all_reduce_rows(
@@ -56,7 +53,7 @@ def all_reduce_rows(
 
 def _unite_ids(tables: SparseTables, group: Group) -> tuple[dict[str, RowIds | None], int]:
     """Return the rows that have a gradient on any rank, and the number of bytes sent."""
-    counts = np.array([_count(tables.gradients.get(name)) for name in tables.slots], np.int64)
+    counts = np.array([count_rows(tables.gradients.get(name)) for name in tables.slots], np.int64)
     all_reduce(counts, comm=group, op="max", name="row counts")
     longest = dict(zip(tables.slots, counts.tolist(), strict=True))
     lengths = {name: count for name, count in longest.items() if count not in (ABSENT, DENSE)}
@@ -73,9 +70,3 @@ def _unite_ids(tables: SparseTables, group: Group) -> tuple[dict[str, RowIds | N
     for name, ids in columns.items():
         unions[name] = unique_ids(ids[ids != ABSENT])
     return unions, message[1:].nbytes
-
-
-def _count(gradient: TableRows | None) -> int:
-    if gradient is None:
-        return ABSENT
-    return DENSE if gradient.ids is None else gradient.ids.size

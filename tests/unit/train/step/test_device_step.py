@@ -125,7 +125,11 @@ def test_a_step_is_one_graph_from_the_second_on(gpu_ops: Any, context: Any, name
     assert (asked.graphs, asked.launches, asked.products) == (1, 0, 0)
 
 
-QUEUED = [rule for rule in OPTIMIZERS if not OPTIMIZERS[rule].reads_sums]
+QUEUED = [
+    rule
+    for rule in OPTIMIZERS
+    if OPTIMIZERS[rule].takes_control_array and not OPTIMIZERS[rule].reads_sums
+]
 
 
 @pytest.mark.parametrize("rule", QUEUED)
