@@ -16,7 +16,12 @@ from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
 from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
-from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout, narrow_optimizer, narrow_shard, pair_slices
+from mpidl.sync.asynchronous.parameter_server.layout import (
+    ServerLayout,
+    narrow_optimizer,
+    narrow_shard,
+    pair_slices,
+)
 from mpidl.sync.asynchronous.parameter_server.one_sided import OneSidedWorker, await_update
 from mpidl.sync.asynchronous.parameter_server.protocol import GradientWorker, ShardServer
 from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
@@ -251,7 +256,9 @@ class ParameterServer(ServerStrategy):
     def state(self) -> RunState:
         state = super().state()
         for name, slot in self.parameters.tables.slots.items():
-            state.shared[f"table_updates:{slot.start}"] = np.array([self._table_counts[name]], float)
+            state.shared[f"table_updates:{slot.start}"] = np.array(
+                [self._table_counts[name]], float
+            )
         return state
 
     def load_state(self, state: RunState) -> None:

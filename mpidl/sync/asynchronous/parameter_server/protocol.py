@@ -409,7 +409,9 @@ def _complete(requests: list[Any]) -> Transfer[None]:
     yield requests
 
 
-def await_transfer(engine: ProgressEngine, running: RunningTransfer[None] | None, what: str) -> None:
+def await_transfer(
+    engine: ProgressEngine, running: RunningTransfer[None] | None, what: str
+) -> None:
     """Wait for a transfer. On one node, a response can take less time than the shortest sleep."""
     if running is not None and not running.is_done:
         with engine.group.during(what):
