@@ -45,6 +45,7 @@ nav:
       - Custom steps and datasets: how-to/custom-training.md
       - Check a job: how-to/check.md
       - Large models: how-to/large-models.md
+      - Large embedding tables: how-to/embeddings.md
       - mpidl.fit: how-to/python.md
   - I have data or a pretrained model:
       - Start here: start/own-data.md

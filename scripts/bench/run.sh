@@ -47,6 +47,7 @@ bench launch 900 python scripts/bench/launch.py
 bench module-step 3600 bash -c 'steps --kept mlp cnn gpt'
 bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
 bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'
+bench sparse 900 mpirun -n 2 python scripts/bench/step/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench first-step 600 python scripts/bench/first_step.py
@@ -67,7 +68,6 @@ done'
 extra asynchronous 100 mpirun -n 2 python scripts/bench/collectives/asynchronous.py
 extra torch-backend 300 mpirun -n 2 python scripts/bench/collectives/torch_backend.py
 extra compression 900 mpirun -n 2 python scripts/bench/collectives/compression.py
-extra hogwild 300 mpirun -n 2 python scripts/bench/collectives/hogwild.py
 extra slow-rank 900 mpirun -n 2 mpidl compare examples/fashion-mnist/cnn.toml \
     --set train.max_steps=100 --slow 1:5 --out runs/compare \
     --strategies "allreduce local_sgd gossip async_gossip:graph=random hogwild"

@@ -52,6 +52,11 @@ def minimal(terminal):
     return ["examples/minimal/run.toml"]
 
 
+def ratings(terminal):
+    shrink(terminal, "ratings/make_data.py", ratings=6000)
+    return run_until_training(terminal, find_block("docs/how-to/embeddings.md", "examples/ratings"))
+
+
 def lora(terminal):
     pytest.importorskip("peft")
     from tests.unit.generation.test_pretrained import save_base
@@ -111,6 +116,7 @@ JOBS = {
         name: lambda terminal, name=name: [f"examples/{name}/run.toml"]
         for name in ("potential", "diffusion", "pinn")
     },
+    "ratings": ratings,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},
 }
 

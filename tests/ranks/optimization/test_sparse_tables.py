@@ -7,7 +7,14 @@ torch = pytest.importorskip("torch")
 
 from torch.nn.functional import mse_loss  # noqa: E402
 
+from mpidl.backend import create_ops  # noqa: E402
+from mpidl.collectives import Group  # noqa: E402
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
+from mpidl.nn import FlatParameters  # noqa: E402
+from mpidl.nn.rows import SparseTables, TableRows  # noqa: E402
+from mpidl.nn.specs import ParameterSpec  # noqa: E402
+from mpidl.sync.asynchronous.node_rows import ChangedRows  # noqa: E402
+from mpidl.sync.asynchronous.progress import ProgressEngine  # noqa: E402
 from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization import tables  # noqa: E402
 from tests.ranks.optimization.runs import SAMPLES, STEPS, Job, assert_close, batches  # noqa: E402
@@ -198,3 +205,22 @@ def test_traffic_does_not_depend_on_the_table(context, shared_path, sync):
         job.train(str(rows), steps=STEPS)
         sent.append(job.trainer.parts.strategy.report_sent())
     assert sent[0] == sent[1] > 0
+
+
+@pytest.mark.ranks(3)
+def test_nodes_average_only_changed_rows(context):
+    specs = [ParameterSpec(name, (9, 2)) for name in "ab"]
+    parameters = FlatParameters(specs, create_ops("numpy"))
+    parameters.tables = SparseTables(parameters.slots, parameters.length)
+    group = Group(context.comm)
+    engine = ProgressEngine(context, group)
+    changed = ChangedRows(parameters, context.alone().comm)
+    ids = np.array([[], [0, 4], [4, 8]][context.rank], np.int64)
+    parameters.tables.gradients = {"b": TableRows(ids, np.ones((ids.size, 2), "f4"))}
+    changed.mark()
+    for averaged in ([0, 4, 8], []):
+        parameters.values[:] = context.rank
+        expected = parameters.values.copy()
+        parameters.tables.view("b", expected)[averaged] = 1
+        engine.run(changed.average(group), "rows")
+        np.testing.assert_array_equal(parameters.values, expected)

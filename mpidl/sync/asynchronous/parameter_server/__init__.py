@@ -164,7 +164,7 @@ class ParameterServer(ServerStrategy):
         self.shard = shard = parameters.make_shard(layout.pieces)
         self._table_counts: Counter[str] = Counter()
         if tables := parameters.tables:
-            self.partition = layout.pieces  # so that checkpoints do not gather the optimizer state
+            self.partition = layout.pieces  # checkpoints then gather no optimizer state
         self.server: ShardServer | None = None
         self.worker: GradientWorker | None = None
         if self.serves:

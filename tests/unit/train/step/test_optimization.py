@@ -71,7 +71,6 @@ def test_return_forms():
         (lambda o: ([o], [lrs.ReduceLROnPlateau(o)]), "monitor"),
         (lambda o: ([o], [lrs.StepLR(make_optimizer(), 1)]), "returned"),
         (lambda o: ([o], [{"scheduler": lrs.StepLR(o, 1), "interval": "batch"}]), "interval"),
-        (lambda o: make_optimizer(torch.optim.SparseAdam), "sparse"),
     ],
 )
 def test_invalid_return_forms(make, term):
