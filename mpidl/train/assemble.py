@@ -55,8 +55,8 @@ from mpidl.train.optimization.build import (
     build_ema,
     build_run_optimizer,
 )
-from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.optimization.tables import select_sparse_tables
+from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import constructing, construction_options

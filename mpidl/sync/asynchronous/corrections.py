@@ -14,6 +14,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.log import logger
 from mpidl.optim import Adam, AdamW, Optimizer
+from mpidl.optim.sparse import SparseAdam
 
 SAMPLE = 4096  # elements from which the gradient noise is estimated
 ESTIMATE_EVERY = 8  # updates
@@ -57,7 +58,7 @@ class UpdateCorrections:
         Args:
             sharers: Number of first-moment buffers among which the optimizer's steps are divided.
         """
-        if optimizer is None or type(optimizer) not in (Adam, AdamW):
+        if optimizer is None or type(optimizer) not in (Adam, AdamW, SparseAdam):
             return 1.0
         if self.is_enabled and self.workers > 1 and self._calls % ESTIMATE_EVERY == 0:
             noise = estimate_noise(optimizer, optimizer.count // sharers)
@@ -73,12 +74,13 @@ def estimate_noise(adam: Optimizer, steps: int) -> float:
     estimates mean^2 + c * variance, where c is the sum of the squared weights of its average.
     """
     beta1, beta2 = adam.decay_rates
-    if steps < 2 or not beta1:
+    ranges = adam.parameters.tables.dense_within(0, adam.state["first"].size)
+    if steps < 2 or not beta1 or not ranges:
         return 0.0
-    stride = adam.state["first"].size // SAMPLE | 1  # odd, unlike most row lengths
+    stride = sum(b - a for a, b in ranges) // SAMPLE | 1  # odd, unlike most row lengths
     first, second = (
-        np.asarray(adam.ops.to_host(adam.state[name][::stride].copy()), np.float64)
-        for name in ("first", "second")
+        np.concatenate([adam.ops.to_host(array[a:b:stride].copy()) for a, b in ranges], dtype=float)
+        for array in (adam.state["first"], adam.state["second"])
     )
     used = second > 0
     if not used.any():
