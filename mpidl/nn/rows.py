@@ -112,6 +112,8 @@ class SparseTables:
         gradients: The current gradient of each table that has one. Each backward pass replaces it.
         dense_ranges: The ranges [start, stop) of the buffer that hold all other parameters.
         rate_divisor: The number by which an asynchronous strategy divides the learning rate.
+        coalesces: If False, the ids of a gradient may repeat and are not sorted. That suffices for
+            plain SGD on the rank that has computed the gradient.
         fetch: If servers hold the tables, a function that brings the given rows of a table (None:
             all rows) up to date. A training pass must call it before it reads them.
     """
@@ -120,6 +122,7 @@ class SparseTables:
         self.slots = dict(slots or {})
         self.gradients: dict[str, TableRows] = {}
         self.rate_divisor = 1.0
+        self.coalesces = True
         self.fetch: Callable[[str, NDArray[Any] | None], None] | None = None
         self._noted: set[str] = set()
         starts = [0, *map(padded_stop, self.slots.values())]

@@ -163,7 +163,7 @@ class TorchLoss(Loss, PythonState):
                 mean, count = mean.masked_fill(divisor < 0, math.nan), self._device.array(count)
             else:
                 mean = value.detach() * (factor / divisor) if divisor else x.new_zeros(())
-            losses = mean.to(x.dtype).repeat(samples * positions)
+            losses = mean.to(x.dtype).expand(samples * positions)
             gradient, rows = (to_array(tensor, self._device) for tensor in (slope, losses))
         correct = _correct(outputs, targets) if classes else None
         weight = None if count is None else count * positions

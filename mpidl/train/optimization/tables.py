@@ -57,6 +57,8 @@ def select_sparse_tables(config: Config, model: Model, task: Task, run: RunInfo)
     for cause, names in costs.items():
         logger.info(describe_dense_cost(names, cause))
     parameters.tables = SparseTables(sparse, parameters.length)
+    is_linear = config.optim.name == "sgd" and not config.optim.clip_norm
+    parameters.tables.coalesces = not (is_linear and config.sync.strategy == "hogwild")
 
 
 def _find_uses(model: Model) -> dict[str, TableUse]:

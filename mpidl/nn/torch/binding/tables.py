@@ -76,6 +76,8 @@ def read_gradient_rows(gradient: Tensor, parameters: FlatParameters) -> TableRow
     ids = private.sparse_indices(gradient).numpy()[0]
     values = private.sparse_values(gradient).to(dtype).numpy()
     check_ids(ids, len(gradient))  # a custom autograd function may return any ids
+    if not parameters.tables.coalesces:  # copies: both may be views of the batch's buffers
+        return TableRows(ids.copy(), values.copy())
     return TableRows.coalesce(ids, values, parameters.ops)
 
 

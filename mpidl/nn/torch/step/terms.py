@@ -64,7 +64,7 @@ class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         if func in _LOSSES:
-            given = _signature(func).bind(*args, **(kwargs or {})).arguments
+            given = _name_arguments(func, args, kwargs or {})
             denominator = _denominator(_LOSSES[func], given) if result.dim() == 0 else None
         elif self._results and len(args) == 2 and not kwargs:
             denominator = self._follow(getattr(func, "__name__", ""), *args)
@@ -103,6 +103,15 @@ class TorchReductions(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 _signature = cache(inspect.signature)
 
 
+def _name_arguments(
+    loss: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> dict[str, object]:
+    """Return the arguments of a valid call in the order of its signature; faster than `bind`."""
+    names = _signature(loss).parameters
+    given = dict(zip(names, args, strict=False))
+    return given | {name: kwargs[name] for name in names if name in kwargs}
+
+
 def _denominator(name: str, given: Mapping[str, Any]) -> Any:
     """Return what a call of a loss function divides its sum by, as a number or tensor."""
     reduction, weight = given.get("reduction", "mean"), given.get("weight")
@@ -122,6 +131,8 @@ def _denominator(name: str, given: Mapping[str, Any]) -> Any:
     if name in _WEIGHTED and weight is not None:
         return weight.sum(dtype=torch.float64)
     if name in _ELEMENTWISE:
+        if first.shape == second.shape:  # `broadcast_shapes` takes longer than a small loss
+            return first.numel()
         return torch.broadcast_shapes(first.shape, second.shape).numel()
     return first.shape[:-1].numel() if name in _ROWWISE else None
 
