@@ -57,7 +57,7 @@ def saved_step(folder):
     return read_checkpoint(list_checkpoints(folder / "checkpoints")[0]).meta.step
 
 
-@pytest.mark.exhaustive("parameter_server")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("strategy", ["hogwild", "parameter_server"])
 def test_id_outside_the_table(example, command, tmp_path, strategy):
     arguments = command(f"sync.strategy={strategy}", f"model.name={example}/late.py:Late")
