@@ -124,7 +124,7 @@ class Augmentation(ABC):
 
 
 def check_movable_targets(augmentation: Augmentation) -> None:
-    """Raise ConfigError if targets have spatial axes that differ from those of the inputs."""
+    """Raise ConfigError if the targets and the inputs have different spatial axes."""
     samples = augmentation.samples
     if len(samples.target_shape) > 1 and not samples.has_field_targets:
         raise augmentation.error(

@@ -100,10 +100,10 @@ class ShardCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Write the shards. Collective."""
+        from mpidl.data.formats.chunk_cache import caching_chunks
         from mpidl.data.loading.training import read_memory_limit
         from mpidl.data.prepare.split import shuffle_source
         from mpidl.data.prepare.writer import WriteOptions, write_parts
-        from mpidl.data.sources.chunk_cache import caching_chunks
         from mpidl.observe.progress import Progress
 
         context = init()

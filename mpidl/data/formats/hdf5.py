@@ -14,13 +14,13 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
+from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.hdf5_samples import SUFFIXES, Hdf5Samples, SamplePer, is_variable_length
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.packing import Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
 from mpidl.data.sources.array_files import PartOptions, choose_part, divide_names, source_of_arrays
 from mpidl.data.sources.axes import read_axes, sample_axis
-from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.hdf5_attributes import is_placeholder
 from mpidl.data.sources.hdf5_discovery import (
     NO_NUMBERS,

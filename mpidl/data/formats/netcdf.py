@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import UNWRITTEN
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.hdf5_values import GzipRows, open_gzip_rows
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
 from mpidl.data.sources.unwritten import find_unwritten, note_unwritten

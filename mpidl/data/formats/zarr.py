@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf import join_datasets
 from mpidl.data.schema.field import Arrays
-from mpidl.data.sources.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.sources.source import Importer, Roles, Source, equal_lengths, unusable
 from mpidl.data.sources.variables import VariableOptions
 from mpidl.errors import DataError

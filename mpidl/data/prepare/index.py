@@ -27,7 +27,7 @@ from mpidl.data.prepare.fields import (
     local_segments,
     note_roles,
 )
-from mpidl.data.prepare.index_views import Timeline, find_scaled, with_unpacking
+from mpidl.data.prepare.index_views import SeriesFiles, find_scaled, with_unpacking
 from mpidl.data.schema.field import Arrays, Field, describe_field
 from mpidl.data.schema.manifest import (
     VERSION,
@@ -237,12 +237,12 @@ def _plan(paths: Sequence[Path], options: IndexOptions) -> _Plan:
     notes += remarks(files[0], unpacked=options.unpack)
     windows = None
     if options.windows is not None:
-        timeline = Timeline.of(files)
-        files = timeline.files
-        notes += timeline.notes
-        plan = replace(plan, series=timeline.plan)
+        series = SeriesFiles.of(files)
+        files = series.files
+        notes += series.notes
+        plan = replace(plan, series=series.plan)
         past = _find_past(files[0], options, scaled)
-        windows = timeline.cut(options.windows, slice(*options.rows), fields, past)
+        windows = series.cut(options.windows, slice(*options.rows), fields, past)
     elif not options.sample_per:
         notes += doubt_rows(files, options.plan)
     rows = _select_rows([file.samples for file in files], options.rows)

@@ -65,7 +65,7 @@ def with_unpacking(manifest: Manifest, files: Sequence[Variables], scaled: set[s
 
 
 @dataclass(frozen=True)
-class Timeline:
+class SeriesFiles:
     """Files whose concatenated rows are the steps of time series.
 
     Attributes:
@@ -79,7 +79,7 @@ class Timeline:
     notes: list[str]
 
     @staticmethod
-    def of(files: Sequence[ExaminedFile]) -> Timeline:
+    def of(files: Sequence[ExaminedFile]) -> SeriesFiles:
         """Sort files and find gaps, by the same rules as `mpidl shard`.
 
         Raises:
@@ -112,7 +112,7 @@ class Timeline:
                     remedy=_COPY,
                 )
             files = [files[number] for number in order]
-        return Timeline(list(files), steps.stops, steps.plan, notes)
+        return SeriesFiles(list(files), steps.stops, steps.plan, notes)
 
     def cut(
         self, windows: Windows, rows: slice, fields: Mapping[str, Field], past: Sequence[str]

@@ -5,9 +5,9 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
+from mpidl.data.formats import chunk_cache
+from mpidl.data.formats.chunk_cache import ChunkCache, ChunkedArray
 from mpidl.data.prepare import writer
-from mpidl.data.sources import chunk_cache
-from mpidl.data.sources.chunk_cache import ChunkCache, ChunkedArray
 
 X = np.arange(600 * 8, dtype="f4").reshape(600, 8)
 
