@@ -20,7 +20,10 @@ def test_a_forecast_in_place(terminal, index, script):
             file["t2m"].attrs["scale_factor"] = 0.5
     assert "7,993 samples" in terminal.run(index)
     terminal.python(script, "assert (batch['t2m'] - batch['t2m_past'][:, 1] == 3).all()")
-    terminal.prepare("init data --out run.toml", "train run.toml --set train.epochs=1")
+    terminal.prepare(
+        "init data --out run.toml",
+        "train run.toml --set train.epochs=1 --set train.output=runs/run",
+    )
     assert terminal.prepare("evaluate runs/run --data era5-1.nc")["samples"] == 4093
 
 
