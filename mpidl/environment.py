@@ -192,6 +192,14 @@ COMMIT_STEPS = Variable(
     "optimizer steps between the checkpoints of `State.loop` and of the callbacks for Trainers; "
     "overrides `every_steps` unless it is 0",
 )
+COMPAT = Variable(
+    "MPIDL_COMPAT",
+    "",
+    "`0.4.0`: loaders and `mpidl generate` behave as in that release, "
+    "[if 0.5.0 differs](compatibility.md#programs-of-040)",
+    ("0.4.0",),
+    is_job_wide=True,
+)
 
 CODE = Variable(
     "MPIDL_CODE",

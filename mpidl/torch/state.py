@@ -219,9 +219,10 @@ class State:
         """Yield the batches of one epoch, so that a commit can save the position in the epoch.
 
         After a restore, the first call continues at that position. A loader of `use_all_ranks` or
-        `resumable`, or another one with `state_dict`, continues at once. Other loaders load and
-        discard the earlier batches; give them to `State` too if they have generators. Use this
-        method for the training loader only. The result has the loader's length.
+        `resumable`, or another one whose `state_dict` changes between batches, continues at once,
+        also within `tqdm`. Other iterables load and discard the earlier batches; give them to
+        `State` too if they have generators. Use this method for the training loader only. The
+        result has the loader's length.
 
         Args:
             variables: As for `loop`, the variables that belong to the epoch, such as sums.
@@ -321,7 +322,7 @@ class State:
                 f"save. To resume exactly, pass it: State(..., {names[0]}={names[0]})"
             )
         current = self._epochs.current
-        loaders = contents.loaders | ({"the loader": current[1]} if current else {})
+        loaders = contents.loaders | ({"the loader": current.loader} if current else {})
         self._loaders.warn_of_omissions(loaders, is_iterating=current is not None)
         given = contents.parts | contents.loaders | contents.values
         if names := [name for name in vars(self) if name not in given and name[0] != "_"]:
@@ -395,7 +396,8 @@ class State:
         with context.fail_together(activity):
             self._contents.restore(entries, vars(self), shards, same_ranks=same_ranks)
             self._saved_loop = _decode(stored.local or entries, LOOP)
-            self._loaders.restore(_decode(stored.local or entries, LOADERS))
+            loaders = _decode(stored.local or entries, LOADERS)
+            self._loaders.restore(loaders, has_loop=self._saved_loop is not None)
         active = exchanges_of(self._contents.parameters())
         exchanges.restart(active)
         with context.fail_together(activity):
@@ -441,6 +443,6 @@ class State:
                 "restore()"
             )
         position = _decode(entries, POSITION)
-        self._epochs.restored = position and EpochPosition(
-            **position | {"start": for_this_rank(position["start"])}
-        )
+        if position is not None:
+            position = EpochPosition(**position | {"start": for_this_rank(position["start"])})
+        self._epochs.restore(position, self._loaders.saved)

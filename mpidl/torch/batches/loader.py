@@ -8,18 +8,22 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch.utils.data import Subset
 
 from mpidl import distributed as dist
 from mpidl.data.custom.hashes import SampleHash
+from mpidl.environment import COMPAT
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
-from mpidl.torch.batches.resumable import LoaderEpoch, ResumableLoader, copy_loader
+from mpidl.torch.batches.resumable import LoaderEpoch, ResumableLoader, copy_loader, draw_base_seed
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
 from mpidl.torch.gradients.guard import batch_problem
+
+KNOWN_SEEDS = 256  # the latest base seeds, among which a loader recognizes a repeated one
 
 
 class RankBatches:
@@ -71,17 +75,60 @@ class SharedLoader(ResumableLoader):
     epoch_callbacks: list[Callable[[], None]]
     _splits_stream = False
     _batches_to_inspect = 8
+    _epoch_by_seed: dict[int, int]  # the first epoch with each base seed, in the order of last use
+    _repeated_epoch: int | None = None
+    _has_ignored_seed = False
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch, and set the loss weight to match. Collective."""
+        self._apply_rewind()
         if self.epoch_callbacks and self._restored is None:
             separate_generators()  # the loop may have seeded or restored them again
         for callback in self.epoch_callbacks:
             callback()
         return super().__iter__()
 
-    def _agree_on_seed(self, drawn: int) -> int:
-        return int(dist.broadcast_object(drawn))
+    @property
+    def _seeded_epoch(self) -> int:
+        return super()._seeded_epoch if self._repeated_epoch is None else self._repeated_epoch
+
+    def _use_base_seed(self, drawn: int) -> None:
+        """Repeat the seeds of an earlier epoch if the script has seeded both alike. Collective.
+
+        Other epochs do not derive their seeds from `drawn`, which depends on the number of ranks.
+        """
+        initial = (self.generator or torch.default_generator).initial_seed()
+        is_first_draw = drawn == draw_base_seed(torch.Generator().manual_seed(initial))
+        drawn, is_first_draw = dist.broadcast_object([drawn, is_first_draw])
+        super()._use_base_seed(drawn)
+        # Without workers, PyTorch uses a loader's own generator only for the order.
+        if self.is_stream or (self.generator is not None and not self.num_workers):
+            return
+        known = dict(self._epoch_by_seed)
+        earlier = known.pop(drawn, None)
+        known[drawn] = self.epochs_begun - 1 if earlier is None else earlier
+        self._epoch_by_seed = dict(list(known.items())[-KNOWN_SEEDS:])
+        # A seed that was set for validation must not freeze the augmentation of the next epoch.
+        self._repeated_epoch = earlier if is_first_draw or not self.epoch_callbacks else None
+        if self._repeated_epoch != earlier and not self._has_ignored_seed and dist.rank() == 0:
+            self._has_ignored_seed = True
+            logger.warning(
+                "PyTorch's generator has the same state as before an earlier epoch, but the loader "
+                "of use_all_ranks gives its samples new seeds. To repeat their random numbers, "
+                "call torch.manual_seed directly before the epoch, or set MPIDL_COMPAT=0.4.0"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position after the batches that were yielded, with the seeds."""
+        seeds = {"base_seeds": dict(self._epoch_by_seed), "repeated_epoch": self._repeated_epoch}
+        return super().state_dict() | seeds
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Make the next iteration continue where `state_dict` was called; {} changes nothing."""
+        super().load_state_dict(state_dict)
+        if state_dict:
+            self._epoch_by_seed = dict(state_dict.get("base_seeds", {}))
+            self._repeated_epoch = state_dict.get("repeated_epoch")
 
     def _index_batches(self) -> Callable[[], Any]:
         return self.batch_sampler.draw  # type: ignore[no-any-return]
@@ -142,7 +189,9 @@ def share_batches(loader: Any) -> Any:
     shared = copy_loader(loader, SharedLoader, "share_batches")
     select = partial(_part_of, rank=dist.rank(), size=dist.size())
     shared.__dict__.update(_select=select, _seeds_by_rank=False, epoch_callbacks=[])
+    shared._epoch_by_seed = {}
     if not shared.is_stream:
+        shared.legacy_seeds = bool(COMPAT.value)
         shared.__dict__.update(batch_sampler=RankBatches(loader.batch_sampler))
     if dist.rank():
         shared.worker_init_fn = WorkerInit(loader.worker_init_fn, dist.rank())

@@ -27,6 +27,7 @@ from mpidl.torch.batches.samples import (
     unpack_generators,
 )
 from mpidl.torch.batches.streams import StreamEpoch, StreamMark
+from mpidl.torch.batches.subclass import SubclassState, inherited_classes
 from mpidl.torch.resume import sources
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
@@ -49,6 +50,11 @@ def _rank_and_size() -> list[int]:
     if c10d.is_available() and c10d.is_initialized():
         return [c10d.get_rank(), c10d.get_world_size()]
     return [launcher.rank(), launcher.size()]
+
+
+def draw_base_seed(generator: torch.Generator | None) -> int:
+    """Draw the number from which a DataLoader derives the seeds of its workers."""
+    return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
 
 
 def _warn_on_first_rank(text: str) -> None:
@@ -77,10 +83,17 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
     Attributes:
         epochs_begun: Number of iterations that were started, which selects the seeds of the next.
         legacy_seeds: Read as mpidl 0.4.0 did, without seeds for samples or a position.
+        pending_rewind: A state to load if the loader is read next, except for its generators.
+        pending_epoch: A state to load in the same way if its epoch is about to begin.
+        on_continue: Called once if a restored iteration continues.
     """
 
     epochs_begun = 0
     legacy_seeds = False
+    pending_rewind: dict[str, Any] | None = None
+    pending_epoch: dict[str, Any] | None = None
+    on_continue: Callable[[], None] | None = None
+    _subclass: SubclassState | None = None
     _iterations: WeakKeyDictionary[Any, list[LoaderEpoch]]
     _sample_seed: int | None = None
     _seeds_by_rank = True  # ranks may use equal indices for different samples
@@ -99,6 +112,15 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return getattr(self._accelerated, name)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the attributes to pickle or copy, without the iterations in progress."""
+        state = vars(self) | {"_iterator": None, "_is_finished": True, "on_continue": None}
+        state["_requests"] = self._requests.without_epoch()
+        state.pop("_iterations", None)
+        if not self.is_stream:
+            state["_latest"] = None
+        return state
+
     def wrap_in(self, prepared: Any) -> None:
         """Read through a copy of a loader of Accelerate, which moves batches and marks the last."""
         self._accelerated = object.__new__(type(prepared))
@@ -110,19 +132,44 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         return isinstance(self.dataset, IterableDataset)
 
     @property
+    def has_subclass_state(self) -> bool:
+        """Return whether the original loader is of a subclass with its own `state_dict`."""
+        return self._subclass is not None
+
+    @property
     def is_in_epoch(self) -> bool:
         """Return whether an iteration is in progress, or a restored one has yet to continue."""
         return self._restored is not None or self.running_epoch is not None
 
     @property
+    def restored_batches(self) -> int | None:
+        """Return the position of a restored iteration that has yet to continue, if there is one."""
+        return None if self._restored is None else int(self._restored["batches"])
+
+    @property
+    def running_epochs(self) -> list[LoaderEpoch]:
+        """Return the iterations that are in progress, from the outermost to the innermost."""
+        slots: dict[Any, list[LoaderEpoch]] = dict(vars(self).get("_iterations", {}))
+        return [slot[0] for it, slot in slots.items() if getgeneratorstate(it) != GEN_CLOSED]
+
+    @property
     def running_epoch(self) -> LoaderEpoch | None:
         """Return the innermost iteration that is in progress, if there is one."""
-        slots: dict[Any, list[LoaderEpoch]] = dict(vars(self).get("_iterations", {}))
-        running = (it for it in reversed(slots) if getgeneratorstate(it) != GEN_CLOSED)
-        return next((slots[iterator][0] for iterator in running), None)
+        return next(reversed(self.running_epochs), None)
+
+    def _apply_rewind(self) -> None:
+        if self.pending_rewind is not None:
+            self._load_position(self.pending_rewind)
+
+    def _load_position(self, state: dict[str, Any]) -> None:
+        self.load_state_dict(state | {"generators": pack_generators(self._sampler_generators())})
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the batches of a new epoch, or the remaining batches of a restored one."""
+        self._apply_rewind()
+        pending = self.pending_epoch
+        if pending and self._restored is None and pending["epoch"] == self.epochs_begun + 1:
+            self._load_position(pending)
         epoch, batches = self._open()
         slot = [epoch]
         iterator = self._follow_restores(slot, batches)
@@ -131,9 +178,11 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
 
     def _follow_restores(self, slot: list[LoaderEpoch], batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches. A script may have created this iterator before it loads a state."""
+        self._apply_rewind()
         while True:
             for batch in self._deliver(slot[0], batches) if self._restored is None else ():
                 yield batch
+                self._apply_rewind()
                 if self._restored is not None:
                     break
             if self._restored is None:
@@ -142,6 +191,9 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             slot[0], batches = self._open()
 
     def _deliver(self, epoch: LoaderEpoch, batches: Iterator[Any]) -> Iterator[Any]:
+        if self.on_continue is not None:
+            self.on_continue()
+            self.on_continue = None
         for batch in batches:
             epoch.advance()
             yield batch
@@ -150,28 +202,42 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         saved, self._restored = self._restored, None
         if saved is None and not self.legacy_seeds:
             self._count_epoch()
-        seed, number = self._sample_seed or 0, self.epochs_begun - 1
+        seed = self._sample_seed or 0
         seed = mix_seed(seed, _rank_and_size()[0]) if self._seeds_by_rank else seed
         begin = self._begin_stream if self.is_stream else self._begin_sampling
-        self._latest = epoch = begin(seed, number, saved and saved["position"])
+        self._latest = epoch = begin(seed, self._seeded_epoch, saved and saved["position"])
         epoch.batches, self._is_finished = saved["batches"] if saved else 0, False
-        if self._accelerated is None:
+        if self._accelerated is not None:
+            self._accelerated.base_dataloader.generator.manual_seed(self._worker_seed())
+            return epoch, iter(self._accelerated)
+        if self._subclass is None or not self._subclass.has_iterator:
             return epoch, super().__iter__()
-        self._accelerated.base_dataloader.generator.manual_seed(self._worker_seed())
-        return epoch, iter(self._accelerated)
+        if not epoch.batches:
+            self._subclass.begin_epoch(self)
+            return epoch, super().__iter__()
+        count = 0 if self.is_stream else epoch.batches  # a stream cannot be read again
+        epoch.batches -= count
+        batches = self._subclass.replay(self, super().__iter__, count)
+        epoch.batches += count
+        return epoch, batches
+
+    @property
+    def _seeded_epoch(self) -> int:
+        """Return the number that selects the seeds of the latest iteration."""
+        return self.epochs_begun - 1
 
     def _count_epoch(self) -> None:
-        if not (self.persistent_workers and self.epochs_begun):
-            # A DataLoader draws this number for its workers, so the order remains PyTorch's.
-            drawn = int(torch.empty((), dtype=torch.int64).random_(generator=self.generator))
-            if self._sample_seed is None:
-                self._sample_seed = self._agree_on_seed(drawn)
+        draws_seed = not (self.persistent_workers and self.epochs_begun)
         if type(self.sampler) is DistributedSampler:
             self.epochs_begun = max(self.epochs_begun, self.sampler.epoch)
         self.epochs_begun += 1
+        if draws_seed:
+            # A DataLoader draws this number for its workers, so the order remains PyTorch's.
+            self._use_base_seed(draw_base_seed(self.generator))
 
-    def _agree_on_seed(self, drawn: int) -> int:
-        return drawn
+    def _use_base_seed(self, drawn: int) -> None:
+        if self._sample_seed is None:
+            self._sample_seed = drawn
 
     def _index_batches(self) -> Callable[[], Any]:
         """Return a function that draws the batches of indices of an epoch."""
@@ -244,12 +310,20 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             "stream": deepcopy(self.dataset.state_dict()) if self.is_stream else None,
             "iteration": getattr(self._accelerated, "iteration", None),
             "legacy_seeds": self.legacy_seeds,
+            "subclass": self._subclass and self._subclass.capture(self),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Make the next iteration continue where `state_dict` was called; {} changes nothing."""
         if not (state := dict(state_dict)):
             return
+        if self._subclass is not None and "legacy_seeds" not in state:  # as mpidl 0.4.0 saved it
+            self._subclass.load(self, state)
+            return
+        if self._subclass is not None and state.get("subclass"):
+            self._subclass.restore(self, state["subclass"])
+        self.pending_rewind = None
+        self.on_continue = None
         self._sample_seed, self.epochs_begun = state["seed"], state["epoch"]
         self.legacy_seeds, self._latest, self._is_finished = state["legacy_seeds"], None, True
         unpack_generators(self._sampler_generators(), state["generators"])
@@ -280,14 +354,17 @@ def copy_loader(loader: Any, kind: type[L], where: str) -> L:
             where=where,
             remedy="add both methods, or keep the DataLoader and read another part on each rank",
         )
-    if issubclass(base, DataLoader) and base is not DataLoader and not sources.has_state(loader):
-        kind = type(base.__name__, (kind, base), {})
+    inherited = () if isinstance(loader, ResumableLoader) else inherited_classes(loader)
+    if inherited:
+        kind = type(base.__name__, (kind, *inherited), {})
     copy = object.__new__(kind)
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     # DataLoader forbids assigning most attributes after construction.
     copy.__dict__.update(vars(getattr(loader, "base_dataloader", loader)))
     copy.__dict__.update(_iterator=None, in_order=True, _requests=RequestSampler(sampler))
     copy.__dict__.pop("_iterations", None)
+    if inherited and sources.has_state(loader) and hasattr(base, "state_dict"):
+        copy._subclass = SubclassState(base)
     if is_stream:
         copy.__dict__.update(_keeps_streams=loader.persistent_workers, persistent_workers=False)
     sources.register(copy)

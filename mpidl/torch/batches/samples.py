@@ -194,6 +194,10 @@ class RequestSampler:
     def __init__(self, original: Any) -> None:
         self._original = original
 
+    def without_epoch(self) -> RequestSampler:
+        """Return a copy that has no epoch in progress."""
+        return RequestSampler(self._original)
+
     def __iter__(self) -> Iterator[BatchRequest]:
         return self.epoch_in_progress.requests()
 

@@ -152,6 +152,14 @@ class LoopContents:
     def _parts_of(self, kind: type) -> dict[str, Any]:
         return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
 
+    def _stateful_loaders(self) -> dict[str, Any]:
+        """Return the copies of DataLoader subclasses that mpidl 0.4.0 saved under their names."""
+        return {
+            name: loader
+            for name, loader in self.loaders.items()
+            if isinstance(loader, ResumableLoader) and loader.has_subclass_state
+        }
+
     def _named_parameters(self) -> dict[str, Any]:
         return {
             path: tensor
@@ -202,7 +210,7 @@ class LoopContents:
     def check_names(self, stored: Iterable[str], file: str) -> None:
         """Reject a checkpoint whose saved names differ from the names given to this `State`."""
         names, expected = [name for name in stored if " " not in name], [*self.parts, *self.values]
-        if set(names) != set(expected):
+        if set(names) - self._stateful_loaders().keys() != set(expected):
             raise OtherNamesError(
                 f"the checkpoint holds {', '.join(names)}, but this State expects "
                 f"{', '.join(expected)}",
@@ -240,6 +248,9 @@ class LoopContents:
                 self.optimizers[name].restore(decode(name, None), extras, self._named_parameters())
             else:
                 part.load_state_dict(decode(name))
+        for name, loader in self._stateful_loaders().items():
+            if name in entries:
+                loader.load_state_dict(decode(name))
         replaced = decode(REPLACED)
         for name, initial in self.values.items():
             if name in self._in_place and name not in replaced:

@@ -30,7 +30,8 @@ from mpidl.torch.resume import sharded
 from mpidl.torch.values import join_tensors
 
 # Version 1 has no index: see `read_version_1`. Version 2 has no loader states and no shards.
-VERSION = 3
+# Version 3 lacks the states of loaders at the start of the epoch.
+VERSION = 4
 Entries = dict[str, list[Bytes]]
 Arrays = dict[str, NDArray[Any]]
 

@@ -3,24 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
+from mpidl.environment import COMPAT
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.sources import registered_loaders
 from mpidl.usercode.python_state import list_names
 
+_CONTINUES = (
+    "the loader continues after batch {} of its epoch. If the script skips finished batches "
+    "itself, it now skips them twice: set MPIDL_COMPAT=0.4.0. To resume without this warning, "
+    "write: for batch in state.iterate(loader)"
+)
+_REWINDS = (
+    "restore() has rewound the running loader to the position after batch {}, so the later batches "
+    "are repeated, even a bad one. To continue with the next batch, set MPIDL_COMPAT=0.4.0"
+)
+
 
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
     """Return whether only `State.iterate` resumes a loader; the script may skip batches itself."""
-    return isinstance(loader, SharedLoader) and (loader.legacy_seeds or loader not in given)
+    if not isinstance(loader, SharedLoader):
+        return False
+    return loader.legacy_seeds or bool(COMPAT.value) or loader not in given
 
 
 class LoaderStates:
-    """The seeds, epochs and positions of the loaders of a process."""
+    """The seeds, epochs and positions of the loaders of a process.
+
+    Attributes:
+        saved: The state of each loader in the checkpoint that was restored last.
+    """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
+        self.saved: dict[str, Any] = {}
         self._absent: set[str] = set()  # the saved loaders that did not exist at the restore
 
     def capture(self, given: Collection[Any]) -> dict[str, Any]:
@@ -36,16 +55,26 @@ class LoaderStates:
             state["finished"] = not loader.is_in_epoch or _restarts_epoch(loader, given)
         return states
 
-    def restore(self, states: dict[str, Any] | None) -> None:
-        """Restore the result of `capture`; None for a file of mpidl 0.4.0 or earlier."""
+    def restore(self, states: dict[str, Any] | None, *, has_loop: bool = False) -> None:
+        """Restore the result of `capture`; None for a file of mpidl 0.4.0 or earlier.
+
+        Args:
+            has_loop: Whether the script uses `State.loop`, and thus was not written for 0.4.0.
+        """
         loaders = registered_loaders()
-        self._absent = {name for name, state in (states or {}).items() if state["epoch"]}
+        self.saved = states or {}
+        self._absent = {name for name, state in self.saved.items() if state["epoch"]}
         self._absent -= loaders.keys()
         for name, loader in loaders.items():
+            is_shared = isinstance(loader, SharedLoader)
             if states is None:
-                loader.legacy_seeds = isinstance(loader, SharedLoader)
-            else:
-                loader.load_state_dict(states.get(name, {}))
+                loader.legacy_seeds = is_shared
+            elif name in states:
+                is_finished = states[name]["finished"] or (is_shared and bool(COMPAT.value))
+                loader.load_state_dict(states[name] | {"finished": is_finished})
+            if is_shared and loader.restored_batches and not (has_loop or loader.is_stream):
+                text = _CONTINUES if loader.running_epoch is None else _REWINDS
+                loader.on_continue = partial(self._warn, text.format(loader.restored_batches))
 
     def warn_of_omissions(self, given: dict[str, Any], *, is_iterating: bool) -> None:
         """Warn of loaders that will not resume exactly.

@@ -1,22 +1,29 @@
-"""Resumes a data loader in the middle of an epoch, at the batch after the last checkpoint."""
+"""Resumes a data loader in the middle of an epoch, at the batch after the last checkpoint.
+
+Within `State.iterate`, this module alone sets the position. It loads the loader's state if that
+holds the position, and otherwise replays the epoch from its start.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
 from operator import length_hint
 from typing import Any, Generic, TypeVar
 
+import torch
+
+from mpidl.environment import COMPAT
 from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import batch_weights
-from mpidl.torch.resume import sources
+from mpidl.torch.resume import replay, sources
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
+from mpidl.usercode.inspection import is_a, loaded
 
 T = TypeVar("T")
 
@@ -28,9 +35,12 @@ class EpochPosition:
     Attributes:
         batches: Number of batches that the loop has received.
         length: Number of batches of the epoch; 0 if the loader has no length.
-        start: The states of all generators when the epoch began, if the loader has no state.
+        start: The states of all generators when the epoch began, if it may be replayed.
         loader: The loader's `state_dict`, if it has one.
         variables: The values of the variables that were given to `State.iterate`.
+        loader_starts: The states of mpidl's loaders when the epoch began; None up to 0.5.0.
+        initial: The packed `state_dict` of another loader when the epoch began. None once that
+            state has changed between two batches, which shows that it holds the position.
     """
 
     batches: int
@@ -38,6 +48,8 @@ class EpochPosition:
     start: dict[str, Any]
     loader: Any = None
     variables: dict[str, Any] = field(default_factory=dict)
+    loader_starts: replay.StatesByLoader | None = None
+    initial: torch.Tensor | None = None
 
 
 class SizedIterator(Generic[T]):
@@ -59,32 +71,129 @@ class SizedIterator(Generic[T]):
         return getattr(vars(self).get("_source"), name)
 
 
-def _saves_position(loader: Any) -> bool:
-    if isinstance(loader, ResumableLoader):
-        return not loader.legacy_seeds
-    return sources.has_state(loader)
+def _without_progress_bars(iterable: Any) -> Any:
+    """Return the loader within tqdm's wrappers, which pass on each batch when it is requested."""
+    while is_a(iterable, loaded("tqdm.std", "tqdm")):
+        if not type(iterable).__iter__.__module__.startswith("tqdm."):
+            break
+        iterable = iterable.iterable
+    return iterable
+
+
+class EpochIteration:
+    """One call of `State.iterate`.
+
+    Attributes:
+        loader: The argument of the call, without progress bars.
+        has_custom_state: Whether the loader has a `state_dict` that is not mpidl's.
+    """
+
+    position: EpochPosition
+
+    def __init__(self, iterable: Iterable[Any], variables: LoopVariables) -> None:
+        self.iterable = iterable
+        self.variables = variables
+        self.loader = loader = _without_progress_bars(iterable)
+        is_copy = isinstance(loader, ResumableLoader)
+        self.has_custom_state = sources.has_state(loader) and not is_copy
+        self._starts: replay.LoaderStarts | None = None
+        self._first_state: torch.Tensor | None = None
+
+    @property
+    def is_resumable(self) -> bool:
+        """Return whether the loader is one of mpidl's, and saves its position."""
+        return isinstance(self.loader, ResumableLoader) and not self.loader.legacy_seeds
+
+    @property
+    def is_last(self) -> bool:
+        """Return whether the current batch is known to be the last."""
+        epoch = self.loader.running_epoch if self.is_resumable else None
+        if isinstance(epoch, StreamEpoch):
+            return epoch.is_last
+        return self.position.batches == self.position.length
+
+    def begin(self, find: Callable[[], Generators]) -> Iterator[Any]:
+        """Begin a new epoch, and record what a replay needs."""
+        self.position = EpochPosition(0, length_hint(self.iterable), {})
+        if not self.is_resumable:
+            self.position.start = generators.capture(find())
+            self._starts = replay.LoaderStarts()
+        if self.has_custom_state:
+            self.position.initial = sources.pack_state(self.loader.state_dict)
+        return iter(self.iterable)
+
+    def advance(self) -> None:
+        """Count a batch that the loop receives."""
+        self.position.batches += 1
+        if self.position.batches == 1:
+            self.note_state()
+
+    def note_state(self) -> None:
+        """Record the state of a custom loader, to see whether later batches change it."""
+        if self.has_custom_state:
+            self._first_state = sources.pack_state(self.loader.state_dict)
+
+    def has_same_state(self, state_dict: Any) -> bool:
+        """Return whether `state_dict` equals the state that `note_state` has recorded."""
+        if self._first_state is None:
+            return False
+        packed = sources.pack_state(lambda: state_dict)
+        return packed is not None and torch.equal(packed, self._first_state)
+
+    def capture(self) -> dict[str, Any]:
+        """Return the fields of the position to save."""
+        position = self.position
+        state = self.loader.state_dict() if self.is_resumable or self.has_custom_state else None
+        if not (COMPAT.value or self.has_same_state(state)):
+            position.initial = None
+        elif position.initial is None and position.batches > 1:
+            position.initial = self._first_state  # it had no state before its first iteration
+        if self._starts is not None:
+            position.loader_starts = self._starts.capture()
+        return vars(position) | {"loader": state, "variables": self.variables.capture()}
+
+
+def _name_of(loader: Any) -> str:
+    return next(
+        (name for name, known in sources.registered_loaders().items() if known is loader), ""
+    )
+
+
+def _continue_from_state(iteration: EpochIteration, length: int) -> Iterator[Any]:
+    position = iteration.position
+    iteration.loader.load_state_dict(position.loader)
+    if iteration.is_resumable:
+        position.batches = iteration.loader.restored_batches or 0
+        position.length = length
+    return iter(iteration.iterable)
 
 
 class Epochs:
     """Counts the batches of the current epoch.
 
     Attributes:
-        current: The position, loader and variables of the iteration in progress, if there is one.
+        current: The iteration in progress, if there is one.
         restored: The position at which the next iteration begins, if it was restored.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self.current: tuple[EpochPosition, Any, LoopVariables] | None = None
+        self._committed: replay.StatesByLoader = {}
+        self.current: EpochIteration | None = None
         self.restored: EpochPosition | None = None
 
     def capture(self) -> dict[str, Any] | None:
         """Return the fields of the position to save, or None between epochs."""
         if self.current is None:
             return self.restored and vars(self.restored)  # type: ignore[return-value]
-        position, loader, variables = self.current
-        state = loader.state_dict() if _saves_position(loader) else None
-        return vars(position) | {"loader": state, "variables": variables.capture()}
+        return self.current.capture()
+
+    def restore(self, position: EpochPosition | None, loaders: replay.StatesByLoader) -> None:
+        """Set the position of the next iteration, given the committed states of the loaders."""
+        self.restored = position
+        self._committed = loaders
+        if position is not None and self.current is None:
+            replay.rewind_unread_iterators(position.loader_starts or {})
 
     def iterate(
         self,
@@ -99,60 +208,117 @@ class Epochs:
             find: Returns the generators of the loop and of the loader.
             between: Called between two batches.
         """
-        position, batches = self._open(loader, find)
-        if position.batches:
+        iteration = EpochIteration(loader, variables)
+        batches = self._open(iteration, find)
+        position = iteration.position
+        if is_resumed := position.batches > 0:
             variables.assign(position.variables)
             self._warn_of_restart(position, variables)
-        outer, self.current = self.current, (position, loader, variables)
+        outer = self.current
+        self.current = iteration
         try:
-            for batch in batches:
-                position.batches += 1
-                epoch = loader.running_epoch if isinstance(loader, ResumableLoader) else None
-                is_stream = isinstance(epoch, StreamEpoch)
-                is_last = epoch.is_last if is_stream else position.batches == position.length  # type: ignore[union-attr]
+            for batch in self._follow_rollbacks(position, batches):
+                iteration.advance()
+                is_last = iteration.is_last
                 stops.is_postponed = is_last and position.batches > 1
                 yield position.batches - 1, batch
                 if not is_last:
                     between()
         finally:
-            self.current, stops.is_postponed = outer, False
-
-    def _open(self, loader: Any, find: Callable[[], Generators]) -> tuple[EpochPosition, Any]:
-        position, self.restored = self.restored, None
-        length = length_hint(loader)
-        if position is not None and position.loader is None and isinstance(loader, SharedLoader):
-            loader.legacy_seeds = True
-        if position is not None and position.loader is not None and _saves_position(loader):
-            loader.load_state_dict(position.loader)
-            batches = iter(loader)
-            if isinstance(loader, ResumableLoader) and loader.running_epoch is not None:
-                position.batches, position.length = loader.running_epoch.batches, length
-            return position, batches
-        if position is not None and (position.length != length or not position.start):
+            self.current = outer
+            stops.is_postponed = False
+        if (
+            is_resumed
+            and not iteration.is_resumable
+            and position.length not in (0, position.batches)
+        ):
             self._warn(
-                f"the epoch starts again: State was committed after batch {position.batches} of "
-                f"{position.length}, but this is another loader, with {length} batches"
+                f"the resumed epoch had {position.batches} batches instead of {position.length}. "
+                "If the loader's state_dict holds its position, pass the loader itself to "
+                "state.iterate; if not, set MPIDL_COMPAT=0.4.0"
             )
-            position = None
+
+    def _follow_rollbacks(self, position: EpochPosition, batches: Iterator[T]) -> Iterator[T]:
+        """Yield the batches. A loop that continues after `restore` uses up that position."""
+        rewound: list[ResumableLoader] = []
+        committed = 0
+        for batch in batches:
+            if any(loader.restored_batches is None for loader in rewound):
+                position.batches = committed
+            yield batch
+            rewound = []
+            if self.restored is not None:
+                committed = self.restored.batches
+                self.restored = None
+                loaders = sources.registered_loaders().values()
+                rewound = [loader for loader in loaders if loader.restored_batches is not None]
+
+    def _open(self, iteration: EpochIteration, find: Callable[[], Generators]) -> Iterator[Any]:
+        position = self.restored
+        self.restored = None
         if position is None:
-            start = {} if _saves_position(loader) else generators.capture(find())
-            return EpochPosition(0, length, start), iter(loader)
-        if not isinstance(loader, ResumableLoader):
+            return iteration.begin(find)
+        iteration.position = position
+        if position.loader is None and position.loader_starts is None:
+            self._upgrade(position, iteration.loader)
+        if position.loader is None and isinstance(iteration.loader, SharedLoader):
+            starts = position.loader_starts or {}
+            saved = starts.get(_name_of(iteration.loader), {})
+            iteration.loader.legacy_seeds = saved.get("legacy_seeds", True)
+        length = length_hint(iteration.iterable)
+        can_replay = position.length == length and bool(position.start)
+        is_stateful = isinstance(iteration.loader, ResumableLoader) or iteration.has_custom_state
+        if position.loader is not None and is_stateful:
+            if can_replay and position.initial is not None:
+                batches = self._replay(iteration, find, position.initial)
+                # After one batch, the state may yet hold a position that the replay has missed.
+                if position.batches > 1 or iteration.has_same_state(position.loader):
+                    return batches
+                del batches  # closing a generator may change the state
+            return _continue_from_state(iteration, length)
+        if can_replay:
+            return self._replay(iteration, find)
+        self._warn(
+            f"the epoch starts again: State was committed after batch {position.batches} of "
+            f"{position.length}, but this is another loader, with {length} batches"
+        )
+        if isinstance(iteration.loader, ResumableLoader):
+            iteration.loader.load_state_dict(iteration.loader.state_dict() | {"finished": True})
+        return iteration.begin(find)
+
+    def _upgrade(self, position: EpochPosition, loader: Any) -> None:
+        """Complete a position of mpidl 0.5.0, which did not look into wrappers."""
+        position.loader_starts = replay.infer_starts(self._committed)
+        state = self._committed.get(_name_of(loader))
+        if state is not None and not state["legacy_seeds"]:
+            position.loader = state | {"finished": False}
+
+    def _replay(
+        self,
+        iteration: EpochIteration,
+        find: Callable[[], Generators],
+        initial: torch.Tensor | None = None,
+    ) -> Iterator[Any]:
+        """Read the epoch again up to its position, which reproduces its order and its seeds."""
+        position = iteration.position
+        if not isinstance(iteration.loader, ResumableLoader) and initial is None:
             self._warn(
                 f"loading and discarding {position.batches} batches, which is not exact if the "
                 "loader prefetches random data in this process, as Accelerate's does. In new runs, "
-                "use loader = mpidl.torch.resumable(loader)"
+                "pass the loader of mpidl.torch.resumable or use_all_ranks itself to state.iterate"
             )
-        # Replaying the epoch's start reproduces its order and the seeds of worker processes.
-        by_path = find()
-        committed = generators.capture(by_path)
-        sources.load(by_path, position.start)
-        batches = iter(loader)
-        for _ in islice(batches, position.batches):
-            pass
+        committed = generators.capture(find())
+        if initial is not None:
+            iteration.loader.load_state_dict(sources.unpack_state(initial))
+        sources.load(find(), position.start)
+        starts = position.loader_starts or {}
+        batches = replay.skip_batches(
+            iteration.iterable, position.batches, starts, self._committed, self._warn
+        )
         batch_weights.consume(is_mean=True, is_applied=True)  # no gradient comes from these
-        generators.restore(by_path, committed)
-        return position, batches
+        generators.restore(find(), committed)
+        iteration.note_state()
+        return batches
 
     def _warn_of_restart(self, position: EpochPosition, variables: LoopVariables) -> None:
         if not variables.names:

@@ -6,8 +6,10 @@ import hashlib
 import inspect
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader
 
 from mpidl.accelerator.gpus import accelerator_kind, device_module
@@ -23,6 +25,19 @@ def has_state(part: Any) -> bool:
     if isinstance(part, DataLoader) and not getattr(part, "use_stateful_dataloader", True):
         return False  # Accelerate defines both methods, but they need a loader of torchdata
     return hasattr(part, "load_state_dict") and not isinstance(part, type)
+
+
+def pack_state(state_dict: Callable[[], Any]) -> torch.Tensor | None:
+    """Call a loader's `state_dict`, and return the encoded result, or None if that fails."""
+    try:
+        return torch.from_numpy(codec.encode(state_dict(), "loader").copy())
+    except Exception:  # some loaders have no state before their first iteration
+        return None
+
+
+def unpack_state(packed: torch.Tensor) -> Any:
+    """Decode the result of `pack_state`."""
+    return codec.decode(packed.cpu().numpy(), "loader")
 
 
 def register(loader: Any) -> None:

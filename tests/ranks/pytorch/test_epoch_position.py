@@ -1,0 +1,281 @@
+"""A resumed epoch has the batches of the uninterrupted one, whatever wraps the loader."""
+
+import copy
+import json
+import pickle
+import random
+from itertools import chain, count, islice, pairwise
+
+import pytest
+
+torch = pytest.importorskip("torch")
+tqdm = pytest.importorskip("tqdm").tqdm
+import mpidl.torch as hvd  # noqa: E402
+from mpidl.torch.resume import sources  # noqa: E402
+from mpidl.torch.resume.position import EpochIteration  # noqa: E402
+from tests.ranks.pytorch.test_state import seed  # noqa: E402
+from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
+from tests.unit.torch.test_resumable import KEPT, Augmented, Counting  # noqa: E402
+
+pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*(worker processes|fork)")]
+DataLoader = torch.utils.data.DataLoader
+
+
+def shuffled(kind=DataLoader, **options):
+    return kind(Augmented(), 6, shuffle=True, **options)
+
+
+def for_training(loader):
+    model = torch.nn.Linear(1, 1)
+    return hvd.use_all_ranks(model, torch.optim.SGD(model.parameters(), 0.1), loader, quiet=False)
+
+
+class Scaling(DataLoader):
+    """Preprocesses its batches with a state that changes in every batch."""
+
+    seen = 0
+
+    def __iter__(self):
+        for batch in super().__iter__():
+            self.seen += 1
+            yield batch * self.seen
+
+    def state_dict(self):
+        return {"seen": self.seen}
+
+    def load_state_dict(self, state):
+        self.seen = state["seen"]
+
+
+class Skipping(Scaling):
+    """Keeps its own position."""
+
+    def __iter__(self):
+        for batch in islice(DataLoader.__iter__(self), self.seen, None):
+            self.seen += 1
+            yield batch
+        self.seen = 0
+
+
+class EpochCounter:
+    """Saves no position, but changes its state when an epoch begins and ends."""
+
+    def __init__(self):
+        self.epoch = 0
+        self.position = 0
+
+    def __len__(self):
+        return 4
+
+    def __iter__(self):
+        self.epoch += 1
+        yield from random.Random(self.epoch).sample(range(99), 4)
+        self.epoch += 1
+
+    def state_dict(self):
+        return vars(self)
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+class Positioned(EpochCounter):
+    def __iter__(self):
+        while self.position < 4:
+            self.position += 1
+            yield self.epoch, self.position
+        self.position = 0
+        self.epoch += 1
+
+
+class BatchCounter(EpochCounter):
+    """Has a state that looks like a position, but is none."""
+
+    def __iter__(self):
+        for batch in range(4):
+            self.position += 1
+            yield batch
+
+
+def each_epoch(wrap):
+    return lambda loader: (wrap(loader) for _ in count())
+
+
+def slices(loader):
+    endless = (batch for _ in count() for batch in loader)
+    return (islice(endless, 5) for _ in count())
+
+
+def after_a_look(loader, wrap):
+    idle = iter(loader)
+    next(idle)
+    return (wrap(loader) for _ in count() if idle)
+
+
+LOADERS = {
+    "shared": lambda: for_training(shuffled()),
+    "resumable": lambda: hvd.resumable(shuffled(generator=torch.Generator().manual_seed(1))),
+    "workers": lambda: hvd.share_batches(shuffled(**KEPT)),
+    "stream": lambda: hvd.share_batches(DataLoader(Counting(), 3)),
+    "scaling": lambda: hvd.share_batches(shuffled(Scaling)),
+}
+CUSTOM = {
+    "skipping": lambda: hvd.share_batches(shuffled(Skipping)),
+    "epoch": EpochCounter,
+    "position": Positioned,
+}
+WRAPPERS = {
+    "bare": each_epoch(lambda loader: loader),
+    "tqdm": each_epoch(lambda loader: tqdm(loader, disable=True)),
+    "enumerate": each_epoch(enumerate),
+    "prefetch": each_epoch(lambda loader: pairwise(chain(loader, [None]))),
+    "filter": each_epoch(lambda loader: islice(chain(loader, loader), 0, None, 2)),
+    "slices": slices,
+    "look": lambda loader: after_a_look(loader, chain),
+    "eager": lambda loader: after_a_look(loader, iter),
+}
+
+
+def attempt(folder, build, wrapper, stop=None, *, is_given=True):
+    """Run 3 epochs, or commit and return after `stop` batches."""
+    sources._loaders.clear()  # as in a new process
+    seed(0)
+    loader = build()
+    validation = hvd.share_batches(DataLoader(torch.utils.data.Subset(Augmented(), range(3)), 3))
+    epochs = WRAPPERS[wrapper](loader)
+    state = hvd.State(folder, epoch=0, seen=[], **({"loader": loader} if is_given else {}))
+    state.restore()
+    while state.epoch < 3:
+        for batch in state.iterate(next(epochs)):
+            step = [batch, torch.rand(1), *validation]
+            state.seen.append(json.dumps(step, default=torch.Tensor.tolist))
+            if len(state.seen) == stop:
+                return state.commit()
+        state.epoch += 1
+    return state.seen
+
+
+def check_resuming(folder, build, wrapper, stops=(1, 4, 5, 7), **options):
+    expected = attempt(folder / "whole", build, wrapper, **options)
+    for stop in stops:
+        attempt(folder / "parts", build, wrapper, stop, **options)
+    assert attempt(folder / "parts", build, wrapper, **options) == expected
+
+
+@pytest.mark.quick("shared-tqdm-True")
+@pytest.mark.exhaustive(
+    *("shared-enumerate-False", "shared-prefetch-True", "shared-slices-True"),
+    *("shared-look-False", "stream-filter-True", "scaling-bare-True", "shared-tqdm-True"),
+)
+@pytest.mark.parametrize("is_given", [True, False])
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_wrapped_loader_resumes_exactly(loader, wrapper, is_given, shared_folder, capfd):
+    check_resuming(shared_folder, LOADERS[loader], wrapper, is_given=is_given)
+    printed = capfd.readouterr().err
+    assert "MPIDL_COMPAT" not in printed
+    assert wrapper not in ("bare", "tqdm") or "discarding" not in printed
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("loader", CUSTOM)
+def test_a_custom_state_resumes_with_and_without_a_position(loader, shared_folder):
+    check_resuming(shared_folder, CUSTOM[loader], "tqdm")
+
+
+@pytest.mark.full
+def test_a_state_that_only_looks_like_a_position_is_reported(shared_folder, capfd, monkeypatch):
+    attempt(shared_folder / "default", BatchCounter, "bare", 2)
+    attempt(shared_folder / "default", BatchCounter, "bare")
+    assert hvd.rank() or "MPIDL_COMPAT" in capfd.readouterr().err
+    monkeypatch.setenv("MPIDL_COMPAT", "0.4.0")
+    check_resuming(shared_folder, BatchCounter, "bare", [2])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("wrapper", ["tqdm", "prefetch"])
+def test_a_position_of_version_3_loses_no_batch(wrapper, shared_folder, monkeypatch):
+    def capture(self):
+        return {name: vars(self.position)[name] for name in ("batches", "length", "start")}
+
+    arguments = shared_folder, LOADERS["shared"], wrapper
+    expected = attempt(*arguments)
+    monkeypatch.setattr(EpochIteration, "capture", capture)
+    attempt(*arguments, 6)
+    assert attempt(*arguments) == expected
+
+
+def numbered(folder):
+    loader = hvd.share_batches(DataLoader([n // 4 for n in range(20)], 4))
+    return loader, hvd.State(folder, loader=loader)
+
+
+@pytest.mark.parametrize(("compat", "expected"), [("", [2, 3, 4]), ("0.4.0", [0, 1, 2, 3, 4])])
+def test_a_restored_loader_warns_or_starts_again(
+    compat, expected, shared_folder, capfd, monkeypatch
+):
+    loader, state = numbered(shared_folder)
+    for batch in loader:
+        if batch[0] == 1:
+            state.commit()
+    monkeypatch.setenv("MPIDL_COMPAT", compat)
+    state.restore()
+    assert [batch[0] for batch in loader] == expected
+    assert hvd.rank() or ("twice" in capfd.readouterr().err) != bool(compat)
+
+
+@pytest.mark.parametrize(("compat", "after"), [("", [2, 3, 4]), ("0.4.0", [4])])
+def test_a_rollback_warns_or_continues(compat, after, shared_folder, capfd, monkeypatch):
+    monkeypatch.setenv("MPIDL_COMPAT", compat)
+    loader, state = numbered(shared_folder)
+    seen = []
+    for _ in range(2):
+        for index, batch in state.enumerate(loader):
+            assert batch[0] == index
+            seen.append(index)
+            if len(seen) == 2:
+                state.commit()
+            elif len(seen) == 4:
+                state.restore()
+    assert seen == [0, 1, 2, 3, *after, 0, 1, 2, 3, 4]
+    assert hvd.rank() or ("rewound" in capfd.readouterr().err) != bool(compat)
+
+
+def read(loader, number=None):
+    if number is not None:
+        torch.manual_seed(number)
+    return torch.cat(list(loader)).tolist()
+
+
+@pytest.mark.parametrize("share", [hvd.share_batches, for_training])
+def test_passes_with_the_same_seed_have_the_same_noise(share):
+    loader = share(DataLoader(Augmented(), 6))
+    passes = [read(loader, number) for number in (7, 8, None, 7)]
+    restarted = share(DataLoader(Augmented(), 6))
+    restarted.load_state_dict(loader.state_dict())
+    passes.append(read(restarted, 8))
+    assert [passes.index(samples) for samples in passes] == [0, 1, 2, 0, 1]
+
+
+def test_a_validation_seed_does_not_freeze_the_augmentation_of_training(capfd):
+    training = for_training(DataLoader(Augmented(), 6))
+    first, second = (hvd.share_batches(DataLoader(Augmented(), 6)) for _ in range(2))
+    before, after = ([read(first, 7), read(second), read(training)] for _ in range(2))
+    assert before[:2] == after[:2] and before[2] != after[2]
+    assert hvd.rank() or "MPIDL_COMPAT" in capfd.readouterr().err
+
+
+def test_a_subclass_with_a_state_keeps_its_preprocessing():
+    loader = for_training(Scaling(torch.ones(12), 4))
+    assert [batch[0] for batch in loader] == [1, 2, 3]
+    loader.load_state_dict({"seen": 7})
+    assert [batch[0] for batch in loader] == [8, 9, 10]
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))])
+@pytest.mark.parametrize("dataset", [Augmented, Counting])
+@pytest.mark.parametrize("share", [hvd.share_batches, hvd.resumable])
+def test_a_used_loader_can_be_pickled(share, dataset, clone):
+    loader = share(DataLoader(dataset(), 6))
+    read(loader)
+    assert read(clone(loader)) == read(loader)
