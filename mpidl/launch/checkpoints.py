@@ -19,6 +19,7 @@ from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import write_file
+from mpidl.launch.versions import add_version, read_versioned
 
 PLACEHOLDER = "{checkpoint}"
 NAME = "checkpoints.json"
@@ -81,7 +82,7 @@ class CheckpointTracker:
         self._path, self._lock = run / NAME, threading.Lock()
         self.latest = LatestCheckpoint()
         with suppress(OSError, *UNDECODABLE):
-            raw = sharedfs.read_current(self._path)
+            raw = read_versioned(self._path)
             self.latest = msgspec.json.decode(raw, type=LatestCheckpoint)
 
     def watch(self, patterns: Sequence[str]) -> None:
@@ -125,7 +126,7 @@ class CheckpointTracker:
     def _store(self, **changes: object) -> None:
         self.latest = msgspec.structs.replace(self.latest, **changes)
         with suppress(OSError):  # the checkpoint is there all the same
-            write_file(self._path, msgspec.json.encode(self.latest))
+            write_file(self._path, msgspec.json.encode(add_version(self.latest)))
 
 
 def last_step(run: Path) -> int:

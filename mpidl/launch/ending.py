@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import publish_new
+from mpidl.launch.versions import add_version, read_versioned
 
 NAME = "ending.json"
 # Errors of gloo, NCCL and the TCPStore that mean that another rank has ended or hangs
@@ -41,7 +41,7 @@ def claim(path: Path, ending: JobEnding) -> bool:
     """Store `ending` unless another rank was first; return whether this rank must report it."""
     partial = path.with_name(f"{path.name}.{ending.rank}-{os.urandom(4).hex()}")
     try:
-        partial.write_bytes(msgspec.json.encode(ending))
+        partial.write_bytes(msgspec.json.encode(add_version(ending)))
         return publish_new(partial, path)
     except OSError:  # several messages are better than none
         return True
@@ -53,7 +53,7 @@ def claim(path: Path, ending: JobEnding) -> bool:
 def read_job_ending(job: Path) -> JobEnding | None:
     """Return the ending in the folder of a job, or None if no rank has claimed one."""
     try:
-        return msgspec.json.decode(sharedfs.read_current(job / NAME), type=JobEnding)
+        return msgspec.json.decode(read_versioned(job / NAME), type=JobEnding)
     except (OSError, *UNDECODABLE):
         return None
 

@@ -36,6 +36,7 @@ from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import StepCounter, phase_of
+from mpidl.launch.versions import add_version, read_versioned
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog
 
@@ -64,7 +65,7 @@ def begin_job(run: Path, script: Mapping[str, object]) -> tuple[Path, int]:
         raise ConfigError(what, file=run, option="--run-dir", remedy="choose a new directory")
     run.mkdir(parents=True, exist_ok=True)
     section = {**script, "jobs": count_jobs(run) + 1}
-    text = json.dumps({"script": section}, indent=1, ensure_ascii=False)
+    text = json.dumps(add_version({"script": section}), indent=1, ensure_ascii=False)
     write_file(config, text.encode(errors="replace") + b"\n")
     latest = CheckpointTracker(run).latest
     step = latest.step if latest.path else last_step(run)
@@ -76,7 +77,7 @@ def begin_job(run: Path, script: Mapping[str, object]) -> tuple[Path, int]:
 def count_jobs(run: Path) -> int:
     """Return the number of jobs that have begun in a run directory."""
     with suppress(OSError, *UNDECODABLE):
-        raw = sharedfs.read_current(run / "config.json")
+        raw = read_versioned(run / "config.json")
         config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
         return msgspec.convert(config.get("script", {}).get("jobs"), int)
     return 0

@@ -135,10 +135,11 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     counts = Counter(hosts)
     _check_layout(settings, list(counts.values()))
     run = settings.create_run_dir()
+    restarts = count_jobs(run)  # rejects a newer format before anything is written
     checkpoints = CheckpointTracker(run)
     checkpoints.catch_up()
     checkpoints.watch(settings.checkpoints)
-    restarts, latest = count_jobs(run), checkpoints.latest.path
+    latest = checkpoints.latest.path
     is_resumable = latest or (restarts and not settings.checkpoints)
     more = fill_arguments(settings.restart_args, latest) if is_resumable else []
     script = {"name": settings.script, "arguments": [*settings.arguments, *more]}

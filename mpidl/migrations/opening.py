@@ -41,6 +41,17 @@ FORMATS = {
     ),
     "sealed file": Format("files for recipients, see docs/how-to/protection.md", {1: "0.2.0"}),
     "tuning table": Format("`tune.json` of `mpidl tune`", {1: "0.1.0"}),
+    "loop state": Format(
+        "the index within a checkpoint of `State`", {1: "0.3.0", 2: "0.4.0", 3: "0.5.0", 4: "0.6.0"}
+    ),
+    "rank state": Format("`mpidl-rank-*.bin` of the callbacks for Trainers", {1: "0.5.0"}),
+    "node snapshot": Format("the files of `checkpoint.memory_steps`", {1: "0.2.0"}),
+    "journal": Format("`*.partial.parts/journal-*` of an unfinished batch job", {1: "0.5.0"}),
+    "launch record": Format(
+        "`config.json`, `checkpoints.json` and `ending.json` of a script's run", {1: "0.5.0"}
+    ),
+    "flight record": Format("the record of one rank in `*.flight`", {2: "0.2.0"}),
+    "flight file": Format("`node-*.flight`, with the records of a node", {1: "0.4.0"}),
 }
 
 

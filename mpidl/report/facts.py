@@ -21,6 +21,7 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
+from mpidl.launch.versions import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
 from mpidl.task import TASKS, is_larger_better
@@ -81,7 +82,7 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
         locate: Replace input paths that are no longer valid; see `locate_inputs`.
     """
     try:
-        raw = (folder / "config.json").read_bytes()
+        raw = read_versioned(folder / "config.json")
         config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
     except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
         raise _not_a_run(folder, error) from error

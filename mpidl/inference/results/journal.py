@@ -14,10 +14,13 @@ from pathlib import Path
 
 import msgspec
 
+import mpidl
 from mpidl import sharedfs
-from mpidl.errors import UNDECODABLE
+from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sync
+from mpidl.migrations.opening import refuse
 
+JOURNAL_VERSION = 1  # also of the journals of mpidl 0.5.0, which have no header
 _FRAME = struct.Struct("<QI")  # size and CRC-32 of an entry
 _PREFIX = "journal-"
 _BLOCK = 1 << 22  # bytes per read
@@ -84,6 +87,13 @@ class JournalEntry(msgspec.Struct, array_like=True):
         return True
 
 
+class _JournalHeader(JournalEntry, array_like=True):
+    """The first entry of a journal of any version. mpidl 0.5.0 reads it as an empty entry."""
+
+    version: int = JOURNAL_VERSION
+    release: str = ""
+
+
 def _read_crc(handle: int, offset: int, size: int) -> int:
     crc, stop = 0, offset + size
     while offset < stop and (block := os.pread(handle, min(_BLOCK, stop - offset), offset)):
@@ -101,19 +111,28 @@ def list_journals(folder: Path) -> list[Path]:
     return sorted(folder.glob(f"{_PREFIX}*"))
 
 
+def _frame(entry: JournalEntry) -> bytes:
+    data = msgspec.msgpack.encode(entry)
+    return _FRAME.pack(len(data), zlib.crc32(data)) + data
+
+
 def append_entry(journal: Path, entry: JournalEntry) -> None:
     """Append an entry durably. The writes that it describes must have been synced."""
-    data = msgspec.msgpack.encode(entry)
     with journal.open("ab") as file:
         if not file.tell():
             sync(journal.parent)
-        file.write(_FRAME.pack(len(data), zlib.crc32(data)) + data)
+            file.write(_frame(_JournalHeader(version=JOURNAL_VERSION, release=mpidl.__version__)))
+        file.write(_frame(entry))
         file.flush()
         os.fdatasync(file.fileno())
 
 
 def read_entries(journal: Path, chunks: int) -> Iterator[JournalEntry]:
-    """Yield the entries before the first damaged one, for a prediction of `chunks` chunks."""
+    """Yield the entries before the first damaged one, for a prediction of `chunks` chunks.
+
+    Raises:
+        DataError: The journal has a format version that this release cannot read.
+    """
     with sharedfs.open_to_verify(journal) as handle:
         position, end = 0, os.fstat(handle).st_size
         while position + _FRAME.size <= end:
@@ -121,9 +140,14 @@ def read_entries(journal: Path, chunks: int) -> Iterator[JournalEntry]:
             position += _FRAME.size + size
             data = os.pread(handle, size, position - size) if position <= end else b""
             try:
-                entry = msgspec.msgpack.decode(data, type=JournalEntry)
+                entry = msgspec.msgpack.decode(data, type=_JournalHeader)
             except UNDECODABLE:
                 return
             if zlib.crc32(data) != crc or not all(0 <= chunk < chunks for chunk in entry.chunks):
                 return
+            if entry.version != JOURNAL_VERSION:
+                what, remedy = refuse("journal", entry.version, entry.release)
+                raise DataError(
+                    what, file=journal, remedy=f"{remedy}, or start again with --restart"
+                )
             yield entry

@@ -79,11 +79,11 @@ class PredictionFile:
         self._offsets: dict[str, int] = context.on_root(
             lambda: self._prepare(restart), f"preparing {final}", dict[str, int]
         )
-        with context.fail_together("opening the file of the predictions"), writing(self.path):
-            self._writer = sharedfs.PageWriter(self.path)
         self.pending: NDArray[np.int64] = context.on_root(
             self._find_pending, f"reading {self.path}", np.ndarray
         )
+        with context.fail_together("opening the file of the predictions"), writing(self.path):
+            self._writer = sharedfs.PageWriter(self.path)
         self.done = layout.samples - layout.count(self.pending)
         self._journal = journal.name_journal(self._parts.folder)
         self._unsynced = journal.JournalEntry()

@@ -9,11 +9,15 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint
+from mpidl.checkpoint.stores import node_memory
 from mpidl.collectives.dispatch import TABLE_VERSION, load_table
 from mpidl.data.loading.legacy_sampler import FormerSampler
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema import manifest
 from mpidl.errors import DataError
+from mpidl.fault import flight
+from mpidl.inference.results.journal import JOURNAL_VERSION
+from mpidl.launch.versions import LAUNCH_VERSION
 from mpidl.migrations import STEPS
 from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
@@ -26,14 +30,28 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         "checkpoint": checkpoint.VERSION,
         "sealed file": int(MAGIC[-1:]),
         "tuning table": TABLE_VERSION,
+        "node snapshot": int(node_memory.MAGIC[-1:]),
+        "journal": JOURNAL_VERSION,
+        "launch record": LAUNCH_VERSION,
+        "flight record": int(flight.MAGIC[-1:]),
+        "flight file": int(flight.NODE_MAGIC[-1:]),
     }
-    assert current.keys() == FORMATS.keys()
+    assert current.keys() == FORMATS.keys() - {"loop state", "rank state"}
     for kind, version in current.items():
         versions = list(FORMATS[kind].versions)
         assert versions[-1] == version and versions == sorted(versions)
         if kind == "data set":
             del versions[versions.index(manifest.PLAIN_VERSION) : -1]  # read without a migration
         assert [(kind, one) for one in versions[:-1]] == [key for key in STEPS if key[0] == kind]
+
+
+def test_the_formats_of_pytorch_loops_are_listed() -> None:
+    pytest.importorskip("torch")
+    from mpidl.torch.resume.files import VERSION
+    from mpidl.torch.trainers.checkpoints import RANK_STATE_VERSION
+
+    assert max(FORMATS["loop state"].versions) == VERSION
+    assert max(FORMATS["rank state"].versions) == RANK_STATE_VERSION
 
 
 def test_the_next_version_of_manifests_names_its_release() -> None:

@@ -226,6 +226,19 @@ def test_a_torn_journal_entry_is_not_done(tmp_path: Path) -> None:
         assert again.done == 0
 
 
+def test_a_newer_journal_is_rejected_and_kept(tmp_path: Path, monkeypatch) -> None:
+    store = PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False)
+    with monkeypatch.context() as patch:
+        patch.setattr("mpidl.inference.results.journal.JOURNAL_VERSION", 2)
+        fill(store, [2])
+        store.close()
+    (journal,) = (tmp_path / "p.h5.partial.parts").iterdir()
+    with pytest.raises(DataError, match="version 2"):
+        PredictionFile(store.final, LAYOUT, init(), restart=False)
+    assert journal.exists()
+    PredictionFile(store.final, LAYOUT, init(), restart=True).close()
+
+
 def test_the_done_flags_of_earlier_releases_count(tmp_path: Path) -> None:
     """Up to 0.4.0, ranks set the flags themselves and wrote no journals."""
     store = PredictionFile(tmp_path / "p.h5", LAYOUT, init(), restart=False)
