@@ -25,11 +25,13 @@ from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_jo
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.cli.model_flags import ModelFlags
 from mpidl.comm.context import Context, init
-from mpidl.errors import MpidlError
+from mpidl.environment import COMPAT
+from mpidl.errors import DataError, MpidlError
 from mpidl.inference.results.output import SUFFIXES
 from mpidl.options import Positive
 
 if TYPE_CHECKING:
+    from mpidl.data.formats.records import RecordFiles
     from mpidl.inference.jobs.job import PredictionJob
     from mpidl.inference.jobs.prompts import GenerationWork
     from mpidl.inference.predict import Predictor
@@ -52,7 +54,8 @@ class GenerateCommand(Command, frozen=True):
         cache: Dtype of the KV cache; int8 needs a quarter of the memory.
         repetition_penalty: Values above 1 make tokens that have already occurred less likely.
         ignore_eos: Continue past the end-of-text token instead of stopping there.
-        chat: Pass prompts through the chat template (default: if the model has one).
+        chat: Pass prompts through the chat template (default: if the model has one, unless it is
+            a run that was trained without it).
         out: Write the completions to this file instead of printing them.
         text: The field of the records that holds the prompts.
         encoding: The encoding of the file of prompts (default: UTF-8).
@@ -104,17 +107,43 @@ class _Generation:
         settings = PredictionSettings(overwrite=args.overwrite, **options)
         self._job = PredictionJob(predictor, settings, context, self._open)
 
+    def _open_prompts(
+        self, paths: Sequence[Path], resources: ExitStack
+    ) -> tuple[RecordFiles, dict[str, str]]:
+        """Return the records, and the field of each input. Collective."""
+        from mpidl.inference.inputs.prompt_lines import read_prompt_lines
+        from mpidl.inference.inputs.records import choose_fields, open_record_files
+        from mpidl.inference.jobs.prompts import GivenPrompts
+
+        args = self._args
+        context = self._context
+
+        def read_lines() -> list[str]:
+            read = partial(read_prompt_lines, paths[0], args.encoding)
+            return [] if args.text else context.on_root(read, f"reading {paths[0]}", list[str])
+
+        prompts = read_lines() if paths and COMPAT.value else args.prompt
+        if paths and not prompts:
+            options = {"text": args.text, "encoding": args.encoding}
+            try:
+                files = resources.enter_context(open_record_files(paths, options, context))
+                return files, choose_fields(
+                    files, "prompt", options, context, self._predictor.fields
+                )
+            except DataError as error:
+                if not (prompts := read_lines()):
+                    if error.option == "--text":
+                        remedy = f"{error.remedy}. For one prompt per line, end the name in .txt"
+                        raise error.replace(remedy=remedy) from None
+                    raise
+        return GivenPrompts(prompts), {"prompt": "prompt"}
+
     def _open(self, paths: Sequence[Path], resources: ExitStack) -> GenerationWork:
         from mpidl.generation import Sampling
-        from mpidl.inference.inputs.records import choose_fields, open_record_files
-        from mpidl.inference.jobs.prompts import GenerationSettings, GenerationWork, GivenPrompts
+        from mpidl.inference.jobs.prompts import GenerationSettings, GenerationWork
 
         args, predictor, context = self._args, self._predictor, self._context
-        files: Any = GivenPrompts(args.prompt)
-        names, options = {"prompt": "prompt"}, {"text": args.text, "encoding": args.encoding}
-        if paths:
-            files = resources.enter_context(open_record_files(paths, options, context))
-            names = choose_fields(files, "prompt", options, context, predictor.fields)
+        files, names = self._open_prompts(paths, resources)
         with context.fail_together("reading the prompts"):
             sampling = Sampling(
                 args.temperature, args.top_k, args.top_p, args.seed, args.repetition_penalty

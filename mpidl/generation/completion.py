@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Protocol
 
+from mpidl.environment import COMPAT
 from mpidl.generation.engine import Finished, Reason, Request
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder, Stream
@@ -80,12 +81,19 @@ class TextGenerator:
     Attributes:
         coder: Encodes prompts and decodes completions.
         make_engine: Returns a new engine; it takes the keyword argument `on_error` of `Engine`.
+        is_chat: Whether a string goes through the chat template by default.
     """
 
     def __init__(
-        self, coder: Coder | Processor, make_engine: Callable[..., GenerationEngine]
+        self,
+        coder: Coder | Processor,
+        make_engine: Callable[..., GenerationEngine],
+        *,
+        is_chat: bool = True,
     ) -> None:
-        self.coder, self.make_engine = coder, make_engine
+        self.coder = coder
+        self.make_engine = make_engine
+        self.is_chat = is_chat and coder.has_template and not COMPAT.value
 
     @cached_property
     def _engine(self) -> GenerationEngine:
@@ -108,14 +116,14 @@ class TextGenerator:
         """Tokenize and validate a prompt or a conversation.
 
         Args:
-            chat: Pass a string through the chat template, as a user's message. None does so if the
-                model has a template. Messages always go through the template.
+            chat: Pass a string through the chat template, as a user's message. None selects
+                `is_chat`. Messages always go through the template.
 
         Raises:
             MpidlError: The prompt is empty or too long, or the model has no chat template.
         """
         coder = self.coder
-        if isinstance(prompt, str) and not (coder.has_template if chat is None else chat):
+        if isinstance(prompt, str) and not (self.is_chat if chat is None else chat):
             tokens = coder.encode(prompt)
             before = [] if isinstance(coder, Processor) and coder.kind == "seq2seq" else tokens
         else:
@@ -173,9 +181,12 @@ class TextGenerator:
 
     def _split_stop(self, stop: Sequence[str]) -> tuple[set[int], list[str]]:
         """Return the stop tokens and the stop strings."""
-        if not isinstance(self.coder, Coder):
+        if isinstance(self.coder, Coder):
+            encoded = {text: self.coder.encode(text) for text in stop if text}
+        elif COMPAT.value:
+            encoded = {text: self.coder.encode(text, special=False) for text in stop if text}
+        else:
             return set(), [text for text in stop if text]
-        encoded = {text: self.coder.encode(text) for text in stop if text}
         tokens = {ids[0] for ids in encoded.values() if len(ids) == 1}
         return tokens, [text for text, ids in encoded.items() if len(ids) != 1]
 

@@ -21,8 +21,11 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
+from mpidl.environment import COMPAT
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
+from mpidl.generation.legacy_sampling import TorchSampler
+from mpidl.generation.sampling import Sampling
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
@@ -87,6 +90,7 @@ class _Row:
     number: int
     request: Request
     limit: int
+    sampler: Sampling | TorchSampler
     tokens: list[int] = field(default_factory=list)
     is_done: bool = False
 
@@ -205,7 +209,10 @@ class TransformersEngine:
         """Queue a request and return its id."""
         self.check(request)
         room = self.length - (1 if self._is_seq2seq else len(request.prompt))
-        self._waiting.append(_Row(next(self._numbers), request, min(request.max_tokens, room)))
+        sampling = request.sampling
+        sampler = TorchSampler(sampling) if COMPAT.value and sampling.temperature else sampling
+        limit = min(request.max_tokens, room)
+        self._waiting.append(_Row(next(self._numbers), request, limit, sampler))
         return self._waiting[-1].number
 
     def cancel(self, number: int) -> None:
@@ -244,7 +251,7 @@ class TransformersEngine:
         else:
             previous = row.tokens if self._is_seq2seq else [*request.prompt, *row.tokens]
             try:
-                token = request.sampling.choose(logits, count, previous)
+                token = row.sampler.choose(logits, count, previous)
             except MpidlError as error:
                 self._fail([row], error)
                 return None

@@ -37,6 +37,7 @@ from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, SourceKind, locate_model
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data, build_loss, check_same_parameters
+from mpidl.modeling.chat_template import was_trained_with_template
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.frozen import as_saved
@@ -548,7 +549,8 @@ class Predictor:
                 processor = find_processor(holder, language_model, self.processor, tokenizer)
             sizes = processor.max_length, self.options.batch_size
             engine = partial(TransformersEngine, language_model.eval(), self._device, *sizes)
-            return TextGenerator(processor, engine)
+            is_chat = not self.has_run or was_trained_with_template(self.meta, self.config)
+            return TextGenerator(processor, engine, is_chat=is_chat)
         if not self.task.gives_tokens:
             what = f"the task {self.spec.task!r}" if self.has_run else "this model"
             remedy = "name a language model, or use 'mpidl predict'"

@@ -165,6 +165,8 @@ class Meta(msgspec.Struct, frozen=True):
         opened_files: Hashes of the project's files that the model's code has read, by path.
         pretrained: The configuration and processor of each pretrained base, by path or hub name.
         external: The frozen parameters of a module that are stored in their own dtype, if any.
+        uses_chat_template: Whether the training data is in the format of the model's chat
+            template; None if that is unknown, or if there is no template.
     """
 
     version: int
@@ -193,6 +195,7 @@ class Meta(msgspec.Struct, frozen=True):
     opened_files: dict[str, str] = {}
     pretrained: dict[str, StoredModel] = {}
     external: ExternalFile | None = None
+    uses_chat_template: bool | None = None
 
     @classmethod
     def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:

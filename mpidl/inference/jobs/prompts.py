@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from mpidl.data.formats.records import FileRecord, RecordFiles
+from mpidl.environment import COMPAT
 from mpidl.generation.completion import Completion, PromptRequest
 from mpidl.generation.decoder import ROWS, CacheKind
 from mpidl.generation.sampling import Sampling
@@ -45,7 +46,7 @@ class GenerationSettings:
 
 
 class GivenPrompts(RecordFiles):
-    """The prompts of the command line, as records."""
+    """The prompts of the command line or of `read_prompt_lines`, as records."""
 
     def __init__(self, prompts: Sequence[str]) -> None:
         self.key, self.names, self._cursor = "", ["prompt"], None
@@ -97,7 +98,9 @@ class GenerationWork(RecordWork):
         self._batch, chunk = batch, chunk_of_batches(batch, samples, most=_BATCHES)
         if isinstance(self._generator.coder, Coder):  # its results do not depend on the batch
             self._batch = chunk = min(ROWS * _BATCHES, -(-samples // ranks)) if ranks else chunk
-        layout = self._begin_layout(chunk, generation=asdict(settings))
+        layout = self._begin_layout(chunk, generation=self._describe_settings())
+        if predictor.has_run and predictor.position.rank == 0 and not COMPAT.value:
+            self._warn_of_changes(predictor.meta.release)
         columns = {name + LENGTHS: ((), "<i8") for name in _TEXTS}
         self.layout = replace(
             layout,
@@ -106,6 +109,39 @@ class GenerationWork(RecordWork):
             texts=_TEXTS,
             notes=replace(layout.notes, class_names=()),
         )
+
+    @property
+    def _omits_template(self) -> bool:
+        """Whether prompts bypass the model's chat template without the user having chosen that."""
+        generator = self._generator
+        is_default = self._settings.chat is None and not self._has_messages
+        return is_default and generator.coder.has_template and not generator.is_chat
+
+    @property
+    def _has_messages(self) -> bool:
+        return "messages" in self._names and "messages" in self._files.names
+
+    def _describe_settings(self) -> dict[str, Any]:
+        """Return the settings that a resumed job must share with the interrupted one."""
+        settings = asdict(self._settings)
+        if self._omits_template:  # in a job of mpidl 0.5.0, None has applied the template
+            settings["chat"] = False
+        if COMPAT.value:
+            settings["compat"] = COMPAT.value
+        return settings
+
+    def _warn_of_changes(self, release: str) -> None:
+        if self._omits_template:
+            logger.notice(
+                "continuing the prompts as plain text, because no use of the chat template was "
+                "found in this run's training; --chat applies it"
+            )
+        differs = self._settings.sampling.temperature or self._settings.stop
+        if release == "0.4.0" and differs and not isinstance(self._generator.coder, Coder):
+            logger.warning(
+                "mpidl 0.4.0, which trained this run, sampled another text for each seed, and "
+                "matched --stop as a token. For its results, set MPIDL_COMPAT=0.4.0"
+            )
 
     def _sampling(self, row: int) -> Sampling:
         return replace(self._settings.sampling, seed=self._settings.sampling.seed + row)
@@ -129,8 +165,7 @@ class GenerationWork(RecordWork):
     def is_continued(self) -> bool:
         """Return whether a completion continues its prompt, instead of replying to it."""
         coder, chat = self._generator.coder, self._settings.chat
-        has_messages = "messages" in self._names and "messages" in self._files.names
-        is_chat = has_messages or (coder.has_template if chat is None else chat)
+        is_chat = self._has_messages or (self._generator.is_chat if chat is None else chat)
         return not is_chat and getattr(coder, "kind", "") != "seq2seq"
 
     def _batches(self, ready: Ready) -> Iterable[Ready]:

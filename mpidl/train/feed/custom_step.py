@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import pairwise
 from typing import Any
 
@@ -48,6 +49,12 @@ class CustomStepFeed(Feed):
             else:
                 arrays = {name: array[low:high] for name, array in batch.arrays.items()}
                 yield self._collator(arrays, indices, self.sampler.seed, batch.epoch), indices
+
+    def read_trial_batch(self) -> Any:
+        """Return the collated first samples, without affecting the batches of training."""
+        reader = self.loader.reader
+        with reader.dataset.undisturbed() if isinstance(reader, CustomReader) else nullcontext():
+            return self._make_placeholder(0)
 
     def _make_placeholder(self, epoch: int) -> Any:
         if isinstance(self.loader.reader, CustomReader):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -147,6 +148,7 @@ class Saver:
         self._is_proven = False
         self._opened_files: dict[str, str] = {}
         self._pretrained: dict[str, StoredModel] = {}
+        self._uses_chat_template: bool | None = None
         if is_code(config.model.name):
             self._opened_files = config.model.chosen.opened_files(self.output)
             context.on_root(self._store_pretrained, "reading the pretrained model")
@@ -172,6 +174,15 @@ class Saver:
     def _store_pretrained(self) -> None:
         module = getattr(self.model.layers[0], "module", None)
         self._pretrained = store_models(find_pretrained_names(module) if module is not None else ())
+        if module is not None and "transformers" in sys.modules:
+            from mpidl.modeling.chat_template import trains_with_template
+            from mpidl.train.feed.custom_step import CustomStepFeed
+
+            feed = self._parts.feed
+            if isinstance(feed, CustomStepFeed) and not self.private:
+                with suppress(MpidlError):  # a collate function may need a whole batch
+                    read = feed.read_trial_batch
+                    self._uses_chat_template = trains_with_template(module, self._pretrained, read)
 
     def _set_window(self, data: DataConfig) -> None:
         """Set the sampler's order and windows from `data`, and record them for checkpoints.
@@ -543,6 +554,7 @@ class Saver:
             teacher=self.restorer.teacher,
             opened_files=self._opened_files,
             pretrained=self._pretrained,
+            uses_chat_template=self._uses_chat_template,
             # The hashes would reveal whether a sample is in a private dataset.
             sample_hashes={} if self.private else self._parts.data.sample_hashes,
         )

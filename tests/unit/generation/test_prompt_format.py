@@ -1,0 +1,67 @@
+"""Whether prompts go through the chat template, and whether their file holds lines or records."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from mpidl.checkpoint import Meta
+from mpidl.inference.inputs.prompt_lines import read_prompt_lines
+from mpidl.modeling.chat_template import trains_with_template, was_trained_with_template
+from mpidl.pretrained.processor import Processor, ProcessorSettings
+from mpidl.usercode.code import CAUSAL_LM, Code
+from tests.tiny_models import make_tokenizer
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("is_shipped", "batch", "expected"),
+    [
+        (False, {"ids": np.array([[2, 5, 1, 3, 6, 1]]), "labels": np.array([[-100, 6]])}, True),
+        (False, [np.array([[5, 6, 1, 7]]), np.ones((1, 4), int)], False),
+        (False, {"text": ["<user> a <end> <assistant> b"]}, True),
+        (False, {"question": ["a"], "id": np.array([3])}, None),
+        (True, {"messages": []}, True),
+        (True, {"question": [], "completion": []}, True),
+        (True, {"text": []}, False),
+    ],
+)
+def test_a_batch_shows_whether_it_uses_the_template(is_shipped, batch, expected):
+    pytest.importorskip("transformers")
+    module = SimpleNamespace(tokenizer=make_tokenizer(), fields={"prompt": "question"})
+    if is_shipped:
+        module.processor = Processor(ProcessorSettings("causal"), module.tokenizer)
+    assert trains_with_template(module, {}, lambda: batch) is expected
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "source", "expected"),
+    [
+        ("0.4.0", "net.py:Net", b"apply_chat_template", False),
+        ("0.5.0", "net.py:Net", b"apply_chat_template", True),
+        ("0.5.0", "net.py:Net", b"", False),
+        ("0.5.0", CAUSAL_LM, b"", True),
+    ],
+)
+def test_the_settings_decide_for_an_earlier_run(release, name, source, expected):
+    model = SimpleNamespace(name=name, found=lambda: None)
+    config = SimpleNamespace(model=model, list_code=lambda: [Code(name, Path(name), source)])
+    assert was_trained_with_template(Meta.of({"model": {}}, release=release), config) is expected
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "has_lines"),
+    [
+        ("a.csv", "Once upon a time", True),
+        ("a.csv", "Well, then\nOnce upon\nThe end", True),
+        ("a.tsv", "Once upon\nThe end", True),
+        ("a.jsonl", "Once upon", True),
+        ("a.csv", "My question;My answer\na;b\nc;d\nmalformed", False),
+        ("a.csv", "prompt", False),
+        ("a.jsonl", '{"prompt": ', False),
+    ],
+)
+def test_records_with_a_mistake_are_not_read_as_lines(name, text, has_lines, tmp_path):
+    (tmp_path / name).write_text(text)
+    assert read_prompt_lines(tmp_path / name, "") == (text.split("\n") if has_lines else [])
