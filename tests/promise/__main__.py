@@ -21,6 +21,7 @@ from tests.promise.stored import RELEASES, read_losses, unpack
 Check = tuple[str, Callable[[], float]]  # what it opens, and by how much its numbers differ
 TOLERANCE = 2e-3  # other processors round otherwise, also in the choice of the largest gradients
 STEPS = 5
+NOTHING_SELECTED = 5  # an exit status of pytest
 
 
 def mpidl(*words: str, ranks: int = 1) -> dict[str, Any]:
@@ -98,6 +99,9 @@ def main(words: list[str]) -> int:
                 if not words or any(word in f"{release} {name}" for word in words):
                     failed += not passes(f"{release} {name}", check)
             os.chdir(root)
+    selection = [] if "0.5.0" in words else ["-k", " or ".join(words)]
+    tests = [sys.executable, "-m", "pytest", "-q", "tests/promise/test_unfinished.py", *selection]
+    failed += subprocess.run(tests).returncode not in (0, NOTHING_SELECTED)
     print(f"{failed} failed" if failed else "all files of earlier releases give their numbers")
     return int(failed > 0)
 

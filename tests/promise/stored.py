@@ -6,6 +6,8 @@ losses of that release:
 
 - evaluate: of the newest checkpoint on its test data;
 - resume: of the steps after it, or of the test data 5 steps later, on 2 ranks.
+
+The archive of 0.5.0 has other checks; see `test_unfinished.py`.
 """
 
 from __future__ import annotations
