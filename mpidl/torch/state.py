@@ -219,10 +219,10 @@ class State:
         """Yield the batches of one epoch, so that a commit can save the position in the epoch.
 
         After a restore, the first call continues at that position. A loader of `use_all_ranks` or
-        `resumable`, or another one whose `state_dict` changes between batches, continues at once,
-        also within `tqdm`. Other iterables load and discard the earlier batches; give them to
-        `State` too if they have generators. Use this method for the training loader only. The
-        result has the loader's length.
+        `resumable` continues at once, also within `tqdm`, as does an unwrapped loader whose
+        `state_dict` changes between batches. Other iterables load and discard the earlier batches;
+        give them to `State` too if they have generators. Use this method for the training loader
+        only. The result has the loader's length.
 
         Args:
             variables: As for `loop`, the variables that belong to the epoch, such as sums.

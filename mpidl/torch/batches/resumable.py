@@ -27,7 +27,7 @@ from mpidl.torch.batches.samples import (
     unpack_generators,
 )
 from mpidl.torch.batches.streams import StreamEpoch, StreamMark
-from mpidl.torch.batches.subclass import SubclassState, inherited_classes
+from mpidl.torch.batches.subclass import SubclassState, inherited_class
 from mpidl.torch.resume import sources
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
@@ -346,7 +346,6 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
 
 def copy_loader(loader: Any, kind: type[L], where: str) -> L:
     """Return a loader of the class `kind` with the attributes and methods of a DataLoader."""
-    base = type(loader)
     is_stream = isinstance(loader.dataset, IterableDataset)
     if is_stream and not sources.has_state(loader.dataset):
         raise ConfigError(
@@ -354,16 +353,16 @@ def copy_loader(loader: Any, kind: type[L], where: str) -> L:
             where=where,
             remedy="add both methods, or keep the DataLoader and read another part on each rank",
         )
-    inherited = () if isinstance(loader, ResumableLoader) else inherited_classes(loader)
-    if inherited:
-        kind = type(base.__name__, (kind, *inherited), {})
+    base = None if isinstance(loader, ResumableLoader) else inherited_class(loader)
+    if base is not None:
+        kind = type(base.__name__, (kind, base), {})
     copy = object.__new__(kind)
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     # DataLoader forbids assigning most attributes after construction.
     copy.__dict__.update(vars(getattr(loader, "base_dataloader", loader)))
     copy.__dict__.update(_iterator=None, in_order=True, _requests=RequestSampler(sampler))
     copy.__dict__.pop("_iterations", None)
-    if inherited and sources.has_state(loader) and hasattr(base, "state_dict"):
+    if base is not None and sources.has_state(loader) and hasattr(base, "state_dict"):
         copy._subclass = SubclassState(base)
     if is_stream:
         copy.__dict__.update(_keeps_streams=loader.persistent_workers, persistent_workers=False)

@@ -19,21 +19,21 @@ from mpidl.usercode.generators import GPU, Generators
 from mpidl.usercode.inspection import loaded
 
 
-def inherited_classes(loader: Any) -> tuple[type, ...]:
-    """Return the base classes that give the copy of a loader the methods of its subclass."""
+def inherited_class(loader: Any) -> type[DataLoader] | None:
+    """Return the base class that gives the copy of a loader the methods of its subclass, if any."""
     base = type(loader)
     stateful = loaded("torchdata.stateful_dataloader", "StatefulDataLoader")
     if not issubclass(base, DataLoader) or base in (DataLoader, stateful):
-        return ()
+        return None
     if not issubclass(base, stateful):
-        return (base,)
+        return base
     # These methods of torchdata need its own iterators, which the copy replaces.
     methods = {
         "__iter__": DataLoader.__iter__,
         "state_dict": lambda self: {},
         "load_state_dict": lambda self, state_dict: None,
     }
-    return base, type(stateful.__name__, (stateful,), methods)
+    return type(base.__name__, (base, type(stateful.__name__, (stateful,), methods)), {})
 
 
 def _host_generators() -> Generators:
@@ -54,10 +54,7 @@ class SubclassState:
         self._base = base
         self._start: dict[str, Any] | None = None
         self._has_warned = False
-        self.has_iterator = any(
-            "__iter__" in vars(cls) and not cls.__module__.startswith(("torch.", "torchdata."))
-            for cls in base.__mro__
-        )
+        self.has_iterator = base.__iter__ is not DataLoader.__iter__
 
     def capture(self, loader: DataLoader) -> dict[str, Any]:
         """Return the current state, and the state at the start of the latest epoch."""

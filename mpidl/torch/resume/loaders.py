@@ -23,11 +23,16 @@ _REWINDS = (
 )
 
 
+def _follows_compat(loader: ResumableLoader) -> bool:
+    """Return whether `MPIDL_COMPAT` is set, and mpidl 0.4.0 had this kind of loader."""
+    return bool(COMPAT.value) and isinstance(loader, SharedLoader) and not loader.is_stream
+
+
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:
     """Return whether only `State.iterate` resumes a loader; the script may skip batches itself."""
     if not isinstance(loader, SharedLoader):
         return False
-    return loader.legacy_seeds or bool(COMPAT.value) or loader not in given
+    return loader.legacy_seeds or _follows_compat(loader) or loader not in given
 
 
 class LoaderStates:
@@ -70,7 +75,7 @@ class LoaderStates:
             if states is None:
                 loader.legacy_seeds = is_shared
             elif name in states:
-                is_finished = states[name]["finished"] or (is_shared and bool(COMPAT.value))
+                is_finished = states[name]["finished"] or _follows_compat(loader)
                 loader.load_state_dict(states[name] | {"finished": is_finished})
             if is_shared and loader.restored_batches and not (has_loop or loader.is_stream):
                 text = _CONTINUES if loader.running_epoch is None else _REWINDS

@@ -94,6 +94,7 @@ class EpochIteration:
         self.iterable = iterable
         self.variables = variables
         self.loader = loader = _without_progress_bars(iterable)
+        self.is_wrapped = loader is not iterable
         is_copy = isinstance(loader, ResumableLoader)
         self.has_custom_state = sources.has_state(loader) and not is_copy
         self._starts: replay.LoaderStarts | None = None
@@ -143,11 +144,17 @@ class EpochIteration:
     def capture(self) -> dict[str, Any]:
         """Return the fields of the position to save."""
         position = self.position
-        state = self.loader.state_dict() if self.is_resumable or self.has_custom_state else None
-        if not (COMPAT.value or self.has_same_state(state)):
-            position.initial = None
-        elif position.initial is None and position.batches > 1:
-            position.initial = self._first_state  # it had no state before its first iteration
+        state = None
+        if self.is_resumable:
+            state = self.loader.state_dict()
+        elif self.has_custom_state and self.is_wrapped:  # always replayed
+            state = None if position.initial is None else self.loader.state_dict()
+        elif self.has_custom_state:
+            state = self.loader.state_dict()
+            if not self.has_same_state(state):
+                position.initial = position.initial if COMPAT.value else None
+            elif position.initial is None and position.batches > 1:
+                position.initial = self._first_state  # it had no state before its first iteration
         if self._starts is not None:
             position.loader_starts = self._starts.capture()
         return vars(position) | {"loader": state, "variables": self.variables.capture()}
@@ -165,7 +172,12 @@ def _continue_from_state(iteration: EpochIteration, length: int) -> Iterator[Any
     if iteration.is_resumable:
         position.batches = iteration.loader.restored_batches or 0
         position.length = length
-    return iter(iteration.iterable)
+        return iter(iteration.iterable)
+    by_path = generators.global_generators()
+    committed = generators.capture(by_path)
+    batches = iter(iteration.iterable)  # a DataLoader draws a seed, as it did before the restart
+    generators.restore(by_path, committed)
+    return batches
 
 
 class Epochs:
@@ -271,8 +283,9 @@ class Epochs:
         if position.loader is not None and is_stateful:
             if can_replay and position.initial is not None:
                 batches = self._replay(iteration, find, position.initial)
-                # After one batch, the state may yet hold a position that the replay has missed.
-                if position.batches > 1 or iteration.has_same_state(position.loader):
+                # The state may yet hold a position, which the replay must then have reached.
+                lacks_position = position.batches > 1 and not iteration.is_wrapped
+                if lacks_position or iteration.has_same_state(position.loader):
                     return batches
                 del batches  # closing a generator may change the state
             return _continue_from_state(iteration, length)

@@ -178,9 +178,10 @@ def test_a_wrapped_loader_resumes_exactly(loader, wrapper, is_given, shared_fold
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("wrapper", ["bare", "tqdm"])
 @pytest.mark.parametrize("loader", CUSTOM)
-def test_a_custom_state_resumes_with_and_without_a_position(loader, shared_folder):
-    check_resuming(shared_folder, CUSTOM[loader], "tqdm")
+def test_a_custom_state_resumes_with_and_without_a_position(loader, wrapper, shared_folder):
+    check_resuming(shared_folder, CUSTOM[loader], wrapper, (1, 2, 5))
 
 
 @pytest.mark.full
@@ -188,6 +189,7 @@ def test_a_state_that_only_looks_like_a_position_is_reported(shared_folder, capf
     attempt(shared_folder / "default", BatchCounter, "bare", 2)
     attempt(shared_folder / "default", BatchCounter, "bare")
     assert hvd.rank() or "MPIDL_COMPAT" in capfd.readouterr().err
+    check_resuming(shared_folder / "wrapped", BatchCounter, "tqdm", [2])
     monkeypatch.setenv("MPIDL_COMPAT", "0.4.0")
     check_resuming(shared_folder, BatchCounter, "bare", [2])
 
