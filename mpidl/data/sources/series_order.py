@@ -29,6 +29,12 @@ _TIMED = re.compile(
     r"((?i:time|zeit|temps|elapsed|timestamp|[bhm]?jd)|t)[ _/]*"
     r"([\[(].*|(?i:[mµun]?s|sec|seconds|min|minutes|h|hours|d|days|utc|unix))?"
 )
+# Names that cannot denote a time, so that such a column identifies series without a question
+_ENTITY = re.compile(
+    r"(?i)id|(series|station|site|store|shop|item|product|sku|sensor|device|meter|unit|machine|"
+    r"subject|patient|customer|user|region|country|city|location|node|member)"
+    r"[ ._-]?(id|no|nr|nbr|num|number|code)?"
+)
 DAY = 86400.0
 CENTURY = 36525 * DAY
 MOST_PAIRED = 20  # columns among which two are sought that together identify the series
@@ -355,7 +361,9 @@ def _check_keys(
     source: Source, clock: Sequence[str], times: NDArray[Any], by: Sequence[str], where: str
 ) -> None:
     """Reject an inferred series identifier that could equally be a finer time, such as a period."""
-    for name in (name for name in by if _kind(source, name) == "number"):
+    for name in by:
+        if _kind(source, name) != "number" or _ENTITY.fullmatch(name):
+            continue
         others = _series_ids(source, [other for other in by if other != name], where)
         rows = np.argsort(others, kind="stable")
         same_series = np.diff(others[rows]) == 0
