@@ -35,7 +35,7 @@ def measure(strategy: str, optimizer: str, seed: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--optimizers", nargs="+", choices=OPTIMIZERS, default=list(OPTIMIZERS))
     parser.add_argument("--strategies", nargs="+", default=["allreduce", *ASYNCHRONOUS])
     args = parser.parse_args()
@@ -43,7 +43,7 @@ def main() -> None:
     for optimizer in args.optimizers:
         row = {"ranks": context.size, "optimizer": optimizer}
         for strategy in args.strategies:
-            mean = statistics.mean(measure(strategy, optimizer, seed) for seed in range(args.seeds))
+            mean = statistics.mean(measure(strategy, optimizer, seed) for seed in args.seeds)
             row[strategy] = f"{mean:.1f}"
         if context.is_root:
             print(markdown_table([row]), flush=True)
