@@ -113,6 +113,7 @@ nav:
       - Inference and serving: decisions/inference.md
   - Measurements:
       - Performance: evidence/performance.md
+      - Asynchronous strategies: evidence/strategies.md
       - Accuracy of mpidl plan: evidence/cost-model.md
       - Reliability: evidence/reliability.md
   - Architecture: architecture.md

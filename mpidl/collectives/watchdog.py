@@ -517,12 +517,15 @@ class Watchdog(threading.Thread):
                     f"rank {rank} does not answer: it has ended, is stopped, or computes without "
                     "letting Python run"
                 )
+            elif state.call and not group.is_lockstep:
+                continue  # it waits too
             elif state.begun < count or not state.call:
                 where = f"; it is in {state.stack}" if state.stack != ENDED else f": {ENDED}"
                 missing[rank] = f"rank {rank} has not arrived{where}"
             elif state.call != call:
                 missing[rank] = f"rank {rank} is in another collective: {state.call}"
-        return missing
+        silent = {rank: text for rank, text in missing.items() if rank not in answers}
+        return silent if silent and not group.is_lockstep else missing
 
     def _kill_missing(self, missing: dict[int, str], group: Activity) -> bool:
         """Kill the missing ranks if the job is fault-tolerant, and return whether it did so.

@@ -155,10 +155,13 @@ class Activity:
             `CollectiveCall` takes a tenth of the time of the shortest all-reduce.
         queue: Collectives enqueued on the GPU, or None if all run on the host.
         timeout: Timeout of its collectives in seconds, or None for the watchdog's timeout.
+        is_lockstep: False if it also records waits for single ranks, so that `count` differs
+            between healthy ranks.
     """
 
     queue: DeviceQueue | None = None
     timeout: float | None = None
+    is_lockstep = True
 
     def __init__(self, comm: MPITypes.Comm, name: str) -> None:
         self.name = name

@@ -1,4 +1,4 @@
-"""Puts the tables of benchmarks into docs/evidence/performance.md.
+"""Puts the tables of benchmarks into the pages of docs/evidence.
 
     python scripts/bench/page.py runs/bench
 
@@ -17,13 +17,15 @@ from pathlib import Path
 
 import mpidl
 
-PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "performance.md"
+PAGES = sorted((Path(__file__).parents[2] / "docs" / "evidence").glob("*.md"))
 PLACE = re.compile(r"(<!-- begin bench (\S+) -->\n).*?(<!-- end bench -->)", re.DOTALL)
 
 
 def main(folder: Path) -> None:
     texts = {path.stem: path.read_text() for path in folder.glob("*.txt")}
-    PAGE.write_text(update(PAGE.read_text(), texts, describe_machine()))
+    pages = "\0".join(page.read_text() for page in PAGES)
+    for page, text in zip(PAGES, update(pages, texts, describe_machine()).split("\0"), strict=True):
+        page.write_text(text)
 
 
 def update(page: str, texts: dict[str, str], machine: str) -> str:
@@ -39,7 +41,7 @@ def update(page: str, texts: dict[str, str], machine: str) -> str:
     """
     places = {match[2] for match in PLACE.finditer(page)}
     if unknown := texts.keys() - places:
-        raise ValueError(f"{PAGE} has no place for {', '.join(sorted(unknown))}")
+        raise ValueError(f"docs/evidence has no place for {', '.join(sorted(unknown))}")
     tables = {name: find_table(name, text) for name, text in texts.items()}
 
     def replace(match: re.Match[str]) -> str:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # run.sh [NAME]...: run benchmarks, each alternating with its baseline. Without names, run those of
-# docs/evidence/performance.md, and replace its tables; results from a busy machine are only shown.
+# docs/evidence, and replace their tables; results from a busy machine are only shown.
 # The other benchmarks run by name, and only print. Times depend on the machine: read the ratios.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -55,7 +55,12 @@ bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
+    bench pace-hosts 600 scripts/bench/strategies/hosts.sh throughput
+    bench pace-time 600 scripts/bench/strategies/hosts.sh time
 fi
+bench async-accuracy 3600 bash -c 'for ranks in 8 16; do
+    mpirun -n "$ranks" python scripts/bench/strategies/accuracy.py || exit
+done'
 
 extra loader 600 python scripts/bench/data/loader.py
 extra families 3600 python scripts/bench/kernels/families.py --memory
@@ -68,9 +73,8 @@ done'
 extra asynchronous 100 mpirun -n 2 python scripts/bench/collectives/asynchronous.py
 extra torch-backend 300 mpirun -n 2 python scripts/bench/collectives/torch_backend.py
 extra compression 900 mpirun -n 2 python scripts/bench/collectives/compression.py
-extra slow-rank 900 mpirun -n 2 mpidl compare examples/fashion-mnist/cnn.toml \
-    --set train.max_steps=100 --slow 1:5 --out runs/compare \
-    --strategies "allreduce local_sgd gossip async_gossip:graph=random hogwild"
+extra pace-node 600 mpirun -n 4 python scripts/bench/strategies/pace.py throughput
+extra pace-mpich 600 env MPICH=.venv/mpi/mpich@5.0.2 scripts/bench/strategies/hosts.sh throughput
 extra uneven 600 mpirun -n 2 python scripts/bench/step/uneven.py examples/fashion-mnist/mlp.toml \
     --slower 3
 extra checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py

@@ -20,7 +20,6 @@ import numpy as np
 
 from mpidl.collectives import Group
 from mpidl.comm import mpi
-from mpidl.comm.activity import Activity
 from mpidl.comm.context import Context
 from mpidl.log import logger
 
@@ -34,6 +33,7 @@ Transfer = Generator[list[Any] | Condition, None, T]
 SHORT_SLEEP = 3e-4  # of a thread that waits for a transfer
 BUSY_SLEEP = 1e-3  # of the engine's thread, while requests are pending
 LONG_SLEEP = 4e-3  # of the engine's thread otherwise
+CROWDED_SLEEP = 0.05  # at most, of a waiting thread on a node with far more ranks than cores
 BARRIER = 0  # tag, below those of collectives
 TESTS = 2  # failed tests per poll; MPI may move only one fragment of a message in each call
 
@@ -104,10 +104,9 @@ class ProgressEngine:
         )
         if is_wanted and not self.is_threaded and context.is_root:
             _report_missing_threads()
-        self._ranks_per_core = max(context.local_size / (os.cpu_count() or 1), 1.0)
+        self._is_crowded = context.local_size > 2 * (os.cpu_count() or 1)
         self.services: list[Callable[[], Transfer[None]]] = []
-        # Not the group's record, whose count of collectives must be equal on all ranks
-        self._activity = Activity(group.comm, f"{group.name} transfers")
+        group.is_lockstep = False
         self._running: list[RunningTransfer[Any]] = []
         self._started: deque[RunningTransfer[Any]] = deque()  # since the last poll
         self._lock = threading.Lock()
@@ -185,7 +184,7 @@ class ProgressEngine:
     def result(self, running: RunningTransfer[T], what: str) -> T:
         """Wait for a transfer and return its result. `what` names it in the watchdog's report."""
         if not running.is_done:
-            with self._activity.during(what):
+            with self.group.during(what):
                 self.wait(lambda: running.is_done)
         return running.result  # type: ignore[return-value]
 
@@ -195,12 +194,17 @@ class ProgressEngine:
         Args:
             spin: Do not sleep between polls, unless the node has far more ranks than cores.
         """
-        spin = spin and self._ranks_per_core <= 2
+        pause = LONG_SLEEP
         self._unawaited.clear()
         try:
             while not condition():
-                if not self.poll() and not spin:
-                    time.sleep(SHORT_SLEEP * self._ranks_per_core)
+                if self.poll():
+                    continue
+                if self._is_crowded:  # polls would take the cores from the awaited ranks
+                    time.sleep(pause)
+                    pause = min(2 * pause, CROWDED_SLEEP)
+                elif not spin:
+                    time.sleep(SHORT_SLEEP)
         finally:
             self._unawaited.set()
 

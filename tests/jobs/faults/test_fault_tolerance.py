@@ -84,10 +84,11 @@ def test_two_ranks_are_lost_one_after_the_other(run_folder: Path) -> None:
         ("local_sgd", "kill:1@backward=12"),
         ("gossip", "kill:1@backward=12"),
         ("parameter_server", "kill:1@backward=7 kill:3@reduce=11"),  # a worker, then the server
+        ("parameter_server sync.overlap=true", "kill:3@reduce=11"),
     ],
 )
 def test_other_strategies_go_on_from_copies(run_folder: Path, strategy: str, faults: str) -> None:
-    settings = f"sync.strategy={strategy}", "fault.copy_steps=5"
+    settings = *f"sync.strategy={strategy}".split(), "fault.copy_steps=5"
     lost = train(4, run_folder, *SHRINK, *settings, faults=faults)
     assert lost.status == 0 and lost.result["steps"] == 21, lost.err
     assert re.search(r"resuming\D*10\b.*memory", lost.err), lost.err

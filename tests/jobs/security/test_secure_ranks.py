@@ -306,3 +306,17 @@ def test_torch_distributed_over_encrypted_messages(keys: dict[str, str]) -> None
     require("torch")
     ended = script(2, TORCH_BACKEND, MPIDL_CHANNEL="all", **keys)
     assert ended.status == 0, ended.err
+
+
+@pytest.mark.full
+@pytest.mark.exhaustive("hogwild")
+@pytest.mark.parametrize("strategy", ["hogwild", "parameter_server"])
+def test_asynchronous_strategies_between_hosts(
+    tmp_path_factory: pytest.TempPathFactory, run_folder: Path, keys: dict[str, str], strategy: str
+) -> None:
+    option = "average_every=2" if strategy == "hogwild" else "overlap=true"
+    sets = "--set", f"sync.strategy={strategy}", "--set", f"sync.{option}"
+    command = "mpidl", "train", str(run_folder / "run.toml"), "--json", *sets
+    with Hosts(tmp_path_factory.getbasetemp(), 2) as hosts:
+        job = hosts.run(3, *command, MPIDL_CHANNEL="nodes", **keys)
+    assert job.status == 0 and job.result["accuracy"] > 0.8, job.err

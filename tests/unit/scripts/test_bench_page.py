@@ -59,7 +59,7 @@ def test_every_benchmark_has_a_place_in_the_manual(monkeypatch: pytest.MonkeyPat
     page = load("page", monkeypatch)
     script = (BENCH / "run.sh").read_text()
     names = re.findall(r"^ *bench ([a-z][\w-]+) \d+ ", script, re.MULTILINE)
-    places = [match[2] for match in page.PLACE.finditer(page.PAGE.read_text())]
+    places = [match[2] for path in page.PAGES for match in page.PLACE.finditer(path.read_text())]
     assert sorted(names) == sorted(places)
 
 

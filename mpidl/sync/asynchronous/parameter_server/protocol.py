@@ -212,9 +212,11 @@ class ShardServer:
             self._momentum = WorkerMomentum(optimizer, self._corrections)
         while left:
             with self.group.during("gradients from the workers"):
+                source = MPI.ANY_SOURCE
                 if self.group.node_count > 1:  # sleep instead of spinning in Recv
-                    self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG))
-                self.group.comm.Recv(message.words, MPI.ANY_SOURCE, TAG, status)
+                    self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG, status))
+                    source = status.Get_source()  # MPICH 5.0 over TCP hangs with ANY_SOURCE
+                self.group.comm.Recv(message.words, source, TAG, status)
             worker = status.Get_source()
             if message.kind is RequestKind.ROWS and self.rows is not None:
                 self.rows.answer(worker, message.head)
