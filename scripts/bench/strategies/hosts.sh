@@ -5,7 +5,7 @@ set -euo pipefail
 here=$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")
 cluster=$here/../../netns/cluster.sh
 CLUSTER=$(mktemp -d)
-export CLUSTER SHARED_FS=coherent
+export CLUSTER SHARED_FS=coherent OWNER=$$
 trap '"$cluster" down; rm -rf "$CLUSTER"' EXIT
 launch=(run 4 --leave-session-attached) # the ranks keep the priority of this session
 if [ "${MPICH:-}" ]; then
