@@ -41,7 +41,7 @@ def interrupt(hosts, folder, name, signal):
 
 @pytest.mark.exhaustive("one_sided_server")
 @pytest.mark.parametrize("name", NAMES)
-def test_a_frozen_rank_is_reported_once(two_hosts, run_folder, name):  # noqa: F811
+def test_a_frozen_rank_is_reported_once(two_hosts, run_folder, name):
     job = interrupt(two_hosts, run_folder, name, "SIGSTOP")
     assert job.status != 0 and has_line(job.err, "rank 2 ", "not answer"), job.err
     assert job.err.count("has waited") == 1 and "not arrived" not in job.err, job.err
@@ -49,6 +49,6 @@ def test_a_frozen_rank_is_reported_once(two_hosts, run_folder, name):  # noqa: F
 
 @pytest.mark.exhaustive("hogwild")
 @pytest.mark.parametrize("name", NAMES)
-def test_a_stop_signal_saves_a_checkpoint(two_hosts, run_folder, name):  # noqa: F811
+def test_a_stop_signal_saves_a_checkpoint(two_hosts, run_folder, name):
     job = interrupt(two_hosts, run_folder, name, "SIGUSR1")
     assert job.status == 75, job.err

@@ -130,8 +130,10 @@ def test_predicts(context, folder):
 
 
 @pytest.mark.full
-def test_a_parameter_server_learns(context, folder):
-    sections = {"sync": {"strategy": "parameter_server"}, "train": {"epochs": 6}}
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_parameter_server_learns(context, folder, overlap):
+    sync = {"strategy": "parameter_server", "overlap": overlap}
+    sections = {"sync": sync, "train": {"epochs": 6}}
     evaluations = train(context, folder, TORCH, sections)[1].evaluations
     assert evaluations[-1].loss < 0.8 * evaluations[0].loss
 

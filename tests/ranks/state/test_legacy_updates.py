@@ -10,7 +10,7 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):  # noqa: F811
+def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
     def train(epochs):
         tree = {
             "data": {"train": f"{folder}/train"},
