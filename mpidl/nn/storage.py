@@ -134,7 +134,7 @@ class ParameterShard:
     reduce_layers: Reduce | None = None
     reduce_parts: Reduce | None = None
     ranges: dict[int, Slots] = field(default_factory=dict)
-    tables: SparseTables = field(default_factory=SparseTables)
+    tables: SparseTables = field(default_factory=SparseTables, init=False)
 
     @property
     def length(self) -> int:

@@ -14,6 +14,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
+from mpidl.optim import SGD
 from mpidl.options import Positive, Section
 from mpidl.sync.asynchronous.node_average import average_nodes, repeat_when_due
 from mpidl.sync.asynchronous.node_rows import ChangedRows
@@ -183,8 +184,12 @@ class Hogwild(AsynchronousStrategy):
         for start, stop in self.parameters.tables.dense_ranges:
             yield from average_nodes(values[start:stop], self.leaders)
             self.count_all_reduce(values[start:stop], self.leaders)
+        yield from self._average_rows(self.leaders)
+
+    def _average_rows(self, leaders: Group) -> Transfer[None]:
         if self._changed is not None:
-            self.sent += yield from self._changed.average(self.leaders)
+            is_adaptive = not isinstance(self.optimizer, SGD)
+            self.sent += yield from self._changed.average(leaders, is_adaptive=is_adaptive)
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""
@@ -193,6 +198,7 @@ class Hogwild(AsynchronousStrategy):
     def synchronize(self) -> StepScalars:
         self.context.barrier()
         if self.leaders is not None:
+            self._engine.run(self._average_rows(self.leaders), "the rows of other nodes")
             values = self.parameters.values
             all_reduce(values, comm=self.leaders, op="mean", name="parameters of nodes")
         self.average_optimizers()

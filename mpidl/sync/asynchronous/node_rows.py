@@ -39,8 +39,13 @@ class ChangedRows:
         for name, rows in self._parameters.tables.gradients.items():
             self._flags[slice(*self._ranges[name])][rows.index] = True
 
-    def average(self, leaders: Group) -> Transfer[int]:
-        """Average the rows that any node has flagged, and return the bytes sent. Collective."""
+    def average(self, leaders: Group, *, is_adaptive: bool) -> Transfer[int]:
+        """Average the rows that any node has flagged, and return the bytes sent. Collective.
+
+        Args:
+            is_adaptive: Average each row only over the nodes that have changed it. The other nodes
+                would shorten a step whose length does not grow with the gradient.
+        """
         parameters = self._parameters
         local = np.flatnonzero(self._flags)
         self._flags[local] = False
@@ -51,10 +56,15 @@ class ChangedRows:
             ids = union[slice(*np.searchsorted(union, edges))] - edges[0]
             table = parameters.tables.view(name, parameters.values)
             snapshot = table[ids]
-            mean = snapshot.copy()
-            yield from average_nodes(mean.reshape(-1), leaders)
+            weights = np.ones((ids.size, 1), table.dtype)
+            if is_adaptive:
+                places = ids + edges[0]
+                weights[:, 0] = self._flags[places] | np.isin(places, local, assume_unique=True)
+            message = np.hstack([snapshot * weights, weights])
+            yield from average_nodes(message.reshape(-1), leaders)
+            mean = message[:, :-1] / message[:, -1:]
             TableRows(ids, mean - snapshot).add_to(table, parameters.ops)
-            sent += all_reduce_bytes(mean.nbytes, leaders.size)
+            sent += all_reduce_bytes(message.nbytes, leaders.size)
         return sent
 
 

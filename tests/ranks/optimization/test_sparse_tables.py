@@ -208,7 +208,8 @@ def test_traffic_does_not_depend_on_the_table(context, shared_path, sync):
 
 
 @pytest.mark.ranks(3)
-def test_nodes_average_only_changed_rows(context):
+@pytest.mark.parametrize("is_adaptive", [False, True])
+def test_nodes_average_only_changed_rows(context, is_adaptive):
     specs = [ParameterSpec(name, (9, 2)) for name in "ab"]
     parameters = FlatParameters(specs, create_ops("numpy"))
     parameters.tables = SparseTables(parameters.slots, parameters.length)
@@ -221,6 +222,8 @@ def test_nodes_average_only_changed_rows(context):
     for averaged in ([0, 4, 8], []):
         parameters.values[:] = context.rank
         expected = parameters.values.copy()
-        parameters.tables.view("b", expected)[averaged] = 1
-        engine.run(changed.average(group), "rows")
-        np.testing.assert_array_equal(parameters.values, expected)
+        parameters.tables.view("b", expected)[averaged] = (
+            [[1], [1.5], [2]] if averaged and is_adaptive else 1
+        )
+        engine.run(changed.average(group, is_adaptive=is_adaptive), "rows")
+        np.testing.assert_allclose(parameters.values, expected, 1e-6)
