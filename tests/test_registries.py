@@ -46,6 +46,8 @@ ENTRIES = [(kind, name) for kind, registry in REGISTRIES.items() for name in reg
 def modules() -> Iterator[ModuleType]:
     """All modules of mpidl that can be imported without a GPU and without a launcher."""
     for found in pkgutil.walk_packages(mpidl.__path__, "mpidl."):
+        if ".paddle." in found.name:  # after importing Paddle, `fleet.init` would patch it
+            continue
         if not found.name.endswith("__main__") and "_kernels" not in found.name:
             try:
                 yield importlib.import_module(found.name)

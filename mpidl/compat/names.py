@@ -130,7 +130,7 @@ def provide_former_names(module: str) -> None:
     get_lazy_export = namespace.get("__getattr__")
 
     def get(name: str) -> Any:
-        if get_lazy_export and name in namespace["__all__"]:
+        if get_lazy_export and name in (*namespace["__all__"], *namespace.get("_OPTIONAL", ())):
             return get_lazy_export(name)
         row = None if name.startswith("__") else names_of(module).get(name)
         if row is None:

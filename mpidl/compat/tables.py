@@ -63,6 +63,11 @@ def _make(kind: str, adapter: str, when: Callable[..., bool] | None = None) -> C
     return Call(new, by=f"{_SYNC}:{adapter}", when=when)
 
 
+def _lacks_model(optimizer: Any = None, model: Any = None, **others: Any) -> bool:
+    """Return whether an mpidl optimizer is passed alone. A Paddle optimizer needs no model."""
+    return model is None and not others and hasattr(optimizer, "per_tensor")
+
+
 GIVEN: list[Any] = []  # the last model of `fleet.distributed_model`
 _WINDOW = Call(names={"k": "kernel"})
 _MOMENTS = _options("beta1", "beta2", "eps", "weight_decay")
@@ -287,7 +292,9 @@ CALLS: dict[str, Call] = {
         "step(lr, count=samples)", by=f"{_HERE}:step_uncounted"
     ),
     "mpidl.fleet:distributed_optimizer": Call(
-        "distributed_optimizer(optimizer, model)", by=f"{_HERE}:with_latest_model"
+        "distributed_optimizer(optimizer, model)",
+        by=f"{_HERE}:with_latest_model",
+        when=_lacks_model,
     ),
     "mpidl.models:resnet": Call(names={"synchronised": "synchronized"}),
     "mpidl.nn:AvgPool2D.__init__": _WINDOW,

@@ -15,6 +15,7 @@ times out (MPIDL_WATCHDOG) also ends it, and reports the missing ranks.
 """
 
 from mpidl.distributed.channel import Handle
+from mpidl.distributed.environment import init_parallel_env
 from mpidl.distributed.groups import (
     ProcessGroup,
     add_process_set,
@@ -54,7 +55,7 @@ from mpidl.distributed.operations import (
 
 SUM, MEAN, PRODUCT, MIN, MAX = "sum", "mean", "product", "min", "max"
 AVERAGE = MEAN
-get_rank, get_world_size, init_parallel_env = rank, size, init  # as other frameworks call them
+get_rank, get_world_size = rank, size  # as other frameworks call them
 
 __all__ = [
     "AVERAGE",

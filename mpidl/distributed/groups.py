@@ -196,11 +196,18 @@ def init(
         >>> dist.rank(), dist.size()
         (0, 1)
     """
+    if _world is None:
+        context = ranks.init(comm, timeout=watchdog_seconds)
+        watchdog.start(context.comm, watchdog_seconds)
+        init_world(context, joinable=joinable)
+
+
+def init_world(context: Context, *, joinable: bool = False) -> None:
+    """Create the world group from the ranks of `context`, unless it exists. Collective."""
     global _world, _context
     if _world is not None:
         return
-    context = _context = ranks.init(comm, timeout=watchdog_seconds)
-    watchdog.start(context.comm, watchdog_seconds)
+    _context = context
     with watchdog.bounded():
         _world = ProcessGroup(
             context.comm,
@@ -258,7 +265,8 @@ def resolve_group(group: ProcessGroup | None) -> ProcessGroup:
     return group
 
 
-def _started() -> Context:
+def world_context() -> Context:
+    """Return the `Context` of the world group's ranks."""
     world()
     assert _context is not None, "set together with the world"
     return _context
@@ -266,12 +274,12 @@ def _started() -> Context:
 
 def local_rank() -> int:
     """Return this process's index among the world's ranks on its node."""
-    return _started().local_rank
+    return world_context().local_rank
 
 
 def local_size() -> int:
     """Return the number of the world's ranks on this node."""
-    return _started().local_size
+    return world_context().local_size
 
 
 def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
@@ -292,7 +300,7 @@ def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
     with everyone.during("new_group", None, f"ranks {named}", name):
         checks.agreement(everyone)
         comm = everyone.comm.Split(0 if included else MPI.UNDEFINED, everyone.rank)
-    threads = _started().threads_allowed
+    threads = world_context().threads_allowed
     group = ProcessGroup(
         comm if included else None, named, name or f"group {next(_numbers)}", threads=threads
     )

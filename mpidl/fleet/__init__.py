@@ -14,7 +14,14 @@
 A process uses one strategy at a time. All participating ranks must call the same functions in the
 same order. To run a complete step in one call, use `mpidl.train.step.engine.TrainingStep`. The
 guides in `docs/how-to/loops` also cover in situ training.
+
+A collective Paddle script runs with this module in place of `paddle.distributed.fleet`. If Paddle
+is installed, the module also has `DataParallel`, `DistributedBatchSampler` and
+`fused_allreduce_gradients`.
 """
+
+from importlib import import_module
+from typing import Any
 
 from mpidl.compat import provide_former_names
 from mpidl.errors import STOPPED
@@ -51,5 +58,13 @@ __all__ = [
     "worker_index",
     "worker_num",
 ]
+
+# These names import Paddle, so `from mpidl.fleet import *` omits them.
+_OPTIONAL = ("DataParallel", "DistributedBatchSampler", "fused_allreduce_gradients")
+
+
+def __getattr__(name: str) -> Any:
+    return getattr(import_module("mpidl.distributed.paddle.parallel"), name)
+
 
 provide_former_names(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from mpidl.backend import Array
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import objects
 from mpidl.compat import with_former_arguments, with_former_names
+from mpidl.distributed.paddle import is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet import ranks
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
@@ -26,6 +27,9 @@ from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.optimizer_step import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
+
+if TYPE_CHECKING:
+    from paddle.optimizer import Optimizer as PaddleOptimizer
 
 
 class BackwardPasses:
@@ -437,14 +441,22 @@ class DistributedOptimizer:
 
 @with_former_arguments
 def distributed_optimizer(
-    optimizer: Optimizer, model: Model, *, loss: Loss | None = None
-) -> DistributedOptimizer:
+    optimizer: Optimizer | PaddleOptimizer,
+    model: Model | ranks.DistributedStrategy | None = None,
+    *,
+    loss: Loss | None = None,
+    strategy: ranks.DistributedStrategy | None = None,
+) -> DistributedOptimizer | PaddleOptimizer:
     """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
+
+    A Paddle optimizer is returned unchanged, because `distributed_model` averages its gradients.
 
     Args:
         optimizer: The optimizer to wrap.
-        model: The model, which starts from rank 0's parameters on all ranks.
+        model: The model, which starts from rank 0's parameters on all ranks. A Paddle optimizer
+            needs none, and takes `strategy` in this position.
         loss: The training loss; needed to use saved checkpoints for evaluation and prediction.
+        strategy: For a Paddle optimizer only. Its flags are checked as in `init`.
 
     Example:
         >>> from mpidl import fleet
@@ -457,4 +469,10 @@ def distributed_optimizer(
         >>> list(optimizer.iterate_steps(3))
         [0, 1, 2]
     """
+    if is_paddle_object(optimizer):
+        is_positional = type(model).__name__ == "DistributedStrategy"  # Paddle's or mpidl's
+        ranks.register_paddle_optimizer(optimizer, model if is_positional else strategy)
+        return optimizer
+    if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
+        raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
     return DistributedOptimizer(optimizer, model, loss=loss)

@@ -15,7 +15,9 @@ from mpidl.compat import with_former_names
 from mpidl.compat.names import warn
 from mpidl.compat.tables import GIVEN
 from mpidl.config import SyncConfig
+from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
+from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
 from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place
@@ -23,6 +25,8 @@ from mpidl.sync import STRATEGIES
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+    from paddle.nn import Layer as PaddleLayer
+    from paddle.optimizer import Optimizer as PaddleOptimizer
 
 CHOOSING = {"mode", "transport"}  # legacy options that selected a variant of a strategy
 
@@ -44,12 +48,16 @@ def rename_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 # Process-wide state, set by `init` and used by optimizers that are created later
 _settings: SyncConfig | None = None
 _context: Context | None = None
+_strategy: object = None
+_has_paddle = False  # whether Paddle is connected to these ranks and settings
 
 
 @with_former_names
 @dataclass
 class DistributedStrategy:
     """A strategy and its options, like the class of this name in PaddlePaddle Fleet.
+
+    A Paddle script may assign Paddle's flags. `init` rejects the flags that it cannot honor.
 
     Attributes:
         name: The name of the strategy.
@@ -71,7 +79,7 @@ class DistributedStrategy:
 
 
 def init(
-    strategy: str | DistributedStrategy | MPITypes.Intracomm = "allreduce",
+    strategy: str | DistributedStrategy | MPITypes.Intracomm | None = "allreduce",
     *,
     comm: MPITypes.Intracomm | None = None,
     is_collective: bool = True,
@@ -80,7 +88,7 @@ def init(
     """Initialize MPI and select the strategy for optimizers that are created later. Collective.
 
     The job is aborted if ranks wait too long for another rank. The `watchdog` option of the first
-    call sets that timeout.
+    call sets that timeout. If Paddle is imported, its samplers and `DataParallel` use these ranks.
 
     Args:
         strategy: A strategy name or a `DistributedStrategy`. A communicator is accepted too, and
@@ -100,7 +108,10 @@ def init(
         >>> fleet.worker_index(), fleet.worker_num()
         (0, 1)
     """
-    global _settings, _context
+    global _settings, _context, _strategy, _has_paddle
+    _reject_paddle_object(strategy)
+    _reject_paddle_object(options.pop("role_maker", None))
+    options.pop("log_level", None)  # of Paddle Fleet's logger
     if not is_collective:
         raise ConfigError(
             "is_collective=False is not supported: the strategy must be named",
@@ -113,7 +124,7 @@ def init(
         name = strategy.name
     elif isinstance(strategy, str):
         name = strategy
-    else:
+    elif strategy is not None:
         comm = strategy
     context = _context
     if context is None or comm is not None:
@@ -125,6 +136,59 @@ def init(
     _context = context
     limit = _settings.watchdog
     watchdog.start(context.comm, None if limit == "auto" else limit)
+    _strategy = strategy
+    _has_paddle = False
+    if all(context.allgather_object(is_paddle_imported(), bool)):
+        _connect_paddle()
+
+
+def _reject_paddle_object(argument: object) -> None:
+    if is_paddle_object(argument):
+        raise ConfigError(
+            f"Paddle's own {type(argument).__name__} cannot be used with mpidl.fleet",
+            remedy="use mpidl.fleet.DistributedStrategy, and no role maker: MPI assigns the ranks",
+        )
+
+
+def _paddle_flags(strategy: object) -> dict[str, Any]:
+    attributes = vars(strategy) if isinstance(strategy, DistributedStrategy) else {}
+    return {name: value for name, value in attributes.items() if name not in ("name", "options")}
+
+
+def _connect_paddle() -> None:
+    global _has_paddle
+    if not _has_paddle:
+        connect_paddle(members(), chosen(), _paddle_flags(_strategy))
+        _has_paddle = True
+
+
+def _prepare_paddle(strategy: object = None) -> None:
+    """Check that a Paddle model can be trained; flags may have been set after `init`."""
+    from mpidl.distributed.paddle.parallel import require_dynamic_graph
+
+    _connect_paddle()
+    require_all_reduce(chosen())
+    with members().fail_together("checking the strategy"):
+        require_dynamic_graph()
+        _reject_paddle_object(strategy)
+        check_paddle_flags(_paddle_flags(_strategy) | _paddle_flags(strategy), members().size)
+
+
+def register_paddle_optimizer(optimizer: PaddleOptimizer, strategy: object) -> None:
+    """Check a Paddle optimizer, and the strategy that was passed with it. Collective."""
+    from mpidl.distributed.paddle.backward import paddle_backward
+
+    _prepare_paddle(strategy)
+    if isinstance(strategy, DistributedStrategy) and strategy not in (
+        _strategy,
+        DistributedStrategy(),
+    ):
+        raise ConfigError(
+            "distributed_optimizer cannot change the name or the options of the strategy",
+            remedy="pass this strategy to fleet.init",
+        )
+    if members().size > 1 and members().is_root:
+        paddle_backward.add_optimizer(optimizer)
 
 
 def chosen() -> SyncConfig:
@@ -192,7 +256,12 @@ def barrier_worker() -> None:
     members().barrier()
 
 
-def distributed_model(model: Model) -> Model:
-    """Return the model unchanged, for compatibility with Fleet; the optimizer broadcasts it."""
+def distributed_model(model: Model | PaddleLayer) -> Model | PaddleLayer:
+    """Wrap a Paddle layer in `DataParallel`, which is collective. Return other models unchanged."""
+    if is_paddle_object(model):
+        from mpidl.distributed.paddle.parallel import DataParallel
+
+        _prepare_paddle()
+        return model if isinstance(model, DataParallel) else DataParallel(model)
     GIVEN[:] = [model]
     return model

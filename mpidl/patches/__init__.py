@@ -5,6 +5,7 @@
 * `batch_norm`: the patches of synchronized batch norm, for eager and compiled code.
 * `loaders`: the patches of DataLoader in the trials of `mpidl check`.
 * `pretrained`: redirects `from_pretrained` of transformers to the files that a run has stored.
+* `paddle`: the replacements and private names of PaddlePaddle.
 * `lookup`: finds names, and raises a clear error if the installed PyTorch lacks one.
 
 `tests/patch_rule.py` rejects private names and such assignments in all other packages.

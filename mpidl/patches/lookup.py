@@ -35,10 +35,13 @@ class MissingName:
 
     def __call__(self, *_: Any, **__: Any) -> NoReturn:
         """Raise PlatformError."""
+        is_paddle = self._path.startswith("paddle.")
+        library = "PaddlePaddle" if is_paddle else "PyTorch"
+        version = import_module("paddle" if is_paddle else "torch").__version__
         raise PlatformError(
             f"mpidl needs {self._path} to {self._purpose}, "
-            f"but PyTorch {import_module('torch').__version__} does not have it",
-            remedy="install a PyTorch version that the installation page lists, or update mpidl",
+            f"but {library} {version} does not have it",
+            remedy=f"install a {library} version that the manual lists, or update mpidl",
         )
 
     __instancecheck__ = __mro_entries__ = __call__

@@ -93,14 +93,15 @@ def test_in_situ_lines(terminal, simulation, part):
     )
 
 
+@pytest.mark.full
 @checks(PADDLE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
     require("paddle")
-    keep = "np.savez(f'{dist.get_world_size()}-{dist.get_rank()}.npz', **weights)"
+    keep = "np.savez(f'{fleet.worker_num()}-{fleet.worker_index()}.npz', **weights)"
     weights = "weights = {name: value.numpy() for name, value in model.state_dict().items()}"
     for ranks in (1, 2):
         terminal.python("import paddle; paddle.seed(3)", program, weights, keep, ranks=ranks)
-    assert (terminal.folder / "model-1.pdparams").is_file()
+    assert (terminal.folder / "model.pdparams").is_file()
     single, second = (np.load(terminal.folder / name) for name in ("1-0.npz", "2-1.npz"))
     assert len(single) == 4
     for name, expected in single.items():

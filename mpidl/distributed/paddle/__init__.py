@@ -1,0 +1,15 @@
+"""Data parallelism for PaddlePaddle's dynamic graphs; see docs/how-to/loops/paddle.md.
+
+The submodules import Paddle, and are loaded only in programs that have imported it.
+"""
+
+import sys
+
+
+def is_paddle_imported() -> bool:
+    return hasattr(sys.modules.get("paddle"), "DataParallel")
+
+
+def is_paddle_object(value: object) -> bool:
+    """Return whether the class of `value`, or one of its bases, belongs to Paddle."""
+    return any(base.__module__.startswith("paddle.") for base in type(value).__mro__)

@@ -1,0 +1,176 @@
+"""Averages the gradients of Paddle parameters in the buckets of the `allreduce` strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+from weakref import WeakMethod, proxy
+
+import numpy as np
+import paddle
+from numpy.typing import NDArray
+from paddle import Tensor
+
+from mpidl.backend import create_ops
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError
+from mpidl.nn import FlatParameters, ParameterSpec
+from mpidl.patches.paddle import call_after_accumulation
+from mpidl.sync import AllReduce, RunInfo, StepScalars
+
+MakeStrategy = Callable[[FlatParameters, Context, RunInfo], AllReduce]
+
+
+class PaddleBuckets:
+    """A flat host buffer for the gradients of a fixed set of parameters. Collective.
+
+    Its spare elements count the ranks that must send again, and for each parameter the ranks that
+    have a gradient.
+    """
+
+    def __init__(self, named: Mapping[str, Tensor], context: Context, make: MakeStrategy) -> None:
+        self.named = dict(named)
+        is_wide = any(tensor.dtype == paddle.float64 for tensor in named.values())
+        self._dtype = "float64" if is_wide else "float32"
+        specs = [ParameterSpec(name, tuple(tensor.shape)) for name, tensor in named.items()]
+        spare = StepScalars.NUMBER + 1 + len(specs)
+        self._flat = FlatParameters(specs, create_ops("numpy"), self._dtype, spare=spare)
+        self._flat.untouched = False
+        self._strategy = make(self._flat, context, RunInfo(ranks=context.size, concurrent=True))
+        self._overlaps = self._strategy.overlap == "thread"
+        self._sent: set[str] = set()
+        self._is_outdated = False  # a gradient has changed after it was sent
+
+    def close(self) -> None:
+        """Free the strategy's thread and communicators. Collective."""
+        if self._strategy.exchange.thread is not None:
+            self._strategy.exchange.thread.close()
+        self._strategy.group.free()
+
+    def send_early(self, name: str) -> None:
+        """Start to send a gradient during the backward pass, if communication can overlap it."""
+        if name in self._sent:  # several recomputed blocks share this parameter
+            self._is_outdated = True
+            self._overlaps = False
+        elif self._overlaps:
+            self._store(name)
+            self._sent.add(name)
+            slot = self._flat.slots[name]
+            self._strategy.on_gradients_ready(slot.start, slot.stop)
+
+    def average(self) -> None:
+        """Replace each gradient with its mean. It stays None if no rank has one. Collective."""
+        is_outdated, *counts = self._all_reduce()
+        if is_outdated:
+            self._all_reduce()
+        for (name, tensor), count in zip(self.named.items(), counts, strict=True):
+            if count:
+                dtype = tensor.dtype if tensor.grad is None else tensor.grad.dtype
+                tensor.grad = paddle.to_tensor(self._view(name), place=tensor.place).astype(dtype)
+
+    def _all_reduce(self) -> list[float]:
+        for name in self.named:
+            if name not in self._sent:
+                self._store(name)
+        flags = self._flat.spare[StepScalars.NUMBER :]
+        flags[0] = self._is_outdated
+        flags[1:] = [tensor.grad is not None for tensor in self.named.values()]
+        self._sent.clear()
+        self._is_outdated = False
+        self._strategy.step(StepScalars(count=1), lambda: None)
+        return list(flags.tolist())
+
+    def _view(self, name: str) -> NDArray[Any]:
+        return np.asarray(self._flat.slots[name].view(self._flat.gradients))
+
+    def _store(self, name: str) -> None:
+        gradient = self.named[name].grad
+        if gradient is None:
+            self._view(name)[...] = 0
+            return
+        if not (gradient.is_dense() and gradient.is_floating_point()):
+            raise ConfigError(
+                "the gradient of a Paddle parameter must be dense and real",
+                where=name,
+                remedy="set sparse=False in Embedding; store a complex parameter as two real ones",
+            )
+        values = gradient.astype(self._dtype).numpy()
+        np.divide(values, self._strategy.context.size, out=self._view(name))
+
+
+class PaddleReplica:
+    """Decides which backward passes average the gradients of a layer.
+
+    Attributes:
+        named: The parameters that have been trainable so far.
+        is_due: Whether the gradients are averaged at the end of the current backward pass.
+    """
+
+    def __init__(self, layer: paddle.nn.Layer, context: Context, make: MakeStrategy) -> None:
+        self._layer = proxy(layer)
+        self.named: dict[str, Tensor] = {}
+        self.is_due = False
+        self._context = context
+        self._make = make
+        self._buckets: PaddleBuckets | None = None
+        self._has_new_parameters = False
+        self._syncs = True  # the latest forward pass was outside `no_sync`
+        self._find_parameters()
+
+    def _find_parameters(self) -> None:
+        for name, tensor in self._layer.named_parameters():
+            is_local = tensor.stop_gradient or getattr(tensor, "no_sync", False)
+            if not is_local and self.named.get(name) is not tensor:
+                self.named[name] = tensor
+                self._has_new_parameters = True
+                # The garbage collector cannot break a cycle through Paddle's hooks.
+                hook = partial(_call_if_alive, WeakMethod(self._on_gradient), name)
+                call_after_accumulation(tensor, hook)
+
+    def after_forward(self, outputs: Any, *, syncs: bool) -> None:
+        """Follow the backward pass of `outputs`, which may reach no parameter on this rank."""
+        self._syncs = syncs
+        self._find_parameters()
+        for output in paddle.utils.flatten(outputs) if syncs else ():
+            if isinstance(output, Tensor) and not (output.stop_gradient or output.is_leaf):
+                output.register_hook(self._on_output)
+
+    def _on_output(self, gradient: Tensor) -> None:
+        self.is_due = True
+
+    def _on_gradient(self, name: str) -> None:
+        self.is_due |= self._syncs
+        if self.is_due and self._buckets is not None and not self._has_new_parameters:
+            self._buckets.send_early(name)
+
+    def average(self) -> None:
+        """Average the gradients over the ranks. Collective."""
+        if self._has_new_parameters:
+            self._has_new_parameters = False
+            self._check_parameters()
+            self.close()
+            self._buckets = PaddleBuckets(self.named, self._context, self._make)
+        if self._buckets is not None:
+            self._buckets.average()
+
+    def close(self) -> None:
+        """Free the buffer. Collective."""
+        if self._buckets is not None:
+            self._buckets.close()
+            self._buckets = None
+
+    def _check_parameters(self) -> None:
+        names = self._context.bcast_object(list(self.named), list[str])
+        with self._context.fail_together("comparing the trainable parameters"):
+            if names != list(self.named):
+                raise ConfigError(
+                    "the trainable parameters must be the same as on rank 0",
+                    where=min(self.named.keys() ^ set(names), default="their order"),
+                    remedy="set stop_gradient and trainable identically on all ranks",
+                )
+
+
+def _call_if_alive(reference: WeakMethod[Callable[[str], None]], name: str) -> None:
+    if (method := reference()) is not None:
+        method(name)
