@@ -144,7 +144,7 @@ def _choose_update(
         rate = build_rates(config, model, pieces.strategy, pieces.optimizer, pieces.task, evaluator)
     if isinstance(rate, Rates):
         return rate, StepParts()
-    from mpidl.train.step.phased import PhasedUpdate
+    from mpidl.train.step.parts.phased import PhasedUpdate
 
     return rate, StepParts(update=partial(PhasedUpdate, optimizers=rate))
 

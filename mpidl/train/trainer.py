@@ -56,7 +56,7 @@ from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import AsynchronousEpoch
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
-from mpidl.train.step.results import PendingSteps
+from mpidl.train.step.parts.results import PendingSteps
 from mpidl.train.torch_flags import torch_flags
 from mpidl.train.trial_batches import try_last_batches
 

@@ -12,7 +12,7 @@ from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
-from mpidl.train.step.results import Report
+from mpidl.train.step.parts.results import Report
 
 
 class RoundCallbacks(Protocol):

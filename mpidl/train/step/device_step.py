@@ -17,11 +17,11 @@ from mpidl.errors import MpidlError
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.step.batch_passes import BatchPasses, ModelPasses
 from mpidl.train.step.components import MicroBatch, PendingResult, StepBatch, StepOptions
 from mpidl.train.step.device_update import SCALARS, DeviceOptimizerStep
+from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
+from mpidl.train.step.parts.results import StepResults
 from mpidl.train.step.passes import GraphCache, located
-from mpidl.train.step.results import StepResults
 
 _COMPUTED = slice(2), slice(SCALARS - 1, SCALARS)  # scalars of the passes: loss, correct; present
 Staged = Sequence[MicroBatch | None]

@@ -26,9 +26,9 @@ from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.task import Task
 from mpidl.train.observers.events import Observers
 from mpidl.train.step.accumulation import GradientAccumulator
-from mpidl.train.step.batch_passes import BatchPasses
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.engine import StepParts, TrainingStep
+from mpidl.train.step.parts.batch_passes import BatchPasses
 
 
 def check_divisible(config: Config, task: Task) -> None:

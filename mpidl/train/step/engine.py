@@ -23,15 +23,15 @@ from mpidl.nn import Loss, Model
 from mpidl.optim import LossScaler, Optimizer, Stateful
 from mpidl.sync import AnyStrategy, StepScalars
 from mpidl.train.observers.events import Observers
-from mpidl.train.step.batch_passes import BatchPasses, ModelPasses
 from mpidl.train.step.components import MicroBatch as MicroBatch
 from mpidl.train.step.components import PendingResult, StepComponents
 from mpidl.train.step.components import StepBatch as StepBatch
 from mpidl.train.step.components import StepOptions as StepOptions
 from mpidl.train.step.dynamic_parameters import DynamicParameters
-from mpidl.train.step.results import ImmediateResults, StepResults
+from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
+from mpidl.train.step.parts.results import ImmediateResults, StepResults
+from mpidl.train.step.parts.update import SingleUpdate, StepUpdate
 from mpidl.train.step.shared_state import SharedState
-from mpidl.train.step.update import SingleUpdate, StepUpdate
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division

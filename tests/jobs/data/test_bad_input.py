@@ -228,7 +228,7 @@ def test_resuming_with_another_model_or_order_of_data(run_folder: Path) -> None:
 
 CRASH = """
 import sys, mpidl.cli.main
-from mpidl.train.step.batch_passes import ModelPasses
+from mpidl.train.step.parts.batch_passes import ModelPasses
 from mpidl.train.trainer import Trainer
 from mpidl.comm.context import init
 original, calls = {method}, []

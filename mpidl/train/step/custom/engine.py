@@ -39,9 +39,9 @@ from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.sync import StepScalars
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
-from mpidl.train.step.batch_passes import BatchPasses, SkippedStep
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.custom.sums import DeviceTermReducer, TermReducer
+from mpidl.train.step.parts.batch_passes import BatchPasses, SkippedStep
 
 
 @dataclass

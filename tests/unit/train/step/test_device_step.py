@@ -15,9 +15,9 @@ from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import OPTIMIZERS, ParameterGroup
 from mpidl.sync import STRATEGIES, StepScalars
-from mpidl.train.step.batch_passes import ModelPasses
 from mpidl.train.step.device_step import QueuedModelResults, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from mpidl.train.step.parts.batch_passes import ModelPasses
 from tests.queued import queued_step
 
 MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {

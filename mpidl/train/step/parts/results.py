@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from mpidl.sync import AsynchronousStrategy, StepScalars
-from mpidl.train.step.batch_passes import BatchPasses, SkippedStep
 from mpidl.train.step.components import PendingResult, StepBatch, StepOptions
 from mpidl.train.step.optimizer_step import OptimizerStep
+from mpidl.train.step.parts.batch_passes import BatchPasses, SkippedStep
 
 Report = Callable[[int, StepScalars, float, int], None]
 

@@ -13,7 +13,7 @@ from mpidl.nn import LossResult
 from mpidl.sync import StepScalars
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
-from mpidl.train.step.failures import StepFailures
+from mpidl.train.step.parts.failures import StepFailures
 from mpidl.train.step.passes import TrainingPasses
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from mpidl.sync import StepScalars
 from mpidl.train.step.components import PendingResult, StepBatch
-from mpidl.train.step.results import StepResults
+from mpidl.train.step.parts.results import StepResults
 
 
 class StepUpdate(Protocol):

@@ -18,7 +18,7 @@ from mpidl.train.optimization.module_optimizers import (
     ReportError,
 )
 from mpidl.train.step.components import PendingResult, StepBatch
-from mpidl.train.step.results import StepResults
+from mpidl.train.step.parts.results import StepResults
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.optim import Evaluated

@@ -1,0 +1,1 @@
+"""The three parts of a `TrainingStep`: passes, update and results; see `engine.py`."""
