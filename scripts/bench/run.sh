@@ -49,6 +49,8 @@ bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
 bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'
 bench sparse 900 mpirun -n 2 python scripts/bench/step/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
+bench shards 600 python scripts/bench/data/shards.py
+bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench first-step 600 python scripts/bench/first_step.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
@@ -63,6 +65,7 @@ bench async-accuracy 3600 bash -c 'for ranks in 8 16; do
 done'
 
 extra loader 600 python scripts/bench/data/loader.py
+extra large-dataset 600 python scripts/bench/scale/large_dataset.py
 extra families 3600 python scripts/bench/kernels/families.py --memory
 extra families-threads 3600 python scripts/bench/kernels/families.py --threads 2
 extra shapes 600 python scripts/bench/kernels/shapes.py

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from threading import Lock
 
@@ -52,12 +52,13 @@ def hash_blocks(data: Bytes) -> bytes:
     return b"".join(hashlib.sha256(data.data[start : start + BLOCK]).digest() for start in starts)
 
 
-def list_level_sizes(size: int) -> list[int]:
+@lru_cache  # the shards of a dataset have few different sizes
+def list_level_sizes(size: int) -> tuple[int, ...]:
     """Return the bytes of each level of the tree over `size` bytes of data."""
     sizes = [size]
     while sizes[-1] > BLOCK:
         sizes.append(-(-sizes[-1] // BLOCK) * DIGEST)
-    return sizes
+    return tuple(sizes)
 
 
 class VerifiedBytes:
