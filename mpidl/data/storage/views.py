@@ -12,10 +12,11 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import WHOLE, Arrays, Part
 from mpidl.data.schema.manifest import Manifest, stored_fields
 from mpidl.data.schema.packing import Packing
-from mpidl.data.schema.ranges import Indices, Ranges, overlaps
+from mpidl.data.schema.ranges import Indices, Ranges, merge_ranges, overlaps
 from mpidl.data.schema.windows import WindowCutter
 
 BLOCK = 1 << 16  # elements converted at a time, so that temporaries stay in the CPU cache
+LARGE_STEP = 64 << 10  # bytes from which a time step is read straight into its sample
 ReadRows = Callable[[Ranges, Arrays, Indices | None], None]  # (ranges, destinations, place)
 
 
@@ -61,6 +62,10 @@ class SampleView:
         copies = self._manifest.copies
         for origin in self.stored_names(arrays):
             names = [name for name in arrays if copies.get(name, name) == origin]
+            if self.stored[origin].sample_bytes >= LARGE_STEP and parts.keys().isdisjoint(names):
+                targets = {name: arrays[name] for name in names}
+                self._read_large_steps(read, pieces, origin, targets, place)
+                continue
             ranges, positions = self.cutter.cover_fields(pieces, names)
             count = sum(stop - start for start, stop in ranges)
             steps = np.empty((count, *self.stored[origin].shape), arrays[names[0]].dtype)
@@ -73,6 +78,28 @@ class SampleView:
                 else:
                     sliced = steps if part == WHOLE else np.split(steps, part.total, 1)[part.number]
                     _gather(sliced, firsts, 0, arrays[name], place)
+
+    def _read_large_steps(
+        self, read: ReadRows, pieces: Ranges, origin: str, arrays: Arrays, place: Indices | None
+    ) -> None:
+        """Read each step of `origin` into the first frame that needs it; copy it to the others."""
+        assert self.cutter is not None
+        firsts = np.concatenate([self.cutter.firsts[slice(*span)] for span in pieces or [(0, 0)]])
+        samples = np.arange(len(firsts)) if place is None else place
+        loaded: dict[int, NDArray[Any]] = {}
+        for name, array in arrays.items():
+            offsets = np.array(self.cutter.windows.offsets(name))
+            frames = array.reshape(-1, *self.stored[origin].shape)
+            steps = np.add.outer(firsts, offsets).ravel()
+            rows = np.add.outer(samples * len(offsets), np.arange(len(offsets))).ravel()
+            new = np.unique(steps, return_index=True)[1]
+            new = new[~np.isin(steps[new], list(loaded))]
+            starts, stops = merge_ranges(steps[new], np.ones_like(new))
+            ranges = list(zip(starts.tolist(), stops.tolist(), strict=True))
+            self._read_unpacked(read, ranges, {origin: frames}, rows[new])
+            loaded |= {int(steps[index]): frames[rows[index]] for index in new}
+            for index in np.delete(np.arange(len(steps)), new):
+                frames[rows[index]] = loaded[steps[index]]
 
     def _read_unpacked(
         self, read: ReadRows, ranges: Ranges, arrays: Arrays, place: Indices | None

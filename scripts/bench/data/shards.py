@@ -144,13 +144,13 @@ def compare(workload: Workload) -> str:
     first, later = rates[2:]
     return (
         f"| {workload.title} | {baseline:,.0f} | {first:,.0f} | {later:,.0f} "
-        f"| {later / baseline:.1f} | {cores[-1]:.1f} |"
+        f"| {later / baseline:.1f} | {later / cores[-1]:,.0f} |"
     )
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    print("| samples per second | baseline | first epoch | later epochs | ratio | busy cores |")
+    print("| samples per second | baseline | first epoch | later epochs | ratio | per busy core |")
     for name in sys.argv[1:] or WORKLOADS:
         with tempfile.TemporaryDirectory() as folder, chdir(folder):
             print(compare(WORKLOADS[name]()), flush=True)

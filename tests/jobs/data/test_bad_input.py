@@ -212,6 +212,19 @@ def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     )
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
+def test_a_flipped_bit_in_a_large_shared_file_stops_all_ranks(run_folder, driver):
+    arrays = blobs(500, 0)
+    write(run_folder / "train", arrays, shared=True)
+    path = run_folder / "train" / "shard-00000.h5"
+    raw = bytearray(path.read_bytes())
+    raw[raw.index(arrays["image"][300].tobytes())] ^= 1
+    path.write_bytes(raw)
+    options = ["--set", f"data.driver={driver}", "--set", "data.window_bytes=20000"]
+    expect(mpidl(3, "train", str(run_folder / "run.toml"), *options), path.name, "SHA-256")
+
+
 def test_nothing_to_resume(run_folder: Path) -> None:
     expect(mpidl(2, "train", str(run_folder / "run.toml"), "--resume"), "usable checkpoint")
 

@@ -39,7 +39,8 @@ def test_the_output_is_that_of_one_rank(context, folder, count, shared):
 
 @pytest.mark.quick("mpio-collective")
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
-def test_drivers(context, folder, driver):
+def test_drivers(context, folder, driver, monkeypatch):
+    monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)  # verify on first read
     if driver != "posix" and not is_parallel():
         pytest.skip("h5py is serial")
     with Reader(shard(folder / "set", "--shared"), context=context, driver=driver) as reader:

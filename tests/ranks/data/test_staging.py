@@ -129,3 +129,12 @@ def test_a_source_that_fails_on_one_node_is_named_on_all(
     with pytest.raises(DataError, match="injected failure"):
         staging.wait()
     staging.close()
+
+
+def test_all_nodes_read_in_place_if_one_lacks_space(context, shared, data):
+    node = replace(context, local_rank=0, local_size=1, node=context.rank, nodes=context.size)
+    folder = shared / f"node{context.rank}"
+    config = StageConfig(folder=str(folder), quota_gib=1e-4 if context.rank == 1 else 0)
+    staging = stage([str(data)], config, node, verify=True)
+    staging.close()
+    assert staging.folders == (data,) and not list(folder.rglob("*.h5"))

@@ -74,6 +74,19 @@ def test_windows_match_xarray(seed, monkeypatch):
     np.testing.assert_array_equal(arrays["t"][place], t[steps[:, -1] + ahead, 2:])
 
 
+@pytest.mark.parametrize("command", ["index", "shard"])
+def test_large_steps_give_the_same_windows(command, monkeypatch):
+    write("a.nc", range(14))
+    expected = read_all(f"{command} a.nc {FORECAST}")
+    monkeypatch.setattr(views, "LARGE_STEP", 0)
+    with Reader("set") as reader:
+        assert not len(reader.read([])["t"])
+        for place in (None, np.array([4, 0, 3, 1, 2])):
+            for name, array in reader.read([(0, 4), (7, 8)], place=place).items():
+                rows = array if place is None else array[place]
+                np.testing.assert_array_equal(rows, expected[name][[0, 1, 2, 3, 7]])
+
+
 def test_index_and_shard_agree_on_two_series(monkeypatch):
     write("a.nc", range(12), gaps=True)
     write("b.nc", range(1, 13), 0.25)
