@@ -1,7 +1,7 @@
 /* Decodes HDF5 chunks and hashes blocks of a file, many in each call and without the GIL.
  *
  * libdeflate and OpenSSL are called through pointers, so that building needs neither. Called
- * through mpidl.data.storage.chunk_codec and mpidl.data.storage.hash_tree. */
+ * through mpidl.data.storage.arrays.chunk_codec and mpidl.data.storage.arrays.hash_tree. */
 #include <stdint.h>
 #include <string.h>
 

@@ -33,9 +33,9 @@ from mpidl.data.sources.hdf5_discovery import (
     match_paths,
     remarks,
 )
-from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
-from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
+from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
+from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading

@@ -27,7 +27,6 @@ from mpidl.data.sources.hdf5_discovery import (
     field_names,
     list_variables,
 )
-from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
 from mpidl.data.sources.source import (
     LABEL_NAMES,
@@ -39,7 +38,8 @@ from mpidl.data.sources.source import (
     read_values,
     together,
 )
-from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
+from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
+from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading

@@ -17,9 +17,7 @@ from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import UNWRITTEN
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.data.sources.hdf5_values import GzipRows, open_gzip_rows
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
-from mpidl.data.sources.unwritten import find_unwritten, note_unwritten
 from mpidl.data.sources.variables import (
     ChosenVariables,
     VariableOptions,
@@ -31,6 +29,8 @@ from mpidl.data.sources.variables import (
     reference_of,
     series_of,
 )
+from mpidl.data.storage.arrays.hdf5_values import GzipRows, open_gzip_rows
+from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import LOCKING, h5py, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.extras import load_extra

@@ -54,11 +54,11 @@ from mpidl.data.sources.hdf5_discovery import (
 )
 from mpidl.data.sources.series_windows import Windows, require_forecast, with_windows
 from mpidl.data.sources.source import Roles, infer_role
-from mpidl.data.sources.unwritten import note_unwritten
+from mpidl.data.storage.arrays.shard_index import index_file_name, write_index_file
+from mpidl.data.storage.arrays.unwritten import note_unwritten
 from mpidl.data.storage.chunks import repack_command
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
-from mpidl.data.storage.shard_index import index_file_name, write_index_file
 from mpidl.errors import DataError, MpidlError
 from mpidl.log import Writer, logger, route_notes
 from mpidl.storage import choose_protection, current_operation

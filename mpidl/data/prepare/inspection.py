@@ -23,8 +23,8 @@ from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
-from mpidl.data.sources.hdf5_values import open_gzip_rows
 from mpidl.data.sources.source import LABEL_NAMES
+from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_dataset
 from mpidl.data.storage.reader import Reader

@@ -40,9 +40,9 @@ from mpidl.data.schema.ragged import Ragged, offsets_of
 from mpidl.data.sources.series_windows import WrittenSource
 from mpidl.data.sources.source import Source, rank_range
 from mpidl.data.storage import hdf5
+from mpidl.data.storage.arrays.shard_index import append_index
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.folder import finish_folder, start_folder
-from mpidl.data.storage.shard_index import append_index
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reserve, sync, writing

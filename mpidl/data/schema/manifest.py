@@ -33,7 +33,7 @@ Layout = Literal["shards", "shared", "in-place"]
 
 
 class IndexLocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The byte range and the SHA-256 of a shard's index; see `mpidl.data.storage.shard_index`."""
+    """The byte range and the SHA-256 of a shard's index, which has its block checksums."""
 
     offset: Annotated[int, Meta(ge=0, le=1 << 62)]
     bytes: Annotated[int, Meta(ge=1, le=1 << 28)]

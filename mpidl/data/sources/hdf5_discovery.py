@@ -26,7 +26,7 @@ from mpidl.data.sources.hdf5_attributes import (
     read_attributes,
     reference_system,
 )
-from mpidl.data.sources.unwritten import UnwrittenRows, find_unwritten
+from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, stored_dtype, trusted_dataset
 from mpidl.errors import DataError, nearest, os_words

@@ -28,13 +28,13 @@ from mpidl.data.schema.manifest import (
 )
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.ranges import Indices, Ranges
+from mpidl.data.storage.arrays.shard_index import index_file_name
+from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile
-from mpidl.data.storage.shard_index import index_file_name
 from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
-from mpidl.data.storage.tasks import run_tasks
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.data.storage.views import SampleView
 from mpidl.errors import DataError
@@ -129,7 +129,8 @@ class Reader:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, copy=find_copy(state["folder"]) if state["copy"] else None)
-        self._cache.owners.add(self)
+        if self.manifest.shards:  # the reader of a custom dataset has no files
+            self._cache.owners.add(self)
 
     def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original

@@ -18,9 +18,12 @@ from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges
-from mpidl.data.storage.array_header import ArrayHeader, describe_array
-from mpidl.data.storage.file_bytes import ByteStream, FileBytes
-from mpidl.data.storage.hash_tree import VerifiedBytes
+from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
+from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
+from mpidl.data.storage.arrays.shard_index import list_arrays, read_index
+from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
+from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.hdf5 import (
     open_file,
     open_stream,
@@ -37,10 +40,7 @@ from mpidl.data.storage.shard_checks import (
     validate_sizes,
     verify_shard,
 )
-from mpidl.data.storage.shard_index import list_arrays, read_index
 from mpidl.data.storage.staged_copy import ArrivingFile
-from mpidl.data.storage.stored_array import ByteSource, StoredArray
-from mpidl.data.storage.tasks import run_tasks
 from mpidl.errors import DataError
 from mpidl.files import read_error, reading
 
@@ -212,7 +212,7 @@ class ShardFile:
 
     def _open_dataset(self, path: str) -> Any:
         if self._hdf5 is None and self._verifier is not None:
-            self._hdf5 = open_stream(ByteStream(self._verifier.read, self._verifier.size))
+            self._hdf5 = open_stream(OffsetStream(self._verifier.read, self._verifier.size))
         elif self._hdf5 is None:
             self._hdf5 = open_file(self.path, chunk_cache=False)
         return trusted_dataset(self._hdf5, path, self.path)

@@ -31,10 +31,10 @@ from mpidl.data.schema.manifest import (
     read_stored_manifest,
     save_manifest,
 )
-from mpidl.data.storage.array_header import ArrayHeader
-from mpidl.data.storage.hash_tree import BLOCK, list_level_sizes
+from mpidl.data.storage.arrays.array_header import ArrayHeader
+from mpidl.data.storage.arrays.hash_tree import BLOCK, list_level_sizes
+from mpidl.data.storage.arrays.shard_index import ShardIndex
 from mpidl.data.storage.shard_file import ShardFile
-from mpidl.data.storage.shard_index import ShardIndex
 
 RANKS = (64, 1024, 4096)
 JOBS = {  # samples, bytes of a sample, a rank's batch for each of RANKS, numbers of shards

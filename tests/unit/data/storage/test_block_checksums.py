@@ -12,8 +12,9 @@ from mpidl.data import Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
-from mpidl.data.storage import hash_tree, shard_file
 from mpidl.data.storage import reader as reader_module
+from mpidl.data.storage import shard_file
+from mpidl.data.storage.arrays import hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.raising import raises

@@ -12,7 +12,8 @@ import pytest
 
 from mpidl.data import Reader
 from mpidl.data.schema.field import Part
-from mpidl.data.storage import chunk_codec, hash_tree, native, shard_cache, shard_file
+from mpidl.data.storage import native, shard_cache, shard_file
+from mpidl.data.storage.arrays import chunk_codec, hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.raising import raises

@@ -163,7 +163,7 @@ def test_a_shard_out_of_reach_is_not_called_damaged(
 
     folder, _ = make_dataset(20, 2)
     with Reader(folder) as reader:
-        monkeypatch.setattr("mpidl.data.storage.file_bytes.read_rows", fail)
+        monkeypatch.setattr("mpidl.data.storage.arrays.file_bytes.read_rows", fail)
         with pytest.raises(UnreadableError, match=r"shard-00001\.h5"):
             reader.read([(15, 18)])
     monkeypatch.setattr("mpidl.data.storage.shard_checks.content_sha256", fail)

@@ -15,12 +15,13 @@ import pytest
 from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.staging.stage import close_stagings, stage
-from mpidl.data.storage import file_bytes, shard_cache, shard_file
 from mpidl.data.storage import reader as reader_module
+from mpidl.data.storage import shard_cache, shard_file
+from mpidl.data.storage.arrays import file_bytes
+from mpidl.data.storage.arrays.stored_array import StoredArray
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.stored_array import StoredArray
 from mpidl.errors import DataError
 from tests.raising import raises
 from tests.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread

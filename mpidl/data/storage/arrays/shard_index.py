@@ -18,9 +18,9 @@ import msgspec
 
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import IndexLocation, Shard
-from mpidl.data.storage.array_header import ArrayHeader, describe_array
-from mpidl.data.storage.file_bytes import ByteStream, FileBytes, ReadBytes
-from mpidl.data.storage.hash_tree import hash_blocks, list_level_sizes
+from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream, ReadBytes
+from mpidl.data.storage.arrays.hash_tree import hash_blocks, list_level_sizes
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.files import reading, sync, writing
@@ -109,7 +109,7 @@ def _write_index(
 ) -> IndexLocation:
     """Append the index of `size` bytes of HDF5 data to `target`, and add the data to `digest`."""
     paths = [path for name, field in fields.items() for path in list_arrays(shard, name, field)]
-    with h5py.File(ByteStream(read, size), "r") as file:
+    with h5py.File(OffsetStream(read, size), "r") as file:
         arrays = {path: describe_array(file[path], read) for path in paths}
     start = 0
     levels = list_level_sizes(size)

@@ -100,7 +100,7 @@ def _open_descriptor(path: Path) -> int:
     return descriptor
 
 
-class ByteStream(io.RawIOBase):
+class OffsetStream(io.RawIOBase):
     """A file object of `size` bytes, through which h5py reads from a `ReadBytes` function."""
 
     def __init__(self, read: ReadBytes, size: int) -> None:

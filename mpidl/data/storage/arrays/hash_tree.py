@@ -19,10 +19,10 @@ from numpy.lib.stride_tricks import sliding_window_view
 from mpidl.backend.signature import C, Kernel
 from mpidl.comm import phases
 from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
-from mpidl.data.storage.file_bytes import FileBytes, check_extent
+from mpidl.data.storage.arrays.file_bytes import FileBytes, check_extent
+from mpidl.data.storage.arrays.tasks import ReadTask, choose_task_bytes, run_tasks
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import LibraryKernel, fitting_rows, runs
-from mpidl.data.storage.tasks import ReadTask, choose_task_bytes, run_tasks
 
 BLOCK = 4096
 DIGEST = 32

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from mpidl.data.storage.array_header import describe_storage, has_declared_fill
-from mpidl.data.storage.chunk_table import locate_chunks
-from mpidl.data.storage.file_bytes import FileBytes
+from mpidl.data.storage.arrays.array_header import describe_storage, has_declared_fill
+from mpidl.data.storage.arrays.chunk_table import locate_chunks
+from mpidl.data.storage.arrays.file_bytes import FileBytes
 
 MAX_LISTED = 3
 

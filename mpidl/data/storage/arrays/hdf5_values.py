@@ -13,10 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.ranges import Ranges
-from mpidl.data.storage.array_header import GZIP, describe_array
-from mpidl.data.storage.file_bytes import FileBytes
+from mpidl.data.storage.arrays.array_header import GZIP, describe_array
+from mpidl.data.storage.arrays.file_bytes import FileBytes
+from mpidl.data.storage.arrays.stored_array import StoredArray
 from mpidl.data.storage.hdf5 import filters, kind_of
-from mpidl.data.storage.stored_array import StoredArray
 
 
 class GzipRows:

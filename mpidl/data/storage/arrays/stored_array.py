@@ -11,14 +11,14 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import WHOLE, Part
 from mpidl.data.schema.ranges import Indices, Ranges, expand_ranges, merge_ranges
-from mpidl.data.storage.array_header import ArrayHeader
-from mpidl.data.storage.chunk_codec import ChunkBatch, ChunkError, clip_box, decode_chunks
-from mpidl.data.storage.chunk_table import ChunkTable, locate_chunks
-from mpidl.data.storage.hash_tree import VerifiedBytes
+from mpidl.data.storage.arrays.array_header import ArrayHeader
+from mpidl.data.storage.arrays.chunk_codec import ChunkBatch, ChunkError, clip_box, decode_chunks
+from mpidl.data.storage.arrays.chunk_table import ChunkTable, locate_chunks
+from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
+from mpidl.data.storage.arrays.tasks import MAX_TASK_BYTES, choose_task_bytes, run_tasks
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import fitting_rows, runs
 from mpidl.data.storage.row_readers import RowReader
-from mpidl.data.storage.tasks import MAX_TASK_BYTES, choose_task_bytes, run_tasks
 
 OBJECT_BYTES = 1024  # approximate memory of a `StoredArray` without its chunk table
 

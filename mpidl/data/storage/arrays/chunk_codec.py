@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend.signature import C, Kernel
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.storage.array_header import GZIP, SHUFFLE, ArrayHeader
+from mpidl.data.storage.arrays.array_header import GZIP, SHUFFLE, ArrayHeader
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import LibraryKernel
 

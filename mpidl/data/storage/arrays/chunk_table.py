@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.storage.array_header import ArrayHeader
-from mpidl.data.storage.file_bytes import ByteStream, ReadBytes
+from mpidl.data.storage.arrays.array_header import ArrayHeader
+from mpidl.data.storage.arrays.file_bytes import OffsetStream, ReadBytes
 from mpidl.data.storage.hdf5 import h5py
 
 _NODE = struct.Struct("<5sBH16x")  # signature and type, level, entries; the siblings are skipped
@@ -85,7 +85,7 @@ def _read_btree(header: ArrayHeader, name: str, read: ReadBytes, size: int) -> C
     )
 
 
-class _ProbeStream(ByteStream):
+class _ProbeStream(OffsetStream):
     """A file object that records the offset of each read into `target` instead of performing it."""
 
     def __init__(self, read: ReadBytes, size: int, room: int) -> None:

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
-from mpidl.data.storage.file_bytes import ReadBytes
+from mpidl.data.storage.arrays.file_bytes import ReadBytes
 from mpidl.data.storage.hdf5 import h5py
 
 GZIP = 1  # HDF5's filter ids
