@@ -86,9 +86,9 @@ def _decode_rows(tokenizer: Any, value: Any) -> Iterator[str]:
             yield tokenizer.decode([token for token in row if 0 <= token < size])
 
 
-def _occurs(part: str, texts: list[str]) -> bool:
-    """Return whether a text contains `part`, ignoring the whitespace that decoding changes."""
-    return any("".join(part.split()) in "".join(text.split()) for text in texts)
+def _occurs(part: str, strings: list[str]) -> bool:
+    """Return whether a string contains `part`, ignoring the whitespace that decoding changes."""
+    return any("".join(part.split()) in "".join(text.split()) for text in strings)
 
 
 def was_trained_with_template(meta: Meta, config: Config) -> bool:

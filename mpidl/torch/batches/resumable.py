@@ -18,6 +18,7 @@ from mpidl.comm import launcher
 from mpidl.data.custom.seeding import mix_seed
 from mpidl.errors import ConfigError
 from mpidl.log import logger
+from mpidl.patches.private import LOADER_ITERATOR_KEY
 from mpidl.torch.batches.samples import (
     RequestSampler,
     SampledEpoch,
@@ -114,7 +115,7 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the attributes to pickle or copy, without the iterations in progress."""
-        state = vars(self) | {"_iterator": None, "_is_finished": True, "on_continue": None}
+        state = vars(self) | {LOADER_ITERATOR_KEY: None, "_is_finished": True, "on_continue": None}
         state["_requests"] = self._requests.without_epoch()
         state.pop("_iterations", None)
         if not self.is_stream:
