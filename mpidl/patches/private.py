@@ -46,10 +46,10 @@ non_persistent_names = _reader(_MODULE, "_non_persistent_buffers_set", "restore 
 forward_pre_hooks = _reader(_MODULE, "_forward_pre_hooks", "find weight norm and pruning")
 BatchNormBase = _find("torch.nn.modules.batchnorm._BatchNorm", "recognize batch norm layers")
 # Keys of `vars(module)`, for code that walks over a module's attributes
-LOADER_ITERATOR_KEY = "_iterator"  # in which a DataLoader keeps its persistent workers
 PARAMETERS_KEY, BUFFERS_KEY, SUBMODULES_KEY = "_parameters", "_buffers", "_modules"
 COMPILED_CALL_KEY = "_compiled_call_impl"  # set by `Module.compile`
 LAST_RATE_KEY = "_last_lr"  # in the `state_dict` of a learning rate scheduler
+LOADER_ITERATOR_KEY = "_iterator"  # in which a DataLoader keeps its persistent workers
 HOOK_KEYS = {
     "_forward_pre_hooks": "forward pre-hook",
     "_forward_hooks": "forward hook",
