@@ -119,7 +119,7 @@ class Reader:
                 self._shared_file = self._open_shard(0)
                 self._shared_file.verify_metadata()
         if context is not None and self._shared_file is not None:
-            self._shared_file.open_mpio(context.comm)
+            self._shared_file.open_mpio(context)
             self._stamps[0] = self._shared_file.stamp
 
     def __getstate__(self) -> dict[str, Any]:

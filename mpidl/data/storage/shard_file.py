@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import accumulate, chain, pairwise
 from pathlib import Path
@@ -45,7 +45,7 @@ from mpidl.errors import DataError
 from mpidl.files import read_error, reading
 
 if TYPE_CHECKING:
-    from mpi4py import MPI
+    from mpidl.comm.context import Context
 
 MAX_LOCATION_BYTES = 256 << 20  # per dataset; enough for 8 million chunks
 
@@ -165,9 +165,10 @@ class ShardFile:
                         self._open_dataset(path)
                 self._close_hdf5()
 
-    def open_mpio(self, comm: MPI.Intracomm) -> None:
+    def open_mpio(self, context: Context) -> None:
         """Make all later reads go through MPI-IO. Collective."""
-        self._mpio = open_file(self.path, comm=comm)
+        self._mpio = open_file(self.path, comm=context.comm)
+        self._together = partial(context.fail_together, f"verifying {self.path}")
 
     @property
     def is_light(self) -> bool:
@@ -232,7 +233,7 @@ class ShardFile:
 
         Args:
             place: Destination row of each sample; None fills `out` in order.
-            collective: Read collectively on all ranks of `comm`.
+            collective: Read collectively on all ranks, after `open_mpio`.
             threads: Number of reader threads, for reads that bypass HDF5.
             part: The slice of each sample to read.
 
@@ -350,7 +351,9 @@ class ShardFile:
             read = read_ranges_collectively if collective else read_ranges
             read(self._mpio[name], rows, buffer, part)
             if self._verifier is not None:
-                array.verify(self._verifier, rows, threads)
+                # A rank that failed alone would leave the others in the next collective read.
+                with self._together() if collective else nullcontext(), self._reading():
+                    array.verify(self._verifier, rows, threads)
         elif buffer.size:
             buffer.fill(0)  # HDF5 skips unwritten chunks if the dataset has no fill value
             read_ranges(self._datasets[name], rows, buffer, part)
