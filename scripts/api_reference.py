@@ -91,6 +91,9 @@ def pages() -> dict[Path, str]:
                     is_definition(value) and page != "torch"
                 ):  # the other pages must not depend on it
                     links[id(value)] = f"[`{full}`]({page}.md#{full.replace('.', '').lower()})"
+            for name in table("paddle").get(package, ()):
+                blocks.append(f"### `{package}.{name}`")
+                blocks.append(f"Replaces [Paddle's](../../how-to/loops/paddle.md) `{name}`.")
         result[FOLDER / f"{page}.md"] = "\n\n".join(blocks) + "\n"
     return result
 

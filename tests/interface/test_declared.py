@@ -2,10 +2,13 @@
 
 import importlib
 import re
+import subprocess
+import sys
 
 import pytest
 
 from tests.interface import declared, facts, lists, python
+from tests.jobs.helpers import environment, require
 from tests.paths import ROOT
 
 HINT = "see tests/interface/public.toml"
@@ -37,6 +40,13 @@ def test_everything_that_is_declared_exists():
         if declared.is_importable(place):
             cls = facts.look_up(place)
             assert [name for name in members if not has_member(cls, name)] == [], place
+
+
+@pytest.mark.full
+def test_the_names_for_paddle_exist():
+    require("paddle")
+    imports = [f"from {place.replace(':', ' import ')}" for place in declared.places("paddle")]
+    subprocess.run([sys.executable, "-c", "; ".join(imports)], env=environment(), check=True)
 
 
 def test_each_flag_and_variable_is_either_public_or_internal():
