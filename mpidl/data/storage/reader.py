@@ -28,6 +28,7 @@ from mpidl.data.schema.manifest import (
 )
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.schema.ranges import Indices, Ranges
+from mpidl.data.schema.views import SampleView
 from mpidl.data.storage.arrays.shard_index import index_file_name
 from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.hdf5 import is_parallel
@@ -36,7 +37,6 @@ from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
-from mpidl.data.storage.views import SampleView
 from mpidl.errors import DataError
 from mpidl.storage import current_operation
 

@@ -7,10 +7,10 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
+from mpidl.data.schema import views
 from mpidl.data.schema.field import Part
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources import series_windows
-from mpidl.data.storage import views
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 
