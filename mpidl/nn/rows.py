@@ -151,7 +151,7 @@ class SparseTables:
         return [(low, high) for low, high in clipped if low < high]
 
     def gradient_parts(self, flat: Array) -> list[Array]:
-        """Return flat views of all gradients: those in the buffer `flat`, and those of tables."""
+        """Return flat views of the dense gradients in `flat`, and of all sparse ones."""
         if not self.slots:
             return [flat]
         rows = [self.gradients[name] for name in self.slots if name in self.gradients]

@@ -7,7 +7,6 @@ import math
 import numpy as np
 
 from mpidl.backend import Array, StepRate
-from mpidl.collectives.schedule import segments
 from mpidl.nn.rows import TableRows
 from mpidl.optim.algorithms import Adam, MomentOptions
 from mpidl.optim.optimizer import DEVICE_CHUNK, HOST_CHUNK, Optimizer
@@ -47,8 +46,8 @@ class Adagrad(Optimizer):
         chunk = HOST_CHUNK if self.ops.xp is np else DEVICE_CHUNK
         buffers = parameters.values, parameters.gradients, self.state["squares"]
         for count, views in self.spans(*buffers):
-            for start, stop in segments((0, views[0].size), chunk):
-                values, gradient, squares = (view[start:stop] for view in views)
+            for start in range(0, views[0].size, chunk):
+                values, gradient, squares = (view[start : start + chunk] for view in views)
                 if self.options.weight_decay:
                     gradient = gradient + values * self.options.weight_decay
                 values += self._advance(squares, gradient, float(lr), count)

@@ -47,7 +47,7 @@ bench launch 900 python scripts/bench/launch.py
 bench module-step 3600 bash -c 'steps --kept mlp cnn gpt'
 bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
 bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'
-bench sparse 900 mpirun -n 2 python scripts/bench/step/sparse.py
+bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 600 python scripts/bench/data/shards.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py

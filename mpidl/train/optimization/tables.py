@@ -65,9 +65,9 @@ def _find_uses(model: Model) -> dict[str, TableUse]:
     uses = {}
     for layer in model.layers:
         if layer.kind == TORCH and hasattr(layer, "module"):
-            from mpidl.nn.torch.binding.tables import find_tables
+            from mpidl.nn.torch.binding.tables import find_sparse_embeddings
 
-            for name, use in find_tables(layer.module, model.parameters.dtype).items():
+            for name, use in find_sparse_embeddings(layer.module, model.parameters.dtype).items():
                 uses[f"{layer.name}.{name}"] = use
     return uses
 

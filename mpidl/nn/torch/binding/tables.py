@@ -37,7 +37,7 @@ class TableUse(NamedTuple):
     is_compiled: bool
 
 
-def find_tables(module: Module, dtype: np.dtype[Any]) -> dict[str, TableUse]:
+def find_sparse_embeddings(module: Module, dtype: np.dtype[Any]) -> dict[str, TableUse]:
     """Return the weights of a module's sparse embeddings by name; `dtype` is the flat buffer's."""
     sparse: set[int] = set()
     dense: set[int] = set()

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,24 +16,12 @@ from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentum
 from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout, pair_slices
+from mpidl.sync.asynchronous.parameter_server.requests import TAG, RequestKind, await_transfer
+from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
 
-if TYPE_CHECKING:
-    from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
-
-TAG = 1  # of MPI
 OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
 HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
-
-
-class RequestKind(IntEnum):
-    """The type of a worker's message."""
-
-    PUSH = 0  # a gradient: number, learning rate
-    ASK = 1  # wants parameters, without a gradient: its first step of an epoch
-    DONE = 2  # takes no more steps in this epoch
-    PAUSE = 3  # takes none until it asks again
-    ROWS = 4  # wants rows of a table, during its pass; see rows.py
 
 
 class ServerMessage:
@@ -409,12 +396,3 @@ class GradientWorker:
 
 def _complete(requests: list[Any]) -> Transfer[None]:
     yield requests
-
-
-def await_transfer(
-    engine: ProgressEngine, running: RunningTransfer[None] | None, what: str
-) -> None:
-    """Wait for a transfer. On one node, a response can take less time than the shortest sleep."""
-    if running is not None and not running.is_done:
-        with engine.group.during(what):
-            engine.wait(lambda: running.is_done, spin=engine.group.node_count == 1)

@@ -29,7 +29,7 @@ from mpidl.nn.rows import (
 )
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.parameter_server.layout import narrow_optimizer, narrow_shard
-from mpidl.sync.asynchronous.parameter_server.protocol import TAG, RequestKind, await_transfer
+from mpidl.sync.asynchronous.parameter_server.requests import TAG, RequestKind, await_transfer
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 
 PULL_TAG = TAG + 1

@@ -1,6 +1,6 @@
 """Matrix factorization with a sparse embedding table: `mpidl.fit` beside PyTorch.
 
-    mpirun -n 2 python scripts/bench/step/sparse.py
+    mpirun -n 2 python scripts/bench/collectives/sparse.py
 
 Prints the median milliseconds per step of 1,024 ratings, with plain SGD and one micro-batch per
 rank. The PyTorch loops slice tensors in memory, whereas mpidl also runs its loader and metrics.
