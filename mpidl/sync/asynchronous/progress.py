@@ -30,7 +30,7 @@ Condition = Callable[[], bool]
 Transfer = Generator[list[Any] | Condition, None, T]
 
 # Seconds between polls
-SHORT_SLEEP = 3e-4  # of a thread that waits for a transfer
+SHORT_SLEEP = 5e-5  # of a thread that waits for a transfer
 BUSY_SLEEP = 1e-3  # of the engine's thread, while requests are pending
 LONG_SLEEP = 4e-3  # of the engine's thread otherwise
 CROWDED_SLEEP = 0.05  # at most, of a waiting thread on a node with far more ranks than cores
