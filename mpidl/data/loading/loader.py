@@ -134,6 +134,7 @@ class Loader:
         # While this rank waits for data, nothing else needs its cores: they read
         self._threads = count_read_threads(context)
         self._waits = True
+        self._has_started = False
         self._noted = False
         self._keep = keep and sampler.window is None
         self._buffers: Arrays = {}
@@ -169,8 +170,10 @@ class Loader:
         windows = self.sampler.windows(epoch, first_step)
         waiting: deque[_Pending] = deque()
         self._waits = True
-        # The checksums for the second window must not delay the first batch
-        depth = AHEAD if self._pool and not self.reader.verifies_on_read else 1
+        # The checksums for the second window must not delay the job's first batch
+        is_verifying = self.reader.verifies_on_read and not self._has_started
+        self._has_started = True
+        depth = AHEAD if self._pool and not is_verifying else 1
         ahead = deque(self._fetch(windows, waiting) for _ in range(depth))
         try:
             while (loaded := self._next(ahead)) is not None:
