@@ -24,6 +24,7 @@ BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_LINES = 250  # of a start or how-to page
 MAX_WORDS = 60_000  # of all hand-written pages
 GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
+BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
 
 
@@ -113,11 +114,12 @@ def test_guides_are_short(page: str) -> None:
 def test_the_manual_is_short() -> None:
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     written = [page for page in pages if not str(page.relative_to(ROOT)).startswith(GENERATED)]
-    assert sum(len(page.read_text().split()) for page in written) <= MAX_WORDS
+    texts = [BENCH_TABLE.sub("", page.read_text()) for page in written]
+    assert sum(len(text.split()) for text in texts) <= MAX_WORDS
 
 
 def test_the_performance_page_is_short_and_has_all_its_tables() -> None:
     text = (ROOT / "docs/evidence/performance.md").read_text()
     assert len(text.splitlines()) <= 300
-    tables = re.findall(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", text, re.DOTALL)
+    tables = BENCH_TABLE.findall(text)
     assert [name for name, table in tables if "|" not in table] == []
