@@ -47,6 +47,7 @@ def describe_process(folder, autoload):
     return json.loads(subprocess.check_output(command, cwd=folder, env=variables))
 
 
+@pytest.mark.full
 def test_importing_torch_only_registers_the_backend(tmp_path):
     pytest.importorskip("torch")
     installed, absent = (describe_process(tmp_path, autoload) for autoload in "10")

@@ -89,7 +89,7 @@ def _is_quick(item, ranks):
     marker = item.get_closest_marker("quick")
     if marker is not None:
         return not marker.args or item.callspec.id in marker.args
-    return not any(map(item.get_closest_marker, ("full", "exhaustive")))
+    return not any(map(item.get_closest_marker, ("full", "exhaustive", "peer")))
 
 
 def _check_ids(cases):

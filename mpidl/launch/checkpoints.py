@@ -19,7 +19,7 @@ from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import write_file
-from mpidl.launch.versions import add_version, read_versioned
+from mpidl.observe.versions import add_version, read_versioned
 
 PLACEHOLDER = "{checkpoint}"
 NAME = "checkpoints.json"

@@ -36,9 +36,9 @@ from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import StepCounter, phase_of
-from mpidl.launch.versions import add_version, read_versioned
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog
+from mpidl.observe.versions import add_version, read_versioned
 
 RECORD = 1.0  # maximum seconds between two step records; a young job writes them more often
 POLL = 1.0  # seconds between two looks at the files of other ranks, and at the checkpoints

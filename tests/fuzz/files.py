@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import json
 import tarfile
 from collections.abc import Callable
@@ -10,10 +11,16 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
 from mpidl.data.formats import open_source
+from mpidl.data.schema.manifest import IndexLocation
+from mpidl.data.storage.arrays.array_header import ArrayHeader
+from mpidl.data.storage.arrays.shard_index import ShardIndex, read_index
+from mpidl.inference.inputs.prompt_lines import read_prompt_lines
+from mpidl.observe.versions import add_version, read_versioned
 from tests.fuzz.target import TARGETS, Target, by_file, target
 from tests.unit.data.formats.test_formats import idx
 from tests.unit.data.formats.test_workbook import write_workbook
@@ -299,3 +306,26 @@ def _old_meta(folder: Path) -> Target:
 
 
 __all__ = ["TARGETS"]
+
+
+@target("index of a shard", "mpidl.data.storage.arrays.shard_index")
+def _shard_index(folder):
+    def parse(content):
+        location = IndexLocation(0, len(content), hashlib.sha256(content).hexdigest())
+        return read_index(lambda offset, size: np.frombuffer(content, np.uint8), location)
+
+    header = ArrayHeader((8, 3), "<f4", "btree", 96, chunks=(2, 3), filters=(2, 1))
+    seed = msgspec.json.encode(ShardIndex(4096, bytes(32), {"x": header}))
+    return Target([seed], parse, (OSError,))
+
+
+@target("lines of prompts", "mpidl.inference.inputs.prompt_lines")
+def _prompt_lines(folder):
+    parse = by_file(folder / "a.csv", lambda path: read_prompt_lines(path, ""))
+    return Target([b'id,prompt\n1,"Once, upon"\n', b"Once upon\na time\n"], parse)
+
+
+@target("version of a launch record", "mpidl.observe.versions")
+def _launch_version(folder):
+    seed = msgspec.json.encode(add_version({"step": 3}))
+    return Target([seed], by_file(folder / "a.json", read_versioned))

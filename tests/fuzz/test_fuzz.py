@@ -30,6 +30,7 @@ INSIDE = {
     "mpidl.fault.recorder": "what this process itself has written",
     "mpidl.check.script.startup": "the plan that the parent process has encoded, with types",
     "mpidl.check.script.records": "what a child process of our own has written, with types",
+    "mpidl.data.storage.arrays.array_header": "object headers that HDF5 has parsed before",
     "mpidl.extras": "pyproject.toml of the clone that runs",
     "mpidl.data.prepare.isolation": "what a child process of our own has written",
     "mpidl.data.custom.workers": "what a child process of our own has written",

@@ -21,6 +21,7 @@ def example(terminal):
     terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(EXAMPLE, command="check run.toml\n", table="4 step(s)")
 def test_exact_job(terminal, command, table):

@@ -32,6 +32,7 @@ def example(terminal, monkeypatch):
     monkeypatch.chdir(terminal.folder)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(PAGE, data="class Tracks", job="class Job", commands="mpidl check", python="mpidl.load")
 def test_first_job(terminal, data, job, commands, python):

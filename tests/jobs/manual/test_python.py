@@ -40,6 +40,7 @@ assert run.evaluate(x, y)["accuracy"] > 0.9
 """
 
 
+@pytest.mark.full
 @checks(PAGE, fit='model="mlp", epochs=5', results="run.plot()", table="pd.DataFrame({")
 @checks(PAGE, settings="batch_size=128", resume="mpidl.load(")
 @checks(PAGE, commands="mpidl evaluate runs/mine")

@@ -32,6 +32,7 @@ def expected_labels(terminal):
     return np.load(terminal.folder / "expected.npz")["label"]
 
 
+@pytest.mark.full
 @checks(PAGE, serve="mpidl serve runs/cnn ", rest="health/ready", grpc="import tritonclient")
 @checks(PAGE, load="bench serve", query="histogram_quantile")
 def test_clients(terminal, serve, rest, grpc, load, query):

@@ -82,7 +82,9 @@ def count_on_host(monkeypatch, owner, name):
     monkeypatch.setattr(owner, name, counted)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.peer] * ("lightning" in case)) for case in CASES]
+)
 def test_a_step_waits_once_and_costs_no_more_than_ddp(context, tmp_path, monkeypatch, ddp, case):
     name, sections = CASES[case]
     if name == "lightning":

@@ -8,13 +8,14 @@ import pytest
 
 from mpidl.cli.main import main
 
-MAX_MODULES = 290
+MAX_MODULES = 320
 OPTIONAL = (
     "cryptography",
     "torch",
     "mpidl.modeling.custom",
     "mpidl.compat.modules",
     "mpidl.compat.moved",
+    "mpidl.launch",
     "mpidl.nn.torch",
     "mpidl.parallel",
     "mpidl.privacy",

@@ -149,6 +149,7 @@ def test_a_checkpoint_is_progress_only_after_a_step(tmp_path: Path) -> None:
     assert restarted.poll(20) and restarted.latest.progress != progress
 
 
+@pytest.mark.full
 def test_ranks_meet_despite_the_leftovers_of_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

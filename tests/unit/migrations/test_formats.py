@@ -17,10 +17,10 @@ from mpidl.data.schema import manifest
 from mpidl.errors import DataError
 from mpidl.fault import flight
 from mpidl.inference.results.journal import JOURNAL_VERSION
-from mpidl.launch.versions import LAUNCH_VERSION
 from mpidl.migrations import STEPS
 from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
+from mpidl.observe.versions import LAUNCH_VERSION
 from mpidl.security.sealing.format import MAGIC
 
 

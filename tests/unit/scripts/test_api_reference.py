@@ -60,7 +60,8 @@ def test_public_names_have_docstrings_and_the_most_used_have_examples():
     assert [name for name in MOST_USED if ">>>" not in docstrings[f"mpidl.{name}"]] == []
 
 
-@pytest.mark.parametrize("group", ["numpy", pytest.param("torch", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("group", ["numpy", "torch"])
 def test_examples_run(group):
     """Run them in a new process, because they initialize MPI and install signal handlers."""
     if group == "torch" and not api_reference.HAS_TORCH:

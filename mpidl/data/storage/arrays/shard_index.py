@@ -8,7 +8,7 @@ root of the tree, so a signature of the manifest covers every block.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
@@ -75,7 +75,7 @@ def append_index(target: WrittenFile, shard: Shard, fields: Mapping[str, Field])
     """Append the index to a file that HDF5 has closed, and return its complete manifest entry."""
     size = target.size
     digest = hashlib.sha256()
-    location = _write_index(target.read_at, size, target, shard, fields, digest)
+    location = _write_index(target.read_at, size, target, shard, fields, digest.update)
     for offset, length in _split(size, target.size):
         digest.update(target.read_at(offset, length).data)
     sha256 = digest.hexdigest()
@@ -90,7 +90,7 @@ def write_index_file(
     with writing(path), WrittenFile(path, "w", seal) as target:
         with reading(shard.file), closing(FileBytes(Path(shard.file))) as file:
             try:
-                location = _write_index(file.read, file.size, target, shard, fields, digest)
+                location = _write_index(file.read, file.size, target, shard, fields, digest.update)
             except OSError:
                 if target.error is None:  # otherwise `commit` reports it, for the right file
                     raise
@@ -105,9 +105,9 @@ def _write_index(
     target: WrittenFile,
     shard: Shard,
     fields: Mapping[str, Field],
-    digest: hashlib._Hash,
+    on_data: Callable[[memoryview], None],
 ) -> IndexLocation:
-    """Append the index of `size` bytes of HDF5 data to `target`, and add the data to `digest`."""
+    """Append the index of `size` bytes of HDF5 data to `target`; pass the data to `on_data`."""
     paths = [path for name, field in fields.items() for path in list_arrays(shard, name, field)]
     with h5py.File(OffsetStream(read, size), "r") as file:
         arrays = {path: describe_array(file[path], read) for path in paths}
@@ -119,7 +119,7 @@ def _write_index(
             data = target.read_at(offset, length) if level else read(offset, length)
             digests = hash_blocks(data)
             if not level:
-                digest.update(data.data)
+                on_data(data.data)
             if level + 1 < len(levels):
                 target.write(digests)
         start = following
