@@ -317,7 +317,7 @@ class Optimizer(ABC):
         tables = self.parameters.tables
         for name in tables.gradients.keys() - self._skipped:
             gradient = tables.gradients[name]
-            rate = float(lr)
+            rate = float(lr)  # type: ignore[arg-type]  # only GPU steps pass an array
             if tables.rate_divisor != 1 and gradient.ids is not None:
                 # Most rows occur in one worker's batch only. An adaptive rule gives them the step
                 # of a synchronous run if the gradient is divided instead of the learning rate.

@@ -43,6 +43,7 @@ class Adagrad(Optimizer):
 
     def _update(self, lr: StepRate) -> None:
         parameters = self.parameters
+        rate = float(lr)  # type: ignore[arg-type]  # only captured steps pass an array
         chunk = HOST_CHUNK if self.ops.xp is np else DEVICE_CHUNK
         buffers = parameters.values, parameters.gradients, self.state["squares"]
         for count, views in self.spans(*buffers):
@@ -50,7 +51,7 @@ class Adagrad(Optimizer):
                 values, gradient, squares = (view[start : start + chunk] for view in views)
                 if self.options.weight_decay:
                     gradient = gradient + values * self.options.weight_decay
-                values += self._advance(squares, gradient, float(lr), count)
+                values += self._advance(squares, gradient, rate, count)
         for table in self._table_updates(lr):
             rows = table.gradient
             squares = table.state["squares"][rows.index]

@@ -24,7 +24,7 @@ def call_after_accumulation(parameter: Tensor, hook: Callable[[], None]) -> None
 
 def optimized_parameters(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters in all groups of an optimizer."""
-    parameters = []
+    parameters: list[Tensor] = []
     for entry in optimizer._parameter_list or ():
         parameters += entry["params"] if isinstance(entry, dict) else [entry]
     return parameters

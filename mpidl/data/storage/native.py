@@ -244,7 +244,7 @@ def fitting_rows(ranges: Indices, most: int, out: NDArray[np.uint8], place: Indi
             f"each of the {rows} rows to read needs a destination index that fits into the "
             f"{len(out)} output rows; got {places} indices"
         )
-    return rows
+    return int(rows)
 
 
 def raise_failed(failed: int) -> None:

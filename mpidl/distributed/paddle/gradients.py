@@ -79,7 +79,7 @@ class PaddleBuckets:
         self._sent.clear()
         self._is_outdated = False
         self._strategy.step(StepScalars(count=1), lambda: None)
-        return list(flags.tolist())
+        return list(np.asarray(flags).tolist())
 
     def _view(self, name: str) -> NDArray[Any]:
         return np.asarray(self._flat.slots[name].view(self._flat.gradients))

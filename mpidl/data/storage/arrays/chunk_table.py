@@ -103,7 +103,7 @@ class _ProbeStream(OffsetStream):
 def _probe_chunks(header: ArrayHeader, name: str, read: ReadBytes, size: int) -> ChunkTable:
     """Locate the chunks of any index, by observing where HDF5 would read each of them."""
     stream = _ProbeStream(read, size, min(size, 2 * header.chunk_bytes + (1 << 20)))
-    rows = []
+    rows: list[tuple[int, ...]] = []
     with h5py.File(stream, "r") as file:
         dataset = file[name].id
         written = dataset.get_num_chunks()

@@ -94,11 +94,11 @@ class StoredArray:
         header = self.header
         if out.shape[1:] != part.shape(header.shape[1:]) or out.itemsize != self.dtype.itemsize:
             raise ValueError(f"rows of {self.name!r} do not fit into {out.dtype}{list(out.shape)}")
-        flat = np.array(ranges, np.int64).reshape(-1, 2)
+        flat: Indices = np.array(ranges, np.int64).reshape(-1, 2)
         if self.chunks is None:
             chunk_rows = (header.chunks if header.is_chunked else header.shape)[0] * part.total
             if part != WHOLE:  # treat each slice as a short row, and read every `total`-th of them
-                flat = _list_rows(flat)[:, None] * part.total + [part.number, part.number + 1]
+                flat = _list_rows(flat)[:, None] * part.total + np.array([0, 1]) + part.number
             table = out.reshape(len(out), math.prod(out.shape[1:])).view(np.uint8)
             file.read_rows(
                 flat, self._offsets, table, place, chunk_rows=chunk_rows, threads=threads

@@ -49,7 +49,9 @@ class QueuedCustomResults(QueuedResults):
         device.enqueue()
         unread = self._reducer.unread
         numbers = [n for terms in unread for term in terms for n in (term.number, term.count)]
-        arrays = [TensorArray(number[None]) for number in numbers if torch.is_tensor(number)]
+        arrays: list[Any] = [
+            TensorArray(number[None]) for number in numbers if torch.is_tensor(number)
+        ]
         return partial(self._wait_for_terms, device.read_later(*arrays), unread, step)
 
     def defer_error(self, error: Exception | None, activity: str) -> None:
