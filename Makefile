@@ -57,9 +57,8 @@ train: shards ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another r
 test: setup-torch ## the quick tier: mpidl with plain PyTorch, within 10 minutes (SEED=N: random order)
 	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm style
 
-test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, aarch64, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit cuda mpi devices types versions fresh peer arm \
-	  data docs
+test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, PyTorch, types
+	@scripts/test.sh --tier rest jobs slurm unit cuda mpi devices types versions peer data docs
 
 test-full: test ## what CI runs: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
@@ -68,7 +67,7 @@ test-all: setup ## make test-full, the matrices that CI omits, Chromium, KServe,
 	@scripts/setup.sh clients
 	@scripts/setup.sh embeddings
 	@$(MAKE) --no-print-directory test-full
-	@TYPES_FOR=3.12 scripts/test.sh --tier exhaustive jobs unit mpi devices types
+	@TYPES_FOR=3.12 scripts/test.sh --tier exhaustive jobs unit mpi devices types fresh arm
 	@$(MAKE) --no-print-directory test-versions
 
 # With these variables every Python process records its lines, also ranks under mpirun

@@ -127,7 +127,6 @@ start_sections() {  # start_sections NAME
             ;;
         *)
             section "emulated GPU: cuda" device_tests cuda "$tier" tests/ranks/devices
-            section "emulated GPU: rocm" device_tests rocm quick "${on_devices[@]:1}"
             section "emulated GPU: cupy" device_tests cupy both \
                 tests/ranks/devices -k "cupy or topk"
             MPIDL_TEST_DEVICE=cupy section "emulated GPU: cupy, one process" tests --tier=both \

@@ -62,7 +62,7 @@ SMALLEST = {
 }
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("excerpt", SMALLEST)
 def test_example_runs(terminal, excerpt):
     """The tests below train for longer, and check what each example learns."""

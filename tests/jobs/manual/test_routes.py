@@ -22,8 +22,8 @@ def accuracy(terminal, name):
     return (predicted == pd.read_csv(terminal.folder / "plants.csv")["species"]).mean()
 
 
+@pytest.mark.exhaustive
 @needs_torch
-@pytest.mark.full
 @checks("README.md", commands="mpidl launch")
 def test_script(terminal, slurm, commands):
     copy_files(terminal)

@@ -21,6 +21,7 @@ elif os.environ["RANK"] == "0":
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 @checks(START, script="def train_epoch", launch="mpidl launch", state="State(")
 @checks(START, check="mpidl check", submit="mpidl submit")

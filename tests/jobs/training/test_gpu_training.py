@@ -168,6 +168,7 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     made.pools.close()
 
 
+@pytest.mark.exhaustive("cnn-1", "resnet18-2", "gpt-2", "unet-1", "fno-1", "lstm-2")
 @pytest.mark.parametrize(("model", "ranks"), CASES)
 @pytest.mark.quick("cnn-2")
 def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:

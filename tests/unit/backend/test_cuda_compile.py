@@ -46,7 +46,7 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 @pytest.mark.parametrize("family", ["flash", "flash_back"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(
