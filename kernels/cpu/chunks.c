@@ -189,3 +189,14 @@ int64_t mpidl_hash_blocks(const void *functions, const uint8_t *data, uint8_t *d
             return -1;
     return 0;
 }
+
+/* Returns the decompressed size of LZF data; see mpidl.data.storage.native.count_lzf_bytes. */
+int64_t mpidl_count_lzf_bytes(const uint8_t *data, int64_t bytes) {
+    int64_t total = 0;
+    for (int64_t at = 0; at + 1 < bytes;) {
+        const int code = data[at] >> 5;
+        total += code == 0 ? data[at] + 1 : code + 2 + (code == 7 ? data[at + 1] : 0);
+        at += code == 0 ? data[at] + 2 : 2 + (code == 7);
+    }
+    return total;
+}

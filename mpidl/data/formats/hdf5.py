@@ -34,7 +34,7 @@ from mpidl.data.sources.hdf5_discovery import (
     remarks,
 )
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
-from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
+from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
@@ -309,7 +309,7 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                 variable, short = usable[name], name.rpartition("/")[2]
                 dataset = trusted_dataset(file, name, path)
                 unwritten.append(find_unwritten(dataset, path, None).describe())
-                values = (open_gzip_rows(dataset, path) or dataset)[()]
+                values = open_array_rows(dataset, path)[()]
                 stored = np.asarray(values, variable.packing.stored)
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
@@ -379,7 +379,7 @@ def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
     with reading(path):
         file = open_file(path)
         items = {name: trusted_dataset(file, place, path) for name, place in datasets.items()}
-        return {name: open_gzip_rows(item, path) or item for name, item in items.items()}
+        return {name: open_array_rows(item, path) for name, item in items.items()}
 
 
 def _file_source(

@@ -38,7 +38,8 @@ from mpidl.data.sources.source import (
     read_values,
     together,
 )
-from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
+from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
+from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
@@ -78,6 +79,7 @@ class Hdf5Samples:
         raw: bool = False,
     ) -> None:
         self._per, self._raw, self._roles = per, raw, roles
+        self._size_checks: dict[str, ChunkSizeCheck] = {}  # of the open file
         self._open: tuple[int, Any] = (-1, None)
         self._members: list[list[str]] = []
         self._starts: Sequence[int]
@@ -164,6 +166,7 @@ class Hdf5Samples:
     def close(self) -> None:
         """Close the open file; later reads open it again."""
         (_, file), self._open = self._open, (-1, None)
+        self._size_checks.clear()
         if file is not None:
             file.close()
 
@@ -211,9 +214,12 @@ class Hdf5Samples:
 
     def _value(self, dataset: Any, row: int) -> NDArray[Any]:
         if self._per == "row":
+            if dataset.name not in self._size_checks:
+                self._size_checks[dataset.name] = ChunkSizeCheck(dataset)
+            self._size_checks[dataset.name].check(dataset, [(row, row + 1)])
             value = dataset[row]
         else:
-            value = (open_gzip_rows(dataset, self.files[self._open[0]]) or dataset)[()]
+            value = open_array_rows(dataset, self.files[self._open[0]])[()]
         if isinstance(value, bytes):
             return np.frombuffer(value, np.uint8)
         return np.asarray(value, _element(dataset))

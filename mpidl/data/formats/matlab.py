@@ -18,6 +18,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.sources.array_files import PartOptions, plain_field, source_of_arrays
 from mpidl.data.sources.hdf5_attributes import read_attribute
 from mpidl.data.sources.source import LABEL_NAMES, Importer, Roles, Source, unusable
+from mpidl.data.storage.arrays.hdf5_values import LibraryRows, open_array_rows
 from mpidl.data.storage.hdf5 import SIGNATURE, h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
@@ -121,7 +122,7 @@ def _read_variable(file: Any, name: str, path: Path) -> NDArray[Any] | str:
         return _read_cells(file, item, path)
     if kind_of(item.id) != "numbers":
         return _COMPLEX if item.dtype.names == ("real", "imag") else _OBJECT
-    array = np.asarray(trusted_dataset(file, name, path)[()]).T
+    array = np.asarray(open_array_rows(trusted_dataset(file, name, path), path)[()]).T
     if _class_of(item) != "char":
         return array
     return _decode_chars(array) if array.ndim == 2 and array.dtype.kind == "u" else _CHARS
@@ -133,13 +134,13 @@ def _read_cells(file: Any, item: Any, path: Path) -> NDArray[Any] | str:
     if h5py.check_ref_dtype(item.dtype) is not h5py.Reference or not is_stored:
         return _CELL
     strings = []
-    for reference in np.asarray(item[()]).T.reshape(-1):
+    for reference in np.asarray(LibraryRows(item)[()]).T.reshape(-1):
         cell = file[reference]
         if _class_of(cell) != "char" or not isinstance(cell, h5py.Dataset):
             return _CELL
         if cell.external or cell.is_virtual or cell.size > _LONGEST or cell.dtype.kind != "u":
             return _CELL
-        codes = [] if "MATLAB_empty" in cell.attrs else np.ravel(cell[()].T).tolist()
+        codes = [] if "MATLAB_empty" in cell.attrs else np.ravel(LibraryRows(cell)[()].T).tolist()
         strings.append("".join(map(chr, codes)))
     return np.array(strings)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from mpidl.data.sources.variables import (
     reference_of,
     series_of,
 )
+from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.hdf5_values import GzipRows, open_gzip_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import LOCKING, h5py, open_file, trusted_dataset
@@ -162,7 +163,10 @@ def _open(path: Path, group: str = "") -> Any:
             is_link = not isinstance(members.get(name, getlink=True), h5py.HardLink)
             if is_link or hasattr(members[name], "dtype"):
                 # no data in other files, and no links to them
-                dataset = trusted_dataset(file, f"{group}/{name}".lstrip("/"), path)
+                place = f"{group}/{name}".lstrip("/")
+                dataset = trusted_dataset(file, place, path, is_read=False)
+                if dataset.is_scale:  # xarray reads it when it opens the file
+                    ChunkSizeCheck(dataset).check(trusted_dataset(file, place, path))
                 if dataset.dtype.kind in "iu":
                     unwritten[name] = dataset.fillvalue
     try:
@@ -207,20 +211,40 @@ def _open_decoder(path: Path, variable: Any) -> GzipRows | None:
         return open_gzip_rows(stored, path) if is_same else None
 
 
+def _open_size_check(path: Path, variable: Any, dim: str | None) -> Callable[[int, int], None]:
+    """Return a function that checks the chunks of a range of samples, before xarray reads them."""
+    if "hdf5" not in variable.encoding or not variable.encoding.get("chunksizes"):
+        return lambda start, stop: None
+    name = variable.encoding["hdf5"]
+    has_samples = dim in variable.dims
+    with open_file(path) as file:
+        sizes = ChunkSizeCheck(file[name], variable.dims.index(dim) if has_samples else 0)
+
+    def check(start: int, stop: int) -> None:
+        with open_file(path) as file:
+            sizes.check(file[name], [(start, stop)] if has_samples else None)
+
+    return check
+
+
 def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
     dim = chosen.dim
     decoder = cache(lambda name: _open_decoder(path, dataset[name]))
+    size_check = cache(lambda name: _open_size_check(path, dataset[name], dim))
     packings = {name: chosen.packing(dataset, name) for name in chosen.names}
     samples = 1 if dim is None else int(dataset.sizes[dim])
 
     def stored(name: str, start: int, stop: int) -> NDArray[Any]:
         variable = dataset[name]
         try:
+            rows = decoder(name) if dim is None or variable.dims[:1] == (dim,) else None
+            if rows is None:
+                size_check(name)(start, stop)
             if dim is None:
-                cut = np.asarray((decoder(name) or variable)[()])[None][start:stop]
+                cut = np.asarray((rows or variable)[()])[None][start:stop]
             elif name in chosen.static:
                 cut = np.broadcast_to(variable.values, (stop - start, *variable.shape))
-            elif variable.dims[0] == dim and (rows := decoder(name)):
+            elif rows is not None:
                 cut = rows[start:stop]
             else:
                 cut = variable.isel({dim: slice(start, stop)}).transpose(dim, ...).values

@@ -24,6 +24,7 @@ from mpidl.data.sources.series_order import FILE, order_steps
 from mpidl.data.sources.series_windows import Windows, find_first_steps, past_name
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.sources.variables import to_seconds
+from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.hdf5 import open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
@@ -166,7 +167,7 @@ def _read_column(files: Sequence[ExaminedFile], name: str) -> NDArray[Any]:
         packing = file.columns[path].packing
         with reading(file.path), open_file(file.path) as opened:
             dataset = trusted_dataset(opened, path, file.path)
-            numbers = packing.decode(np.asarray(dataset[:], packing.stored))
+            numbers = packing.decode(np.asarray(LibraryRows(dataset)[:], packing.stored))
             calendar = str(read_attribute(dataset, "calendar") or "")
         parts.append(to_seconds(numbers, file.columns[path].units or "", calendar))
     return np.concatenate(parts)

@@ -24,9 +24,9 @@ from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
 from mpidl.data.sources.source import LABEL_NAMES
-from mpidl.data.storage.arrays.hdf5_values import open_gzip_rows
+from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.chunks import ChunkLayout
-from mpidl.data.storage.hdf5 import SIGNATURE, open_file, read_ranges, trusted_dataset
+from mpidl.data.storage.hdf5 import SIGNATURE, open_file, trusted_dataset
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
@@ -332,10 +332,7 @@ def _hdf5_part(
                 ranges = [(0, variable.samples)] if single else pieces
                 rows = stored.reshape(variable.layout.shape) if single else stored
                 dataset = trusted_dataset(file, name, path)
-                if decoder := open_gzip_rows(dataset, path):
-                    decoder.read_into(ranges, rows)
-                else:
-                    read_ranges(dataset, ranges, rows)
+                open_array_rows(dataset, path).read_into(ranges, rows)
                 arrays[name] = variable.packing.decode(stored)
         return arrays
 

@@ -282,7 +282,13 @@ def early_allocation() -> Any:
 
 
 def trusted_dataset(
-    file: Any, name: str, path: Path | str, *, records: bool = False, allow_complex: bool = False
+    file: Any,
+    name: str,
+    path: Path | str,
+    *,
+    records: bool = False,
+    allow_complex: bool = False,
+    is_read: bool = True,
 ) -> Any:
     """Return an HDF5 dataset of an untrusted file, after checking that it is safe to read.
 
@@ -296,6 +302,7 @@ def trusted_dataset(
         path: Path of the file, for its size and for messages.
         records: Allow a compound dtype, whose members the caller has checked.
         allow_complex: Allow complex numbers.
+        is_read: If false, its values will not be read, so it may have unknown filters.
 
     Raises:
         DataError: The HDF5 dataset does not exist or fails a check.
@@ -318,7 +325,7 @@ def trusted_dataset(
             "it was never written, or is truncated or forged"
         )
         raise _refused(path, name, what, COPY)
-    if dataset.chunks is not None:
+    if is_read and dataset.chunks is not None:
         _require_filters(dataset, path)
     return dataset
 

@@ -41,6 +41,7 @@ CALLS: dict[str, Kernel] = {
         None,
         (C,),
     ),
+    "count_lzf_bytes": Kernel("chunks", "data:uint8(bytes) bytes:size", None, (C,)),
 }
 FEW_RANGES = 32  # up to this many, Python checks them faster than NumPy
 THREAD_BYTES = 128 << 10  # a smaller read does not repay waking a thread
@@ -152,6 +153,28 @@ def shuffle_rows(x: Indices, starts: Indices, row_keys: Keys, *, use_c: bool = T
         j = starts[live] + ((drawn * np.uint64(i)) >> np.uint64(32)).astype(np.int64)
         last = starts[live] + i - 1
         x[last], x[j] = x[j], x[last]
+
+
+def count_lzf_bytes(data: NDArray[np.uint8], *, use_c: bool = True) -> int:
+    """Return the decompressed size of LZF data, without decompressing them.
+
+    The top three bits of a token's first byte are 0 for literal bytes, or else the length of a
+    match minus 2. If they are 7, the second byte adds to that length.
+    """
+    if use_c and (bound := _bound("count_lzf_bytes")) is not None:
+        binder, function = bound
+        return int(function(*binder.pointers((data, len(data)))))
+    stream = data.tobytes()
+    total = 0
+    at = 0
+    while at + 1 < len(stream):
+        if code := stream[at] >> 5:
+            total += code + 2 + (stream[at + 1] if code == 7 else 0)
+            at += 2 + (code == 7)
+        else:
+            total += stream[at] + 1
+            at += stream[at] + 2
+    return total
 
 
 def read_rows(

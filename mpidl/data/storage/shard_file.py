@@ -21,6 +21,7 @@ from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
 from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
+from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.arrays.shard_index import list_arrays, read_index
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
 from mpidl.data.storage.arrays.tasks import run_tasks
@@ -113,7 +114,7 @@ class ShardFile:
         self._arrays: dict[str, StoredArray] = {}
         self._headers: dict[str, ArrayHeader] = {}
         self._hdf5: Any = None
-        self._datasets: dict[str, Any] = {}  # those whose values HDF5 reads
+        self._datasets: dict[str, LibraryRows] = {}  # those whose values HDF5 reads
         self._mpio: Any = None
         self._index_file: FileBytes | None = None
         self._verifier: VerifiedBytes | None = None
@@ -194,7 +195,7 @@ class ShardFile:
                 for path in list_arrays(self.shard, name, field):
                     array = self._arrays[path] = self._locate(path)
                     if array.header.access == "library" and all(array.header.shape):
-                        self._datasets[path] = self._open_dataset(path)
+                        self._datasets[path] = LibraryRows(self._open_dataset(path))
                 if not self.shard.groups:
                     check_field(self._arrays.__getitem__, self.path, self.shard, name, field)
                 self._prepared.add(name)
@@ -320,7 +321,8 @@ class ShardFile:
                 array.read(self._bytes, [(0, 1)], row, None, threads, part)
             elif row.size:
                 with self._lock:
-                    sample = np.asarray(self._open_dataset(array.name)[()]).astype(row.dtype)
+                    stored = LibraryRows(self._open_dataset(array.name))[()]
+                sample = np.asarray(stored).astype(row.dtype)
                 row[0] = sample if part == WHOLE else np.split(sample, part.total)[part.number]
 
         decodes = any(array.chunks is not None for array in arrays)
@@ -356,7 +358,7 @@ class ShardFile:
                     array.verify(self._verifier, rows, threads)
         elif buffer.size:
             buffer.fill(0)  # HDF5 skips unwritten chunks if the dataset has no fill value
-            read_ranges(self._datasets[name], rows, buffer, part)
+            self._datasets[name].read_into(rows, buffer, part)
         if place is not None:
             out[place] = buffer
 

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
+from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable
@@ -62,6 +63,7 @@ class Hdf5Table(StoredTable):
         for path in paths[1:]:
             check_same_columns((paths[0], self.names), (path, [*_choose(path, wanted)]))
         self._open = lru_cache(MOST_OPEN)(open_file)
+        self._size_checks: dict[tuple[Path, str], ChunkSizeCheck] = {}
         lengths = [len(self._dataset(path, next(iter(self._columns.values())))) for path in paths]
         self._edges = [0, *accumulate(lengths)]
         self.total, self.lengths = self._edges[-1], lengths
@@ -83,6 +85,9 @@ class Hdf5Table(StoredTable):
                 key = f"{column.dataset}\0{column.record}"
                 if key not in cache:
                     dataset = self._dataset(path, column)
+                    if (path, column.dataset) not in self._size_checks:
+                        self._size_checks[path, column.dataset] = ChunkSizeCheck(dataset)
+                    self._size_checks[path, column.dataset].check(dataset, [(start, stop)])
                     rows = dataset.fields(column.record) if column.record else dataset
                     cache[key] = np.asarray(rows[start:stop])
                 arrays.append(_to_arrow(cache[key], column))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import zlib
@@ -12,6 +13,7 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.storage.native import count_lzf_bytes
 
 VALUES = np.random.default_rng(0).random((16, 8, 64), np.float32)
 COMMANDS = [
@@ -77,6 +79,79 @@ def test_a_chunk_that_expands_too_far(run, command):
         file["x"].id.write_direct_chunk((8, 0, 0), zlib.compress(bytes(1 << 20)))
     status, output = run(command)
     assert status and name in output and "declared size" in output
+
+
+def compressions():
+    import hdf5plugin as plugin
+
+    yield from ({"compression": name} for name in ("lzf", "szip") if name in h5py.filters.encode)
+    yield {"compression": "lzf", "shuffle": True, "fletcher32": True}
+    yield {"compression": "gzip", "scaleoffset": 4}
+    yield from (plugin.Blosc(), plugin.LZ4(), plugin.Zstd(), plugin.BZip2(), plugin.Bitshuffle())
+
+
+def enlarge_chunk(name, corner, **options):
+    """Replace a chunk by a valid chunk with 8 times as many rows."""
+    with h5py.File(name, "r+") as file, h5py.File("donor.h5", "w") as donor:
+        shape = (8 * file["x"].chunks[0], *file["x"].chunks[1:])
+        values = np.resize(np.arange(50), shape).astype(file["x"].dtype)
+        larger = donor.create_dataset("x", data=values, chunks=shape, **options)
+        donor.flush()
+        file["x"].id.write_direct_chunk(corner, larger.id.read_direct_chunk((0,) * len(shape))[1])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("command", COMMANDS)
+def test_chunks_that_hdf5_decodes_must_not_expand_too_far(run, command):
+    for options in compressions():
+        for is_damaged in (False, True):
+            command = command.replace(" a", " aa")  # xarray keeps files open
+            name = command.split()[1]
+            write(command, np.s_[:, :3], fillvalue=0, **options)
+            if is_damaged:
+                enlarge_chunk(name, (8, 0, 0), **options)
+            status, output = run(command)
+            assert bool(status) == is_damaged, (options, output)
+            assert not is_damaged or (name in output and "declared size" in output)
+
+
+def test_a_chunk_of_a_table_must_not_expand_too_far(run):
+    table = np.rec.fromarrays([VALUES[0, 0], VALUES[0, 1]], names="a,y")
+    with h5py.File("a.h5", "w") as file:
+        file.create_dataset("x", data=table, chunks=(16,), compression="gzip")
+    assert run("shard a.h5")[0] == 0
+    shutil.copy("a.h5", "b.h5")
+    enlarge_chunk("b.h5", (16,), compression="gzip")
+    status, output = run("shard b.h5")
+    assert status and "b.h5" in output and "declared size" in output
+
+
+@pytest.mark.parametrize("use_c", [True, False])
+def test_the_counted_size_of_lzf_data_is_the_original_size(tmp_path, use_c):
+    rng = np.random.default_rng(0)
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        for case in range(20):
+            values = rng.integers(256, size=99, dtype="u1").repeat(rng.choice([1, 1, 5, 400], 99))
+            stored = file.create_dataset(
+                str(case), data=values, chunks=values.shape, compression="lzf"
+            )
+            file.flush()
+            data = np.frombuffer(stored.id.read_direct_chunk((0,))[1], np.uint8)
+            assert count_lzf_bytes(data, use_c=use_c) == len(values)
+
+
+@pytest.mark.quick("index a.h5")
+@pytest.mark.parametrize("command", COMMANDS)
+def test_an_unused_array_may_have_an_unknown_filter(run, command):
+    write(command)
+    with h5py.File(command.split()[1], "r+") as file:
+        options = {"compression": 32999, "allow_unknown_filter": True}
+        other = file.create_dataset("other", data=VALUES[:, 0], **options)
+        if "time" in file:
+            other.dims[0].attach_scale(file["time"])
+            other.dims[1].attach_scale(file["lon"])
+    status, output = run(command.removesuffix(" --feature x") + " --feature x")
+    assert status == 0, output
 
 
 def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
