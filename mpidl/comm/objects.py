@@ -124,17 +124,21 @@ def _join(comm: MPITypes.Intracomm, local: NDArray[Any], sizes: list[int]) -> ND
 def smallest(comm: MPITypes.Intracomm, value: int) -> int:
     """Return the minimum of `value` over all ranks. Collective."""
     result = np.array([value], np.int64)
-    with recorded(comm, "allreduce"):
-        comm.Allreduce(mpi.load().IN_PLACE, result, op=mpi.load().MIN)
+    _reduce_in_place(comm, result, "MIN")
     return int(result[0])
 
 
 def largest(comm: MPITypes.Intracomm, value: float) -> float:
     """Return the maximum of `value` over all ranks. Collective."""
     result = np.array([value], np.float64)
-    with recorded(comm, "allreduce"):
-        comm.Allreduce(mpi.load().IN_PLACE, result, op=mpi.load().MAX)
+    _reduce_in_place(comm, result, "MAX")
     return float(result[0])
+
+
+def _reduce_in_place(comm: MPITypes.Intracomm, array: NDArray[Any], operation: str) -> None:
+    MPI = getattr(comm, "constants", None) or mpi.load()  # a `GlooCommunicator` needs no MPI
+    with recorded(comm, "allreduce"):
+        comm.Allreduce(MPI.IN_PLACE, array, op=getattr(MPI, operation))
 
 
 def _checked(length: Any, limit: int = LARGEST) -> int:

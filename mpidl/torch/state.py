@@ -15,7 +15,6 @@ from mpidl import checkpoint as ckpt
 from mpidl import distributed as dist
 from mpidl.accelerator.gpus import current_gpu
 from mpidl.checkpoint import loops
-from mpidl.checkpoint.lock.file import RunLockError
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
@@ -29,8 +28,9 @@ from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
 from mpidl.torch.resume.contents import LoopContents
+from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
 from mpidl.torch.resume.loaders import LoaderStates
-from mpidl.torch.resume.loop import LoopAction, ResumableLoop, require_same_ranks
+from mpidl.torch.resume.loop import LoopAction, ResumableLoop
 from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.usercode import generators
@@ -44,16 +44,15 @@ _PER_RANK = GENERATORS, EXCHANGES, POSITION, LOADERS, LOOP, SHARDS
 
 
 def _any_rank(requested: bool) -> bool:
-    if not dist.is_initialized():
-        return requested
-    return bool(objects.largest(job.init().comm, requested))
+    context = gloo_context() or (job.init() if dist.is_initialized() else None)
+    return requested if context is None else bool(objects.largest(context.comm, requested))
 
 
 stops.poll = _any_rank
 
 
 def _warn_once(warned: set[str], text: str) -> None:
-    if text not in warned and job.init().is_root:
+    if text not in warned and is_first_rank():
         logger.warning(text)
     warned.add(text)
 
@@ -124,7 +123,7 @@ class State:
 
     @property
     def _context(self) -> Context:
-        return job.init()
+        return loop_context()
 
     def _generators(self) -> Generators:
         contents = self._contents
@@ -160,13 +159,12 @@ class State:
             after: Also stop this many seconds after the program started.
 
         Raises:
-            ConfigError: The script runs under torchrun, or this State has had a loop before.
+            ConfigError: This State has had a loop before.
         """
         if self._loop is not None:
             remedy = "use state.iterate for the batches, and another State for a later loop"
             raise ConfigError("a State can have only one loop", where="State.loop", remedy=remedy)
         stops.listen(after)
-        require_same_ranks(self._context)
         has_optimizer = any(isinstance(p, Optimizer) for p in self._contents.parts.values())
         loop = ResumableLoop(
             self._variables(variables), every_minutes, every_steps, has_optimizer=has_optimizer
@@ -264,11 +262,7 @@ class State:
         if self._stop_path is not None and isinstance(sys.exception(), SystemExit):
             return self._stop_path  # in a `finally` block, the position is no longer known
         self._require_position()
-        try:
-            self._lock.before_save(self._folder, context)
-        except RunLockError:
-            require_same_ranks(context)  # under torchrun, every process takes the lock
-            raise
+        self._lock.before_save(self._folder, context)
         active = exchanges_of(self._contents.parameters())
         with context.fail_together("comparing the replicas"):  # an exchange may span fewer ranks
             for exchange in active:

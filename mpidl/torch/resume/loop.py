@@ -7,7 +7,6 @@ from enum import IntEnum
 from itertools import islice
 from typing import Any, TypeVar
 
-import torch
 from torch.utils.data import DataLoader
 
 from mpidl.comm import objects
@@ -29,18 +28,6 @@ class LoopAction(IntEnum):
     COMMIT = 1
     STOP = 2
     ACCUMULATING = 3  # no optimizer has stepped since the previous batch
-
-
-def require_same_ranks(context: Context) -> None:
-    """Raise unless MPI connects all processes of the script's `torch.distributed` group."""
-    c10d = torch.distributed
-    if c10d.is_available() and c10d.is_initialized() and c10d.get_world_size() > context.size:
-        raise ConfigError(
-            f"torch.distributed has {c10d.get_world_size()} processes, but MPI connects only "
-            f"{context.size}, as under torchrun or torch.multiprocessing.spawn",
-            where="mpidl.torch.State",
-            remedy=f"start the script with: mpidl launch --nproc-per-node {c10d.get_world_size()}",
-        )
 
 
 class ResumableLoop:

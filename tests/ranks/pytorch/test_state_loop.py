@@ -168,13 +168,6 @@ def test_mistakes_are_rejected(shared_folder):
         next(hvd.State(shared_folder).loop(count(1)))
 
 
-def test_a_loop_under_torchrun_is_rejected(shared_folder, monkeypatch):
-    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 8)
-    with pytest.raises(ConfigError, match="torchrun"):
-        hvd.State(shared_folder).loop(range(2))
-
-
 def test_state_alone_leaves_signals_and_warns_of_what_it_loses(shared_folder, capfd):
     handler, model = signal.getsignal(signal.SIGUSR1), nn.Identity()
     model.state_dict = lambda: {"extra": object()}
