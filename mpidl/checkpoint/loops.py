@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,11 +32,13 @@ class RankDigests(NamedTuple):
     differing: list[str]
 
 
-def compare_ranks(values: Mapping[str, Sequence[Any]], context: Context) -> RankDigests:
+def compare_ranks(
+    values: Mapping[str, Sequence[Any]],
+    context: Context,
+    checksum: Callable[[Any], bytes] = lambda part: hashlib.sha256(part).digest(),
+) -> RankDigests:
     """Find the encoded values that all ranks share, which are stored only once. Collective."""
-    local = {
-        name: [hashlib.sha256(part).digest() for part in parts] for name, parts in values.items()
-    }
+    local = {name: list(map(checksum, parts)) for name, parts in values.items()}
     first = context.bcast_object(local, Digests)
     differing = [name for name in first | local if first.get(name) != local.get(name)]
     by_rank = context.allgather_object(differing, list[str])
@@ -61,11 +63,13 @@ def require_permission(action: str, context: Context) -> None:
     context.on_root(lambda: current_operation().require(action), "asking the policy")
 
 
-def load_for_loop(source: Path, context: Context, *, is_file: bool) -> tuple[Path, Snapshot]:
+def load_for_loop(
+    source: Path, context: Context, *, is_file: bool, streamed: bool = False
+) -> tuple[Path, Snapshot]:
     """Load a checkpoint file, or the newest intact one of a directory. Collective."""
     require_permission("resume", context)
     verify = DataAccess.of_site().file
     with route_messages(logger.notice if context.is_root else None):
         if is_file:
             return source, load_snapshot(source, context, verify)
-        return load_newest(source, context, verify)
+        return load_newest(source, context, verify, streamed=streamed)

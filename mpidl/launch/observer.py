@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import json
+import math
 import os
 import random
 import resource
@@ -35,7 +36,8 @@ from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.stalls import StallClock, describe_stall
-from mpidl.launch.steps import StepCounter, phase_of
+from mpidl.launch.steps import StepCounter, host_learning_rate, phase_of
+from mpidl.launch.verify.outcome import store_finding
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog
 from mpidl.observe.versions import add_version, read_versioned
@@ -94,6 +96,7 @@ class ScriptObserver:
     Attributes:
         step: Number of completed steps, including the steps of earlier jobs.
         is_stopping: Whether the script has announced that it stops before it has finished.
+        has_nan_loss: Whether the script has logged a training loss of NaN.
         on_poll: Called by the monitor thread every `POLL` seconds.
     """
 
@@ -111,6 +114,7 @@ class ScriptObserver:
         global _current
         self.job, self.run, self.rank, self.ranks = job, job.parents[1], rank, ranks
         self.step, self.is_stopping = step, False
+        self.has_nan_loss = False
         self.on_poll: Callable[[], None] = lambda: None
         sharedfs.refresh(job)
         self.recorder = Recorder(job, rank, ranks, nodes=nodes, slot=slot, is_guest=True)
@@ -154,7 +158,7 @@ class ScriptObserver:
                 self._hooked.add(optimizer)
                 optimizer.register_state_dict_pre_hook(self._note_saving)
             now = time.monotonic()
-            self._latest, self._rate = (self.step, now), _learning_rate(optimizer)
+            self._latest, self._rate = (self.step, now), host_learning_rate(optimizer)
             if is_first or now - self._recorded[1] >= min(RECORD, (now - self._begun) / 100):
                 self._write_step(is_timed=not is_first)
 
@@ -323,13 +327,6 @@ class ScriptObserver:
         _current = None
 
 
-def _learning_rate(optimizer: Any) -> float | None:
-    """Return the rate of the first parameter group, unless reading it would wait for a GPU."""
-    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
-    is_on_host = isinstance(rate, int | float) or getattr(rate, "is_cpu", False)
-    return float(rate) if rate is not None and is_on_host else None
-
-
 def _memory() -> dict[str, float]:
     """Return the peak memory of this process and of its GPU."""
     values = {"memory_gib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20}
@@ -399,12 +396,31 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
             raise ConfigError(what, where="log_metrics") from error
         values[f"script_{name}" if name in RESERVED else name] = number
     _current.write("step" if split == "train" else "evaluation", values)
+    if split == "train" and math.isnan(values.get("loss", 0)) and not _current.has_nan_loss:
+        _current.has_nan_loss = True
+        report_finding(f"the loss is NaN at step {_current.step}", is_warning=True)
 
 
-def note_checkpoint(path: str | Path) -> None:
-    """Record on rank 0 that a checkpoint is complete, so that a job may restart from it."""
+def report_finding(text: str, *, is_warning: bool = False) -> None:
+    """Print a line about the training state, and store it in the run directory on rank 0."""
+    (logger.warning if is_warning else logger.notice)(text)
+    if _current is not None and not _current.rank:
+        store_finding(_current.run, text, is_warning=is_warning)
+
+
+def observed_step() -> int:
+    """Return the number of steps that the observed script has completed, or 0."""
+    return 0 if _current is None else _current.step
+
+
+def note_checkpoint(path: str | Path, step: int | None = None) -> None:
+    """Record on rank 0 that a checkpoint is complete, so that a job may restart from it.
+
+    Args:
+        step: The result of `observed_step` when a background write began.
+    """
     if _current is not None and _current.checkpoints is not None:
-        _current.checkpoints.note(str(Path(path).absolute()), _current.step)
+        _current.checkpoints.note(str(Path(path).absolute()), step or _current.step)
 
 
 def note_resume(step: int) -> None:

@@ -24,6 +24,7 @@ from mpidl.launch.limit import TimeLimit
 from mpidl.launch.observer import GRACE, ScriptObserver
 from mpidl.launch.placement import place_rank
 from mpidl.launch.settings import RUNS, ScriptLaunch
+from mpidl.launch.verify.script import verify_restarts
 from mpidl.log import logger
 
 ECHO_DELAY = 3.0  # seconds in which the cause of a lost connection can be reported first
@@ -104,6 +105,8 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     if settings.notice and settings.checkpoints and observer.checkpoints is not None:
         warning = Path(f"{settings.notes}.limit")
         observer.on_poll = TimeLimit(observer, observer.checkpoints, warning, settings.notice).poll
+    if not rank:
+        verify_restarts(observer.run, observer.step)
     return observer, [*settings.arguments, *plan.arguments]
 
 

@@ -54,13 +54,22 @@ class StepCounter:
 
     Args:
         stepped: Called with the first optimizer of each training step, after its update.
+        before: Called before each call of any optimizer.
+        after: Called after each such call.
 
     Attributes:
         calls: Number of completed calls of any optimizer.
     """
 
-    def __init__(self, stepped: Callable[[Any], None]) -> None:
+    def __init__(
+        self,
+        stepped: Callable[[Any], None],
+        before: Callable[[Any], None] = lambda optimizer: None,
+        after: Callable[[Any], None] = lambda optimizer: None,
+    ) -> None:
         self.calls = 0
+        self._on_call = before
+        self._on_return = after
         self._stepped = stepped
         self._running: set[int] = set()
         self._done: set[int] = set()  # the optimizers of the current training step
@@ -78,9 +87,12 @@ class StepCounter:
             hook.remove()
 
     def _before(self, optimizer: Any) -> None:
-        self._running.add(id(optimizer))
+        if not is_mock_step(optimizer):
+            self._running.add(id(optimizer))
+            self._on_call(optimizer)
 
     def _after(self, optimizer: Any) -> None:
+        self._on_return(optimizer)
         key = id(optimizer)
         if key not in self._running:  # `super().step()` has run the hooks already
             return
@@ -90,6 +102,29 @@ class StepCounter:
             self._done.clear()
             self._stepped(optimizer)
         self._done.add(key)
+
+
+def host_learning_rate(optimizer: Any) -> float | None:
+    """Return the rate of the first parameter group, unless reading it would wait for a GPU."""
+    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
+    is_on_host = isinstance(rate, int | float) or getattr(rate, "is_cpu", False)
+    return float(rate) if rate is not None and is_on_host else None
+
+
+def is_mock_step(optimizer: Any) -> bool:
+    """Return whether `torch.distributed.checkpoint` steps with rate 0 only to create the state."""
+    return not host_learning_rate(optimizer) and count_callers("torch.distributed.checkpoint") > 0
+
+
+def count_callers(package: str, function: str = "") -> int:
+    """Return the number of running calls into a package, or of its functions with one name."""
+    count = 0
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        is_inside = f"{frame.f_globals.get('__name__')}.".startswith(f"{package}.")
+        count += is_inside and function in ("", frame.f_code.co_name)
+        frame = frame.f_back
+    return count
 
 
 def _uncompiled(function: Callable[[Any], None]) -> Callable[..., None]:

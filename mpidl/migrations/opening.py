@@ -44,7 +44,9 @@ FORMATS = {
     "loop state": Format(
         "the index within a checkpoint of `State`", {1: "0.3.0", 2: "0.4.0", 3: "0.5.0", 4: "0.6.0"}
     ),
-    "rank state": Format("`mpidl-rank-*.bin` of the callbacks for Trainers", {1: "0.5.0"}),
+    "rank state": Format(
+        "`mpidl-rank-*.bin` of the callbacks for Trainers", {1: "0.5.0", 2: "0.6.0"}
+    ),
     "node snapshot": Format("the files of `checkpoint.memory_steps`", {1: "0.2.0"}),
     "journal": Format("`*.partial.parts/journal-*` of an unfinished batch job", {1: "0.5.0"}),
     "launch record": Format(

@@ -13,8 +13,10 @@ from torch.optim import Optimizer
 
 from mpidl import checkpoint as ckpt
 from mpidl import distributed as dist
+from mpidl.accelerator.checksums import HostChecksums
 from mpidl.accelerator.gpus import current_gpu
 from mpidl.checkpoint import loops
+from mpidl.checkpoint.file.format import NAN_FILE
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm import context as job
@@ -23,6 +25,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
+from mpidl.launch.observer import observed_step
 from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
@@ -33,6 +36,8 @@ from mpidl.torch.resume.loaders import LoaderStates
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
 from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
+from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
+from mpidl.torch.resume.writer import CommitWriter
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
 from mpidl.usercode.python_state import list_names
@@ -40,7 +45,8 @@ from mpidl.usercode.python_state import list_names
 T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
 LOADERS, LOOP, SHARDS = "data loaders", "loop progress", "sharded tensors"
-_PER_RANK = GENERATORS, EXCHANGES, POSITION, LOADERS, LOOP, SHARDS
+FINGERPRINT = "state fingerprint"
+_PER_RANK = GENERATORS, EXCHANGES, POSITION, LOADERS, LOOP, SHARDS, FINGERPRINT
 
 
 def _any_rank(requested: bool) -> bool:
@@ -62,6 +68,12 @@ def _decode(entries: files.Entries, name: str) -> Any:
     if name not in entries:
         return None
     return codec.decode_parts(entries[name], name, device=current_gpu())
+
+
+def _conclude_commit(path: Path, number: int, keep: int, step: int) -> None:
+    if path.name != NAN_FILE:
+        loops.prune_loop_folder(path, number, keep)
+        note_checkpoint(path, step)
 
 
 class State:
@@ -114,7 +126,11 @@ class State:
         self._saved_loop: dict[str, Any] | None = None
         self._has_checkpoint: bool | None = None  # None before `restore`
         self._commits = 0
+        self._is_periodic = False  # whether `commit` may write in the background
         self._stop_path: Path | None = None  # the checkpoint with which `loop` has stopped
+        self._writer = CommitWriter()
+        self._verification = LoopVerification(self._contents.parameters)
+        self._nan_watch = NanWatch(self._contents.named_parameters())
         self._lock = lock = LoopLock()
         for name in self._contents.optimizers:
             parts[name].register_step_pre_hook(lambda *_: lock.before_step())
@@ -141,9 +157,10 @@ class State:
     ) -> Iterator[T]:
         """Restore the state, and yield the epochs or steps that are not finished. Collective.
 
-        Commits are written periodically and after the last item. From this call on, SIGUSR1,
-        SIGTERM and Ctrl-C make all ranks commit and exit with the status `STOPPED`. Both happen
-        between two items, or between two batches of `iterate` if an optimizer has just stepped.
+        Commits are written periodically, in the background, and after the last item. From this
+        call on, SIGUSR1, SIGTERM and Ctrl-C make all ranks commit and exit with the status
+        `STOPPED`. Both happen between two items, or between two batches of `iterate` if an
+        optimizer has just stepped.
 
             for epoch in state.loop(range(epochs), variables=lambda: best_loss):
                 for x, y in state.iterate(loader):
@@ -179,7 +196,16 @@ class State:
         elif self._has_checkpoint:
             self._warn("the checkpoint was written without state.loop, so no item is skipped")
         items, self._loop = loop.remaining(items), loop
-        return SizedIterator(loop.run(items, self._after_item), items)
+        return SizedIterator(self._run(loop, items), items)
+
+    def _run(self, loop: ResumableLoop, items: Iterable[T]) -> Iterator[T]:
+        try:
+            yield from loop.run(items, self._after_item)
+        finally:
+            # After `break` or an exception, Python would ignore an error that is raised here.
+            self._writer.join()
+            if self._writer.error is not None:
+                self._warn(str(self._writer.error))
 
     def _variables(self, naming: Callable[[], Any] | None) -> LoopVariables:
         variables = LoopVariables(naming)
@@ -201,15 +227,22 @@ class State:
     def _commit_if_due(self) -> None:
         if self._loop is None or (self._loop.is_in_item and self._loop.iterations != 1):
             return
-        action = self._loop.agree(self._context)
-        if action in (LoopAction.COMMIT, LoopAction.STOP):
+        # A commit begins by raising the error of the previous one.
+        action = self._loop.agree(self._context, is_due=self._writer.error is not None)
+        if action == LoopAction.COMMIT:
+            # A subclass that extends `commit` may use the file at once.
+            self._is_periodic = type(self).commit is State.commit
+            try:
+                self.commit()
+            finally:
+                self._is_periodic = False
+        elif action == LoopAction.STOP:
             path = self.commit()
-            if action == LoopAction.STOP:
-                if self._context.is_root:
-                    logger.notice(f"stopped and saved {path}; run the script again to resume")
-                stops.agreed, self._stop_path = True, path
-                note_stop()
-                raise SystemExit(STOPPED)
+            if self._context.is_root:
+                logger.notice(f"stopped and saved {path}; run the script again to resume")
+            stops.agreed, self._stop_path = True, path
+            note_stop()
+            raise SystemExit(STOPPED)
 
     def iterate(
         self, loader: Iterable[T], *, variables: Callable[[], Any] | None = None
@@ -249,6 +282,8 @@ class State:
     def commit(self, step: int | None = None) -> Path:
         """Write a checkpoint file and return its path. Collective.
 
+        Weights that have become NaN are written to "nan.h5", which `restore` ignores.
+
         Args:
             step: Number in the name of the file; by default one more than the last.
 
@@ -262,7 +297,36 @@ class State:
         if self._stop_path is not None and isinstance(sys.exception(), SystemExit):
             return self._stop_path  # in a `finally` block, the position is no longer known
         self._require_position()
+        self._writer.wait()
         self._lock.before_save(self._folder, context)
+        number = self._commits + 1 if step is None else step
+        with saving_with_fingerprint():
+            snapshot = self._capture(number)
+        path, keep = self._choose_file(number)
+        self._commits = number
+        finish = partial(_conclude_commit, path.absolute(), number, keep, observed_step())
+        self._writer.write(path.absolute(), snapshot, context, finish, background=self._is_periodic)
+        if loop is not None:
+            loop.note_commit()
+        return path
+
+    def _choose_file(self, number: int) -> tuple[Path, int]:
+        """Return the path of a commit, and the number of files to keep. Collective."""
+        context = self._context
+        has_nan, has_infinity = self._nan_watch.examine(self._contents.named_parameters())
+        if objects.largest(context.comm, has_nan):
+            if context.is_root:
+                self._nan_watch.warn(f"they are saved as {self._folder / NAN_FILE}")
+            return self._folder / NAN_FILE, 0
+        # An infinite weight may be a mask, or may become NaN in the next step.
+        spare = int(objects.largest(context.comm, has_infinity))
+        return ckpt.checkpoint_path(self._folder, number), self._keep and self._keep + spare
+
+    def _capture(self, number: int) -> Snapshot:
+        """Return this rank's share of a checkpoint, as views of the live state. Collective."""
+        context = self._context
+        loop = self._loop
+        checksums = HostChecksums()
         active = exchanges_of(self._contents.parameters())
         with context.fail_together("comparing the replicas"):  # an exchange may span fewer ranks
             for exchange in active:
@@ -278,18 +342,13 @@ class State:
                 POSITION: self._epochs.capture(),
                 LOADERS: self._loaders.capture(self._contents.loaders.values()),
                 LOOP: self._saved_loop if loop is None else loop.capture(),
+                FINGERPRINT: self._verification.capture(context.rank, checksums),
             }
             entries |= {name: codec.encode_parts(tree, name) for name, tree in trees.items()}
             self._warn_of_omissions(by_path)
         table, arrays = shards.gather(context)
         entries[SHARDS] = codec.encode_parts(table, SHARDS)
-        self._commits = step = self._commits + 1 if step is None else step
-        path = ckpt.checkpoint_path(self._folder, step)
-        files.write(path, step, entries, arrays, self._keep, context)
-        note_checkpoint(path)
-        if loop is not None:
-            loop.note_commit()
-        return path
+        return files.select_share(number, entries, arrays, context, checksums)
 
     def _require_position(self) -> None:
         """Raise if a restart from a commit at this point would repeat or skip a part of an item."""
@@ -332,6 +391,7 @@ class State:
             CheckpointError: On all ranks, if the file belongs to another program.
         """
         context, folder = self._context, self._folder
+        self._writer.wait()
         loops.require_permission("train", context)
         self._lock.before_restore(folder, context, will_save=True)
         exists = context.on_root(
@@ -347,7 +407,7 @@ class State:
 
     def _load_newest(self) -> None:
         context = self._context
-        path, snapshot = loops.load_for_loop(self._folder, context, is_file=False)
+        path, snapshot = loops.load_for_loop(self._folder, context, is_file=False, streamed=True)
         if ckpt.TORCH not in snapshot.meta.own:
             raise CheckpointError(
                 "was not written by a loop with mpidl.torch.State",
@@ -390,6 +450,9 @@ class State:
         with context.fail_together(activity):
             self._contents.restore(entries, vars(self), shards, same_ranks=same_ranks)
             self._saved_loop = _decode(stored.local or entries, LOOP)
+            if same_ranks or context.is_root:
+                steps = self._saved_loop["steps"] if self._saved_loop else 0
+                self._verification.expect(_decode(entries, FINGERPRINT), context.rank, steps)
             loaders = _decode(stored.local or entries, LOADERS)
             self._loaders.restore(loaders, has_loop=self._saved_loop is not None)
         active = exchanges_of(self._contents.parameters())

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from mpidl.accelerator.gpus import current_gpu, generator_of
+from mpidl.accelerator.gpus import current_gpu, device_module
 from mpidl.usercode import inspection
 from mpidl.usercode.inspection import is_a, loaded
 
@@ -46,13 +46,25 @@ def kind_of(value: Any) -> str:
     return "sobol" if issubclass(cls, loaded("torch.quasirandom", "SobolEngine")) else ""
 
 
-def global_generators() -> Generators:
-    """Return the global generators by name, including the current GPU's if one is in use."""
+def host_generators() -> Generators:
+    """Return the global generators of the CPU by name."""
     by_name = {"numpy.random": _NUMPY.mtrand._rand, "random": vars(random)["_inst"]}
-    if (torch := sys.modules.get("torch")) is not None:
-        by_name = {"torch": torch.default_generator} | by_name
-        if (device := current_gpu()) is not None:
-            by_name[GPU] = generator_of(device)
+    torch = sys.modules.get("torch")
+    return by_name if torch is None else {"torch": torch.default_generator} | by_name
+
+
+def global_generators() -> Generators:
+    """Return the global generators by name, including those of all GPUs if one is in use.
+
+    The current GPU's is named `GPU`, the next one's "torch.cuda+1", and so on. A restarted rank may
+    thus have other GPUs.
+    """
+    by_name = host_generators()
+    if (device := current_gpu()) is not None:
+        of_gpus = device_module(device).default_generators
+        for offset in range(len(of_gpus)):
+            name = f"{GPU}+{offset}" if offset else GPU
+            by_name[name] = of_gpus[(device.index + offset) % len(of_gpus)]
     return by_name
 
 

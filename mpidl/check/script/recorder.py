@@ -21,6 +21,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from mpidl.accelerator.checksums import dense_tensor
 from mpidl.check.script.guard import WriteGuard, calling_line
 from mpidl.check.script.records import (
     IN_DATASET,
@@ -31,12 +32,12 @@ from mpidl.check.script.records import (
 )
 from mpidl.check.script.variables import (
     ReachableState,
-    dense_tensor,
     digest_all,
     is_float_scalar,
     walk_values,
 )
 from mpidl.comm.signals import SIGNALS
+from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state
 from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
 from mpidl.patches.loaders import observe_loaders
@@ -214,17 +215,12 @@ class StepRecorder:
         self._depth += 1
         if self._depth > 1:  # an optimizer that another one calls
             return
-        parameters = _parameters_of(optimizer)
+        parameters = numbered_parameters(optimizer)
         rates = {str(n): group.get("lr") for n, group in enumerate(optimizer.param_groups)}
-        state = {
-            f"{position} {name}": value
-            for position, parameter in parameters.items()
-            for name, value in (optimizer.state.get(parameter) or {}).items()
-        }
         self._record.values |= {
             "parameter": digest_all(parameters, gather=True),
             "rate": digest_all(rates),
-            "optimizer": digest_all(state),
+            "optimizer": digest_all(numbered_state(optimizer)),
         }
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
@@ -233,7 +229,7 @@ class StepRecorder:
         is_mock = all(group.get("lr") == 0 for group in optimizer.param_groups)
         if self._depth or (is_mock and not self._called):
             return
-        parameters = _parameters_of(optimizer)
+        parameters = numbered_parameters(optimizer)
         variables = self._variables or ReachableState(list(parameters.values()))
         self._finish_record(parameters, variables)
         append_record(self._plan.records, self._record)
@@ -280,8 +276,3 @@ class StepRecorder:
             "sharded" if private.is_flat_shard(value) else wrapping.get(id(value), "")
             for value in trained
         ]
-
-
-def _parameters_of(optimizer: Any) -> dict[str, Any]:
-    parameters = (value for group in optimizer.param_groups for value in group["params"])
-    return {str(position): value for position, value in enumerate(parameters)}

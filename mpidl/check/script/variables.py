@@ -13,15 +13,15 @@ from typing import Any
 import numpy as np
 import torch
 
+from mpidl.accelerator.checksums import SKETCH, dense_tensor, fold_bits, fold_values
 from mpidl.check.script.records import Digests, ValueDigest, ValueKind
 from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, REGISTRIES
-from mpidl.nn.torch.tensors import flat_bytes, host_bytes
-from mpidl.patches.private import BUFFERS_KEY, has_storage
+from mpidl.nn.torch.tensors import host_bytes
+from mpidl.patches.private import BUFFERS_KEY
 from mpidl.usercode import generators, inspection
 from mpidl.usercode.inspection import is_a, loaded
 from mpidl.usercode.local import is_installed
 
-SKETCH = 31  # numbers; a prime, so that the rows of a matrix do not cancel
 HOST_ELEMENTS = 1 << 16  # a larger tensor is reduced on its device
 MAX_ELEMENTS = 1 << 22  # of all tensors that are neither weights nor buffers
 MAX_DEPTH, MAX_OBJECTS, MAX_ITEMS = 6, 20_000, 1024
@@ -50,38 +50,13 @@ def digest_value(value: Any, *, gather: bool = False) -> ValueDigest | None:
     if flat.numel() <= HOST_ELEMENTS:
         flat = flat.cpu()
         return _digest_array(host_bytes(flat).tobytes(), host_bytes(flat.double()).view(np.float64))
-    bits = flat_bytes(flat).view({1: torch.uint8, 2: torch.int16}.get(flat.itemsize, torch.int32))
-    sketch = host_bytes(_fold(flat, torch.float32)).view(np.float32)
-    return _digest_array(host_bytes(_fold(bits, torch.int64)).tobytes(), sketch)
-
-
-def _fold(flat: Any, dtype: Any) -> Any:
-    whole = len(flat) - len(flat) % SKETCH
-    sums = flat[:whole].reshape(-1, SKETCH).sum(0, dtype=dtype)
-    sums[: len(flat) - whole] += flat[whole:].to(dtype)
-    return sums
+    sketch = host_bytes(fold_values(flat, torch.float32)).view(np.float32)
+    return _digest_array(host_bytes(fold_bits(flat)).tobytes(), sketch)
 
 
 def _digest_array(data: bytes, flat: Any) -> ValueDigest:
     sketch = np.bincount(np.arange(len(flat)) % SKETCH, flat.astype(np.float64))
     return ValueDigest(zlib.crc32(data), sketch.astype(np.float64).tobytes())
-
-
-def dense_tensor(value: Any, *, gather: bool = False) -> Any:
-    """Return a value as a plain dense tensor, or None if it is no tensor with readable data."""
-    if not is_a(value, torch.Tensor):
-        return None
-    tensor = value.detach()
-    if hasattr(tensor, "full_tensor"):  # a DTensor
-        tensor = tensor.full_tensor() if gather else tensor.to_local()
-        tensor = tensor.wait() if hasattr(tensor, "wait") else tensor
-    tensor = tensor.to_dense() if tensor.is_sparse else tensor
-    if tensor.is_nested or tensor.is_quantized or tensor.is_meta or not has_storage(tensor):
-        return None
-    try:  # FSDP frees the memory of parameters, and a wrapper subclass has none
-        return tensor.as_subclass(torch.Tensor) if tensor.untyped_storage().data_ptr() else None
-    except RuntimeError:
-        return None
 
 
 def digest_all(values: Mapping[str, Any], *, gather: bool = False) -> Digests:

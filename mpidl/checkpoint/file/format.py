@@ -34,6 +34,7 @@ BUILT_IN_VERSION = 4  # written for models and losses without custom code
 COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
+NAN_FILE = f"nan{SUFFIX}"  # a commit of `State` with NaN weights, from which no job resumes
 META = "meta"
 SHARED, OWN = "shared.", "own."
 EXTERNAL = "external"  # the bytes of the frozen parameters that are not in "state"

@@ -19,6 +19,8 @@ import numpy as np
 from mpidl import sharedfs
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
+    OWN,
+    TORCH,
     Meta,
     PartChecksum,
     UntrustedCheckpoint,
@@ -102,7 +104,9 @@ def _read_share(
 ) -> Snapshot:
     """Read and verify the share of a rank, including its share of the frozen weights."""
     parts = _choose_parts(meta, datasets, readers, rank)
-    large = ("parameters", "optimizer.") if streamed else ()
+    large: tuple[str, ...] = ("parameters", "optimizer.") if streamed else ()
+    if streamed and TORCH in meta.own:  # all state of a PyTorch loop is stored by rank
+        large = (OWN,)
     later = [part for part in parts if part.dataset.startswith(large)]
     parts = [part for part in parts if not part.dataset.startswith(large)]
     snapshot = Snapshot.allocate(meta, datasets, [(p.dataset, p.start, p.stop) for p in parts])

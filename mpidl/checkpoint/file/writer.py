@@ -18,7 +18,7 @@ import msgspec
 
 from mpidl import sharedfs
 from mpidl.backend import Array
-from mpidl.checkpoint.file.format import SUFFIX, Meta, PartChecksum
+from mpidl.checkpoint.file.format import NAN_FILE, SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import add_metadata, lay_out, verify_parts, write_pieces
 from mpidl.checkpoint.lock.file import RunLockError, verify_lock
@@ -168,7 +168,7 @@ def begin_writing(
             publish(unfinished, final)
             operation.sign(final)
             operation.record("checkpoint.saved", final)
-            if not is_frozen:
+            if not is_frozen and path.name != NAN_FILE:
                 note_saved(path, meta.step)
             finish()
 

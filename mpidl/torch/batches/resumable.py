@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from inspect import GEN_CLOSED, getgeneratorstate
 from operator import length_hint
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from mpidl.data.custom.seeding import mix_seed
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.patches.private import LOADER_ITERATOR_KEY
+from mpidl.torch.batches.order import SamplerAttributes, order_checks, selection_checksum
 from mpidl.torch.batches.samples import (
     RequestSampler,
     SampledEpoch,
@@ -250,9 +251,23 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
         parts = {"generator": self.generator, "sampler": self.sampler, "batch": self.batch_sampler}
         return partial(generators.find, parts)
 
+    @cached_property
+    def _sampler_attributes(self) -> SamplerAttributes:
+        roots = {"sampler": self.sampler, "batch": self.batch_sampler}
+        return SamplerAttributes(roots, self.dataset)
+
     def _begin_sampling(self, seed: int, number: int, position: Any) -> SampledEpoch:
         draw, find = self._index_batches(), self._sampler_generators
-        epoch = SampledEpoch(draw, find, self._select, _warn_on_first_rank, seed, number, position)
+        epoch = SampledEpoch(
+            draw,
+            find,
+            self._sampler_attributes,
+            self._select,
+            _warn_on_first_rank,
+            seed,
+            number,
+            position,
+        )
         self._requests.epoch_in_progress = epoch
         return epoch
 
@@ -308,6 +323,8 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             "layout": self._layout(),
             "ranks": _rank_and_size(),
             "generators": pack_generators(self._sampler_generators()),
+            "attributes": self._sampler_attributes.changes(),
+            "selection": selection_checksum(self.dataset),
             "stream": deepcopy(self.dataset.state_dict()) if self.is_stream else None,
             "iteration": getattr(self._accelerated, "iteration", None),
             "legacy_seeds": self.legacy_seeds,
@@ -335,7 +352,14 @@ class ResumableLoader(DataLoader):  # type: ignore[misc]
             self.dataset.load_state_dict(deepcopy(state["stream"]))
             self._latest = self._begin_stream(0, 0, state["position"])
         elif state["position"] and state["ranks"] != _rank_and_size():
-            state["position"] = state["position"] | {"checksum": None}  # of another rank's indices
+            # Both describe the indices of another rank.
+            state["position"] = state["position"] | {"checksum": None, "attributes": {}}
+        if fits and "selection" in state and state["ranks"] == _rank_and_size():
+            self._sampler_attributes.restore(state["attributes"])
+            is_same = state["selection"] == selection_checksum(self.dataset)
+            order_checks.append(None if self.is_stream or self.legacy_seeds else is_same)
+        else:
+            order_checks.append(None if fits or state["finished"] else False)
         if not (fits or state["finished"]):
             _warn_on_first_rank(
                 f"the epoch starts again: the loader was saved with {state['layout']} after batch "
@@ -363,6 +387,7 @@ def copy_loader(loader: Any, kind: type[L], where: str) -> L:
     copy.__dict__.update(vars(getattr(loader, "base_dataloader", loader)))
     copy.__dict__.update(_iterator=None, in_order=True, _requests=RequestSampler(sampler))
     copy.__dict__.pop("_iterations", None)
+    copy.__dict__.pop("_sampler_attributes", None)
     if base is not None and sources.has_state(loader) and hasattr(base, "state_dict"):
         copy._subclass = SubclassState(base)
     if is_stream:

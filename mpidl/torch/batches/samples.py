@@ -23,8 +23,9 @@ from mpidl.data.custom.seeding import (
     stream_seed,
 )
 from mpidl.nn.torch.snapshot import codec
+from mpidl.torch.batches.order import PackedAttributes, SamplerAttributes, order_checks
 from mpidl.usercode import generators
-from mpidl.usercode.generators import GPU, Generators
+from mpidl.usercode.generators import Generators
 
 Select = Callable[[list[Any]], list[Any]]  # from the items of a batch, those of this rank
 
@@ -106,6 +107,7 @@ class SampledEpoch:
 
     draw: Callable[[], Iterable[Any]]
     find: Callable[[], Generators]
+    attributes: SamplerAttributes
     select: Select
     warn: Callable[[str], None]
     seed: int
@@ -113,6 +115,7 @@ class SampledEpoch:
     saved: dict[str, Any] | None = None
     batches: int = 0
     _start: Any = None  # the generator states before the first draw
+    _start_attributes: PackedAttributes = field(default_factory=dict)
     _drawn: int = 0  # with prefetching this is ahead of `batches`
     _checksum: int = 0
     _seen: Counter[int] = field(default_factory=Counter)
@@ -121,7 +124,12 @@ class SampledEpoch:
         """Return what is needed to draw the same order again; None before the first draw."""
         if self._start is None:
             return self.saved
-        return {"start": self._start, "drawn": self._drawn, "checksum": self._checksum}
+        return {
+            "start": self._start,
+            "drawn": self._drawn,
+            "checksum": self._checksum,
+            "attributes": self.attributes.changes(self._start_attributes),
+        }
 
     def advance(self) -> None:
         """Count a batch that the loop receives."""
@@ -129,21 +137,28 @@ class SampledEpoch:
 
     def requests(self) -> Iterator[BatchRequest]:
         """Yield a request for each batch that the loop has not yet received."""
-        by_path = generators.global_generators() | self.find()
-        by_path.pop(GPU, None)
+        by_path = generators.host_generators() | self.find()
         requests = self._draw_all()
         if (saved := self.saved) is None:
             self._start = pack_generators(by_path)
+            self._start_attributes = self.attributes.pack()
         else:
             now, self._start = generators.capture(by_path), saved["start"]
             unpack_generators(by_path, self._start)
+            current = self.attributes.pack()
+            self.attributes.restore(saved.get("attributes", {}))
+            self._start_attributes = self.attributes.pack()
             prefetched = list(islice(requests, self.batches, saved["drawn"]))
             generators.restore(by_path, now)
+            if saved.get("attributes"):
+                self.attributes.restore(current)
+            is_known = saved["checksum"] is not None
+            order_checks.append(saved["checksum"] == self._checksum if is_known else None)
             if saved["checksum"] not in (None, self._checksum):
                 self.warn(
                     "the sampler draws another order than before the restart, so this epoch "
-                    "repeats some samples and omits others. To resume exactly, derive the order "
-                    "from set_epoch(epoch) or from a random generator"
+                    "repeats some samples and omits others. To resume exactly, build the sampler "
+                    "from a fixed seed, and keep its state in generators, numbers, lists or arrays"
                 )
             yield from prefetched
         yield from requests

@@ -15,7 +15,7 @@ from mpidl.log import logger
 from mpidl.torch.batches.samples import pack_generators, unpack_generators
 from mpidl.torch.resume import sources
 from mpidl.usercode import generators
-from mpidl.usercode.generators import GPU, Generators
+from mpidl.usercode.generators import host_generators
 from mpidl.usercode.inspection import loaded
 
 
@@ -34,10 +34,6 @@ def inherited_class(loader: Any) -> type[DataLoader] | None:
         "load_state_dict": lambda self, state_dict: None,
     }
     return type(base.__name__, (base, type(stateful.__name__, (stateful,), methods)), {})
-
-
-def _host_generators() -> Generators:
-    return {path: rng for path, rng in generators.global_generators().items() if path != GPU}
 
 
 class SubclassState:
@@ -78,7 +74,7 @@ class SubclassState:
 
     def begin_epoch(self, loader: DataLoader) -> None:
         """Record the state from which `replay` starts."""
-        packed = pack_generators(_host_generators())
+        packed = pack_generators(host_generators())
         self._start = {"state": self._pack(loader), "generators": packed}
 
     def replay(
@@ -89,7 +85,7 @@ class SubclassState:
         current = generators.capture(by_path)
         if self._start is not None:  # mpidl 0.5.0 did not save it
             self._unpack(loader, self._start["state"])
-            unpack_generators(_host_generators(), self._start["generators"])
+            unpack_generators(host_generators(), self._start["generators"])
         batches = read()
         deque(islice(batches, count), maxlen=0)
         generators.restore(by_path, current)

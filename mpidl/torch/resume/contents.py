@@ -160,7 +160,8 @@ class LoopContents:
             if isinstance(loader, ResumableLoader) and loader.has_subclass_state
         }
 
-    def _named_parameters(self) -> dict[str, Any]:
+    def named_parameters(self) -> dict[str, Any]:
+        """Return the parameters of all modules."""
         return {
             path: tensor
             for name, module in self._modules.items()
@@ -172,13 +173,13 @@ class LoopContents:
         for module in (part for root in self._modules.values() for part in root.modules()):
             if is_a(module, loaded("torch.distributed.fsdp", "FSDPModule")):
                 module.reshard()  # an evaluation leaves the root's parameters gathered
-        return ShardedTensors(self._named_parameters())
+        return ShardedTensors(self.named_parameters())
 
     def parameters(self) -> list[Any]:
         """Return the parameters of all modules and optimizers."""
         optimizers = self._parts_of(torch.optim.Optimizer).values()
         optimized = [tensor for optimizer in optimizers for tensor in optimized_tensors(optimizer)]
-        return [*optimized, *self._named_parameters().values()]
+        return [*optimized, *self.named_parameters().values()]
 
     def capture(self, current: dict[str, Any], shards: ShardedTensors | None = None) -> Entries:
         """Encode the state of all objects and all plain values.
@@ -201,7 +202,7 @@ class LoopContents:
                     "set after the State was created. If later steps depend on it, return its "
                     "content from get_extra_state()"
                 )
-        names = {id(tensor): name for name, tensor in self._named_parameters().items()}
+        names = {id(tensor): name for name, tensor in self.named_parameters().items()}
         trees |= {name + EXTRAS: extras.capture(names) for name, extras in self.optimizers.items()}
         if shards is not None:
             trees = {name: shards.extract(tree, name) for name, tree in trees.items()}
@@ -245,7 +246,7 @@ class LoopContents:
                 _load_weights(module, saved)
             elif name in self.optimizers and name + EXTRAS in entries:
                 extras = decode(name + EXTRAS, None)
-                self.optimizers[name].restore(decode(name, None), extras, self._named_parameters())
+                self.optimizers[name].restore(decode(name, None), extras, self.named_parameters())
             else:
                 part.load_state_dict(decode(name))
         for name, loader in self._stateful_loaders().items():

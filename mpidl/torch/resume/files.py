@@ -3,14 +3,15 @@
 Each rank has named entries, which are lists of byte arrays from the snapshot codec. Rank 0 stores
 all of its arrays, without duplicates. Every other rank stores only the arrays that rank 0 does not
 have. In the `RunState` of the file, the `Index` of each rank is named "torch", and the arrays of
-that rank are named "torch.0", "torch.1" and so on.
+that rank are named "torch.0", "torch.1" and so on. The arrays that all ranks have count as
+rank 0's, but each rank writes a share of them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from itertools import accumulate, chain, product
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +20,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
+from mpidl.accelerator.checksums import HostChecksums
 from mpidl.checkpoint import loops
-from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Snapshot, distribute_pieces
+from mpidl.checkpoint.snapshot.pieces import EDGE, ArrayPiece, Snapshot, distribute_pieces
+from mpidl.collectives.schedule import block_range
 from mpidl.comm import codec
 from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.nn.torch.snapshot.codec import Bytes
+from mpidl.nn.torch.snapshot.codec import Bytes, DonatedBytes
 from mpidl.optim import RunState
 from mpidl.torch.resume import sharded
 from mpidl.torch.values import join_tensors
 
 # Version 1 has no index: see `read_version_1`. Version 2 has no loader states and no shards.
-# Version 3 lacks the states of loaders at the start of the epoch.
+# Version 3 lacks the states of loaders at the start of the epoch, and the fingerprints.
 VERSION = 4
 Entries = dict[str, list[Bytes]]
 Arrays = dict[str, NDArray[Any]]
@@ -65,49 +68,105 @@ class Stored:
     differing: list[str]
 
 
-def write(
-    path: Path, step: int, entries: Entries, shards: Arrays, keep: int, context: Context
-) -> None:
-    """Write a checkpoint with the entries of all ranks, and delete old checkpoints. Collective."""
+def select_share(
+    step: int, entries: Entries, shards: Arrays, context: Context, checksums: HostChecksums
+) -> Snapshot:
+    """Return the part of a checkpoint that this rank writes, without copying. Collective."""
     meta = ckpt.Meta.of({"data": {"train": ""}}, step)  # a loop has no settings
-    state = _deduplicate(entries, context)
-    state.own |= shards
-    finish = partial(loops.prune_loop_folder, path, step, keep)
-    ckpt.save_file(path, meta, {}, context, state=state, finish=finish)
+    state = _deduplicate(entries, context, checksums)
+    snapshot = ckpt.select(meta, {}, RunState(own=state.own | shards), context)
+    replicated = {f"{ckpt.OWN}{name}": array for name, array in state.shared.items()}
+    pieces = [p for p in snapshot.pieces if not (context.is_root and p.dataset in replicated)]
+    sizes = [-(-array.size // EDGE) for array in replicated.values()]  # in pages
+    low, high = block_range(context.rank, context.size, sum(sizes))
+    for (name, array), offset in zip(replicated.items(), accumulate([0, *sizes]), strict=False):
+        start = max(low - offset, 0) * EDGE
+        if (values := array[start : max(high - offset, 0) * EDGE]).size:
+            pieces.append(ArrayPiece(name, start, values))
+    return replace(snapshot, pieces=pieces)
 
 
-def _deduplicate(entries: Entries, context: Context) -> RunState:
-    digests, first, differing = loops.compare_ranks(entries, context)
+def _deduplicate(
+    entries: Entries, context: Context, checksums: HostChecksums | None = None
+) -> RunState:
+    """Return the arrays of this rank as `own`, and those that all ranks have as `shared`."""
+    checksum = (checksums or HostChecksums()).of_array
+    digests, first, differing = loops.compare_ranks(entries, context, checksum)
     unique = dict.fromkeys(digest for entry in first.values() for digest in entry)
     on_first = {digest: number for number, digest in enumerate(unique)}
     state = RunState()
     local: dict[bytes, int] = {}
+    copies: dict[int, Bytes] = {}  # of rank 0's arrays
     places: dict[str, list[tuple[bool, int]]] = {name: [] for name in entries}
     for name, arrays in entries.items():
         for digest, array in zip(digests[name], arrays, strict=True):
             shared = digest in on_first
             number = on_first[digest] if shared else local.setdefault(digest, len(local))
             places[name].append((shared, number))
+            if shared:
+                copies[number] = array
             if context.is_root or not shared:
                 state.own[f"{ckpt.TORCH}.{number}"] = array
+    absent = [number for number in on_first.values() if number not in copies]
+    common = copies.keys() - set().union(*context.allgather_object(absent, list[int]))
+    state.shared = {f"{ckpt.TORCH}.{number}": copies[number] for number in sorted(common)}
     index = msgspec.msgpack.encode(Index(VERSION, places, differing))
     state.own[ckpt.TORCH] = np.frombuffer(index, np.uint8)
     return state
 
 
 def fetch(snapshot: Snapshot, context: Context) -> tuple[Arrays, Arrays]:
-    """Return the stored arrays of rank 0 and of this rank. Collective."""
+    """Return the stored arrays of rank 0 and of this rank. Collective.
+
+    On the same number of ranks, those arrays of rank 0 that this rank does not use are empty.
+    """
     by_rank: dict[int, Arrays] = {0: {}, context.rank: {}}
-    wanted = []
-    for name, stored in snapshot.meta.own.items():
-        for rank, arrays in by_rank.items():
-            is_entry = rank < len(stored.shapes) and not name.startswith(sharded.PREFIX)
-            if is_entry and (shape := stored.shapes[rank]) is not None:
-                arrays[name] = np.empty(shape, stored.dtype)
-                start, _ = stored.span(rank)
-                wanted.append(ArrayPiece(f"{ckpt.OWN}{name}", start, arrays[name].reshape(-1)))
-    distribute_pieces([snapshot], wanted, context)
+    _fill(by_rank, [ckpt.TORCH], snapshot, context, None)
+    local = {context.rank: by_rank[context.rank]}
+    uses = _count_uses(local if snapshot.meta.ranks == context.size else by_rank)
+    names = [n for n in snapshot.meta.own if n != ckpt.TORCH and not n.startswith(sharded.PREFIX)]
+    _fill(by_rank, names, snapshot, context, uses)
     return by_rank[0], by_rank[context.rank]
+
+
+def _count_uses(by_rank: dict[int, Arrays]) -> Counter[tuple[int, str]] | None:
+    """Return how often the entries of these ranks refer to each array; None without an index."""
+    uses = Counter[tuple[int, str]]()
+    for rank, arrays in by_rank.items():
+        if ckpt.TORCH in arrays:
+            try:
+                index = msgspec.msgpack.decode(arrays[ckpt.TORCH].tobytes(), type=Index)
+            except UNDECODABLE:
+                return None
+            places = chain(*index.entries.values())
+            # Each entry is decoded from one of the ranks, so the larger count applies.
+            uses |= Counter((0 if shared else rank, f"{ckpt.TORCH}.{n}") for shared, n in places)
+    return uses or None
+
+
+def _fill(
+    by_rank: dict[int, Arrays],
+    names: list[str],
+    snapshot: Snapshot,
+    context: Context,
+    uses: Counter[tuple[int, str]] | None,
+) -> None:
+    wanted = []
+    with context.fail_together("allocating memory for the checkpoint"):
+        for name, (rank, arrays) in product(names, by_rank.items()):
+            stored = snapshot.meta.own[name]
+            if rank < len(stored.shapes) and (shape := stored.shapes[rank]) is not None:
+                start, stop = stored.span(rank)
+                if uses is None:
+                    arrays[name] = np.empty(shape, stored.dtype)
+                else:
+                    count = uses[rank, name]
+                    arrays[name] = DonatedBytes.allocate(stop - start if count else 0, count)
+                target = np.asarray(arrays[name]).reshape(-1)
+                wanted.append(ArrayPiece(f"{ckpt.OWN}{name}", start, target))
+    datasets = {f"{ckpt.OWN}{name}" for name in names}
+    pieces = [piece for piece in snapshot.pieces if piece.dataset in datasets]
+    distribute_pieces([replace(snapshot, pieces=pieces)], wanted, context)
 
 
 def is_version_1(first: Arrays) -> bool:

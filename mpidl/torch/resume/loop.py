@@ -114,7 +114,7 @@ class ResumableLoop:
         self.steps += 1
         self._has_optimizer = self._has_stepped = True
 
-    def agree(self, context: Context) -> LoopAction:
+    def agree(self, context: Context, *, is_due: bool = False) -> LoopAction:
         """Return what all ranks do now. Collective on the host; it does not wait for the GPU."""
         action, has_stepped, self._has_stepped = LoopAction.CONTINUE, self._has_stepped, False
         if not self._has_optimizer:
@@ -123,7 +123,7 @@ class ResumableLoop:
             action = LoopAction.ACCUMULATING
         elif stops.requested or stops.agreed:
             action = LoopAction.STOP
-        elif self._interval.has_passed(self.steps):
+        elif is_due or self._interval.has_passed(self.steps):
             action = LoopAction.COMMIT
         if context.size == 1:
             return action

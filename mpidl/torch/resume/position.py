@@ -16,6 +16,7 @@ import torch
 from mpidl.environment import COMPAT
 from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.loader import SharedLoader
+from mpidl.torch.batches.order import batch_checksums, order_checks
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.batches.streams import StreamEpoch
 from mpidl.torch.batches.weights import batch_weights
@@ -41,6 +42,7 @@ class EpochPosition:
         loader_starts: The states of mpidl's loaders when the epoch began; None up to 0.5.0.
         initial: The packed `state_dict` of another loader when the epoch began. None once that
             state has changed between two batches, which shows that it holds the position.
+        first_batch: The checksums of the epoch's first batch, if it may be replayed.
     """
 
     batches: int
@@ -50,6 +52,7 @@ class EpochPosition:
     variables: dict[str, Any] = field(default_factory=dict)
     loader_starts: replay.StatesByLoader | None = None
     initial: torch.Tensor | None = None
+    first_batch: list[bytes] = field(default_factory=list)
 
 
 class SizedIterator(Generic[T]):
@@ -123,11 +126,12 @@ class EpochIteration:
             self.position.initial = sources.pack_state(self.loader.state_dict)
         return iter(self.iterable)
 
-    def advance(self) -> None:
+    def advance(self, batch: object) -> None:
         """Count a batch that the loop receives."""
         self.position.batches += 1
         if self.position.batches == 1:
             self.note_state()
+            self.position.first_batch = [] if self.is_resumable else batch_checksums(batch)
 
     def note_state(self) -> None:
         """Record the state of a custom loader, to see whether later batches change it."""
@@ -230,7 +234,7 @@ class Epochs:
         self.current = iteration
         try:
             for batch in self._follow_rollbacks(position, batches):
-                iteration.advance()
+                iteration.advance(batch)
                 is_last = iteration.is_last
                 stops.is_postponed = is_last and position.batches > 1
                 yield position.batches - 1, batch
@@ -291,6 +295,7 @@ class Epochs:
             return _continue_from_state(iteration, length)
         if can_replay:
             return self._replay(iteration, find)
+        order_checks.append(False)
         self._warn(
             f"the epoch starts again: State was committed after batch {position.batches} of "
             f"{position.length}, but this is another loader, with {length} batches"
@@ -325,9 +330,12 @@ class Epochs:
             iteration.loader.load_state_dict(sources.unpack_state(initial))
         sources.load(find(), position.start)
         starts = position.loader_starts or {}
-        batches = replay.skip_batches(
+        batches, first = replay.skip_batches(
             iteration.iterable, position.batches, starts, self._committed, self._warn
         )
+        # Augmentation may change the inputs, but not the labels too.
+        is_same = not set(position.first_batch).isdisjoint(batch_checksums(first))
+        order_checks.append(is_same if position.first_batch else None)
         batch_weights.consume(is_mean=True, is_applied=True)  # no gradient comes from these
         generators.restore(find(), committed)
         iteration.note_state()
@@ -338,7 +346,8 @@ class Epochs:
             self._warn(
                 f"resuming after batch {position.batches} of the epoch, so sums and counters "
                 "that are kept outside State start again. To save them, write "
-                "state.iterate(loader, variables=lambda: (total, count))"
+                "state.iterate(loader, variables=lambda: (total, count)). To number the batches, "
+                "use state.enumerate(loader)"
             )
         if position.batches == position.length:
             self._warn("State was committed in an epoch's last step, so no batch of it is left")

@@ -58,15 +58,18 @@ def skip_batches(
     starts: StatesByLoader,
     committed: StatesByLoader,
     warn: Callable[[str], None],
-) -> Iterator[Any]:
-    """Return an iterator after `count` batches. Only the loaders that it reads are rewound."""
+) -> tuple[Iterator[Any], object]:
+    """Return an iterator after `count` batches, and the first of them.
+
+    Only the loaders that the iterator reads are rewound.
+    """
     known = starts.keys() & committed.keys()
     loaders = {name: loader for name, loader in registered_loaders().items() if name in known}
     for name, loader in loaders.items():
         loader.pending_rewind = starts[name] | {"seed": committed[name]["seed"]}
     try:
         batches = iter(iterable)
-        deque(islice(batches, min(count, 1)), maxlen=0)
+        first = next(islice(batches, count), None)
         # A pass that began later drew its order from generators that the loop's body had advanced.
         for name, loader in loaders.items():
             if not loader.is_stream:
@@ -85,7 +88,7 @@ def skip_batches(
                 "this epoch omits some batches: mpidl 0.5.0 did not save where the stream within "
                 "the argument of state.iterate began"
             )
-    return batches
+    return batches, first
 
 
 def infer_starts(committed: StatesByLoader) -> StatesByLoader:

@@ -10,9 +10,9 @@ import copy
 import math
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 
 from mpidl import checkpoint as ckpt
@@ -119,7 +119,9 @@ class ShardedTensors:
                 for box, rank in owners.items():
                     start, _ = snapshot.meta.own[name].span(rank)
                     copies += _plan_copy(tensor, box, f"{ckpt.OWN}{name}", start)
-        distribute_pieces([snapshot], [piece for piece, _, _ in copies], context)
+        pieces = [p for p in snapshot.pieces if p.dataset.startswith(ckpt.OWN + PREFIX)]
+        wanted = [piece for piece, _, _ in copies]
+        distribute_pieces([replace(snapshot, pieces=pieces)], wanted, context)
         for _, target, source in copies:
             target.copy_(source)
 
@@ -158,7 +160,11 @@ def _plan_copy(tensor: Any, saved: Box, dataset: str, start: int) -> list[tuple[
         into.append(slice(low - offset, high - offset))
         out_of.append(slice(low - saved_offset, high - saved_offset))
     rows = out_of[0] if saved_offsets else slice(0, 1)
-    buffer = torch.empty(rows.stop - rows.start, *saved_sizes[1:], dtype=tensor.dtype, device="cpu")
+    shape = rows.stop - rows.start, *saved_sizes[1:]
     start += rows.start * math.prod(saved_sizes[1:]) * tensor.dtype.itemsize
-    piece = ArrayPiece(dataset, start, np.asarray(buffer.view(-1).view(torch.uint8)))
-    return [(piece, local[tuple(into)], buffer[:, *out_of[1:]] if saved_offsets else buffer[0])]
+    target = local[tuple(into)]
+    if target.is_cpu and target.is_contiguous() and target.shape == shape:
+        return [(ArrayPiece(dataset, start, host_bytes(target)), target, target)]
+    buffer = torch.empty(shape, dtype=tensor.dtype, device="cpu")
+    piece = ArrayPiece(dataset, start, host_bytes(buffer))
+    return [(piece, target, buffer[:, *out_of[1:]] if saved_offsets else buffer[0])]

@@ -70,8 +70,9 @@ def load(by_path: Generators, states: dict[str, Any]) -> list[str]:
         device_module(kind).init()
         by_path = by_path | generators.global_generators()
     if GPU in states.keys() & by_path.keys() and states[GPU]["device"] != by_path[GPU].device.type:
-        states = {path: state for path, state in states.items() if path != GPU}  # another vendor
-    return [path for path in generators.restore(by_path, states) if path != GPU]
+        # The GPUs are of another vendor.
+        states = {path: state for path, state in states.items() if not path.startswith(GPU)}
+    return [path for path in generators.restore(by_path, states) if not path.startswith(GPU)]
 
 
 def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> dict[str, Any]:
@@ -84,7 +85,7 @@ def states_for_new_rank(first: dict[str, Any], shared: set[str], rank: int) -> d
     """
     states = dict(first)
     for path in first.keys() - shared:
-        if path != GPU or first[path]["device"] in ("cpu", accelerator_kind()):
+        if not path.startswith(GPU) or first[path]["device"] in ("cpu", accelerator_kind()):
             digest = hashlib.sha256(codec.encode(first[path], "generator").data).digest()
             material = hashlib.sha256(digest + rank.to_bytes(8)).digest()
             states[path] = generators.reseeded(first[path], int.from_bytes(material[:7]))

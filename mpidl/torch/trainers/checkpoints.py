@@ -20,14 +20,16 @@ import torch
 import torch.distributed as c10d
 
 from mpidl import launch, sharedfs
+from mpidl.accelerator.checksums import HostChecksums
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.files import write_file
 from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.resume.interval import CommitInterval
+from mpidl.torch.resume.verification import LoopVerification, NanWatch
 
-RANK_STATE_VERSION = 1
+RANK_STATE_VERSION = 2  # version 1 has no fingerprint
 _NAME = re.compile(r"checkpoint-(\d+)")
 Method = Callable[..., Any]
 _finished_folders: set[Path] = set()
@@ -116,8 +118,17 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         sharedfs.refresh(self._rank_file(self.folder / name))
         return self.folder / name
 
-    def begin(self, step: int) -> None:
-        """Record the optimizer step at which training begins or resumes."""
+    def begin(self, step: int, module: torch.nn.Module, saved: dict[str, Any] | None) -> None:
+        """Record the optimizer step at which training begins, and verify it if it resumes.
+
+        Args:
+            saved: The result of `read_rank_state`, whose loaders are not restored yet.
+        """
+        self._module = module
+        self._nan_watch = NanWatch(dict(module.named_parameters()))
+        self._verification = LoopVerification(module.parameters)
+        if saved is not None:
+            self._verification.expect(saved.get("fingerprint"), self.rank, step)
         self._interval.restart(step)
         launch.note_resume(step)
 
@@ -127,7 +138,18 @@ class TrainerCheckpoints(ExitStack[bool | None]):
             return False
         flags = self._signals.stop_requested, self._interval.has_passed(step)
         self._is_stopping, has_passed = self._any_rank(*flags)
-        return self._is_stopping or has_passed
+        return (self._is_stopping or has_passed) and self.may_save(step)
+
+    def may_save(self, step: int) -> bool:
+        """Return False, or exit if a stop was requested, if the weights are NaN. Collective."""
+        has_nan, _ = self._nan_watch.examine(dict(self._module.named_parameters()))
+        if not self._any_rank(has_nan)[0]:
+            return True
+        if self.rank == 0:
+            self._nan_watch.warn("they are not saved")
+        self._interval.restart(step)
+        self._exit_if_stopping(step)
+        return False
 
     def _rank_file(self, path: Path) -> Path:
         return path / f"mpidl-rank-{self.rank}-of-{self.size}.bin"
@@ -135,7 +157,8 @@ class TrainerCheckpoints(ExitStack[bool | None]):
     def write_rank_state(self, step: int, state: dict[str, Any]) -> None:
         """Write this rank's `state`, and wait for all ranks."""
         path = self._rank_file(self.path_of(step))
-        state = state | {"version": RANK_STATE_VERSION}
+        fingerprint = self._verification.capture(self.rank, HostChecksums(), step)
+        state = state | {"version": RANK_STATE_VERSION, "fingerprint": fingerprint}
         sharedfs.refresh(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         write_file(path, codec.encode(state, "state").data)
@@ -163,6 +186,9 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         self._interval.restart(step)
         if self.rank == 0:
             launch.note_checkpoint(self.path_of(step))
+        self._exit_if_stopping(step)
+
+    def _exit_if_stopping(self, step: int) -> None:
         if self._is_stopping:
             if self.rank == 0:
                 logger.notice(f"stopped after step {step}; run the same command to resume")

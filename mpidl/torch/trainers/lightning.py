@@ -25,8 +25,15 @@ from mpidl.nn.torch.lightning.classes import lightning_bases
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.sources import has_state
+from mpidl.torch.resume.verification import saving_with_fingerprint
 from mpidl.torch.trainers.checkpoints import Method, TrainerCheckpoints, report
-from mpidl.torch.trainers.local import LocalState, isolate_worker_seeds, try_resumable
+from mpidl.torch.trainers.local import (
+    LoadedWeights,
+    LocalState,
+    digest_parameters,
+    isolate_worker_seeds,
+    try_resumable,
+)
 
 WHERE = "mpidl.torch.lightning_callback"
 FILE = "lightning.ckpt"
@@ -120,9 +127,11 @@ class LightningFit:
         )
         self._source = checkpoints.newest()
         self._local: LocalState | None = None
+        self._loaded: LoadedWeights | None = None
         self._sums: dict[str, dict[str, Any]] = {}  # restored, and not yet added to Lightning's
         self._is_saving = self._has_copied_loader = False
         checkpoints.wrap(trainer._checkpoint_connector, "resume_start", self._choose_file)
+        checkpoints.wrap(trainer._checkpoint_connector, "restore_callbacks", self._keep_weights)
         # Lightning's handlers communicate and save in the middle of a step, and requeue the job.
         checkpoints.wrap(trainer._signal_connector, "register_signal_handlers", lambda _: None)
         checkpoints.wrap(trainer.strategy, "process_dataloader", self._process_loader)
@@ -130,6 +139,11 @@ class LightningFit:
 
     def _choose_file(self, original: Method, path: Any = None, *args: Any, **kwargs: Any) -> None:
         original(str(self._source / FILE) if self._source else path, *args, **kwargs)
+
+    def _keep_weights(self, original: Method) -> None:
+        original()
+        if self._source:
+            self._loaded = LoadedWeights(self._trainer.lightning_module)
 
     def _process_loader(self, original: Method, loader: Any) -> Any:
         if not self._trainer.training:
@@ -148,9 +162,11 @@ class LightningFit:
             kind: type = type(module)
             of_lightning = vars(lightning_bases(kind)[0]())
             self._local = LocalState(module, checkpoints.warn, of_lightning)
-            if self._source and (saved := checkpoints.read_rank_state(self._source)):
+            saved = checkpoints.read_rank_state(self._source) if self._source else None
+            checkpoints.begin(trainer.global_step, module, saved)
+            if saved:
                 self._restore(saved, fetcher, self._local)
-            checkpoints.begin(trainer.global_step)
+            self._loaded = None
         elif self._is_between_steps() and checkpoints.is_due(trainer.global_step):
             self._save(self._capture(fetcher, self._local))
         return original(fetcher)
@@ -164,6 +180,7 @@ class LightningFit:
         manual = () if module.automatic_optimization else module.named_parameters()
         return {
             "local": local.capture(),
+            "parameters": digest_parameters(module),
             "loops": trainer.fit_loop.state_dict(),
             "loaders": all(map(has_state, loaders)) and [it.state_dict() for it in loaders],
             "fetcher": {
@@ -198,6 +215,8 @@ class LightningFit:
         self._sums = saved["sums"]
         for name, gradient in saved["gradients"].items():
             trainer.lightning_module.get_parameter(name).grad = gradient
+        if self._loaded is not None:
+            self._loaded.put_back(saved.get("parameters"))
         local.restore(saved["local"])
 
     def _save(self, state: dict[str, Any]) -> None:
@@ -205,7 +224,8 @@ class LightningFit:
         checkpoints.write_rank_state(step, state)
         file = checkpoints.path_of(step) / FILE
         self._is_saving = True
-        trainer.save_checkpoint(partial_path(file), weights_only=False)
+        with saving_with_fingerprint():
+            trainer.save_checkpoint(partial_path(file), weights_only=False)
         self._is_saving = False
         trainer.strategy.checkpoint_io.teardown()  # waits for an asynchronous write
         if checkpoints.rank == 0:

@@ -7,7 +7,9 @@ from typing import Any
 
 import torch
 
+from mpidl.accelerator.checksums import dense_tensor
 from mpidl.errors import ConfigError
+from mpidl.launch.verify.fingerprints import PendingDigest
 from mpidl.nn.torch.snapshot.hidden import HiddenState
 from mpidl.torch.batches.resumable import resumable
 from mpidl.torch.resume import sources
@@ -52,6 +54,40 @@ class LocalState:
         for name, part in self._module.named_modules():
             part.training = saved["modes"].get(name, part.training)
         sources.load(generators.global_generators(), saved["generators"])
+
+
+def _trainable(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    local = {name: dense_tensor(p) for name, p in module.named_parameters() if p.requires_grad}
+    return {name: tensor for name, tensor in local.items() if tensor is not None}
+
+
+def digest_parameters(module: torch.nn.Module) -> dict[str, str]:
+    """Return a digest of this rank's part of each trainable parameter."""
+    return {name: PendingDigest([tensor]).read() for name, tensor in _trainable(module).items()}
+
+
+class LoadedWeights:
+    """A host copy of the weights that a library has just loaded.
+
+    Hooks that run at the start of training may replace them, for example by their moving average,
+    and rely on the start of an epoch to undo that. A restart in mid-epoch skips the latter hook.
+    """
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+        self._copies = {name: t.to("cpu", copy=True) for name, t in _trainable(module).items()}
+
+    def put_back(self, digests: dict[str, str] | None) -> None:
+        """Restore each copy that matches the checkpoint's result of `digest_parameters`.
+
+        Args:
+            digests: None for a checkpoint of mpidl 0.5.0, which is left as the hooks have made it.
+        """
+        for name, tensor in _trainable(self._module).items():
+            if digests and name in self._copies and self._copies[name].shape == tensor.shape:
+                copy = self._copies.pop(name).to(tensor)
+                if PendingDigest([copy]).read() == digests.get(name):
+                    tensor.copy_(copy)
 
 
 def try_resumable(loader: Any, warn: Callable[[str], None]) -> Any:

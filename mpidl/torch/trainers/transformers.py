@@ -11,6 +11,7 @@ from typing import Any
 from mpidl.errors import ConfigError
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.interval import CommitInterval
+from mpidl.torch.resume.verification import saving_with_fingerprint
 from mpidl.torch.trainers.checkpoints import Method, TrainerCheckpoints, report
 from mpidl.torch.trainers.local import LocalState, isolate_worker_seeds, try_resumable
 
@@ -100,7 +101,7 @@ class TransformersHooks:
         """Copy the training loader, and restore its position."""
         self._local = LocalState(self._trainer.model, self._checkpoints.warn)
         self._loader = try_resumable(parts["train_dataloader"], self._checkpoints.warn)
-        self._checkpoints.begin(state.global_step)
+        self._checkpoints.begin(state.global_step, self._trainer.model, self._saved)
         saved = self._saved or {}
         self._has_ended = state.global_step >= state.max_steps or saved.get("stopped_early", False)
         if saved.get("loader") and isinstance(self._loader, ResumableLoader):
@@ -137,6 +138,7 @@ class TransformersHooks:
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Request a checkpoint if one is due."""
+        control.should_save = control.should_save and self._checkpoints.may_save(state.global_step)
         if control.should_training_stop:
             return
         control.should_save |= self._checkpoints.is_due(state.global_step)
@@ -147,6 +149,7 @@ class TransformersHooks:
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Request the checkpoint of the epoch's last step."""
         control.should_save = (control.should_save or self._is_postponed) and not self._has_ended
+        control.should_save = control.should_save and self._checkpoints.may_save(state.global_step)
         self._is_postponed = False
 
     def _save(self, original: Method, *args: Any, **kwargs: Any) -> None:
@@ -159,7 +162,8 @@ class TransformersHooks:
             "stopped_early": control.should_training_stop and state.global_step < state.max_steps,
         }
         self._checkpoints.write_rank_state(state.global_step, saved)
-        original(*args, **kwargs)
+        with saving_with_fingerprint():
+            original(*args, **kwargs)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Exit if a stop was requested."""

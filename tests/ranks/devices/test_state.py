@@ -39,3 +39,26 @@ def test_the_default_device_does_not_affect_collectives_and_saving(shared_folder
     assert hvd.allreduce(torch.ones(2, device="cpu")).is_cpu
     module, x = torch.nn.Linear(4, 3), torch.randn(8, 4)
     assert x.is_cuda and hvd.save_model(shared_folder, module, x, torch.arange(8) % 3).name
+
+
+def test_the_generators_of_all_gpus_are_restored(shared_folder):
+    state = hvd.State(shared_folder, model=torch.nn.Linear(2, 1).cuda())
+    torch.cuda.manual_seed_all(5)
+    state.commit()
+    torch.cuda.manual_seed_all(6)
+    state.restore()
+    assert {generator.initial_seed() for generator in torch.cuda.default_generators} == {5}
+
+
+def test_only_the_first_step_after_a_restart_waits_for_verification(shared_folder, capfd):
+    model = torch.nn.Linear(40, 2).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    model(torch.ones(40).cuda()).sum().backward()
+    waiting = []
+    for last in 4, 8:
+        for step in hvd.State(shared_folder, model=model, optimizer=optimizer).loop(range(last)):
+            with emulated.counting() as cost:
+                optimizer.step()
+            waiting += [step] * bool(cost.waits)
+    assert waiting == [4]
+    assert hvd.rank() or "rate match" in capfd.readouterr().err

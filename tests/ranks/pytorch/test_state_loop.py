@@ -229,13 +229,15 @@ def test_a_state_of_version_2_continues_with_the_seeds_of_its_release(shared_fol
             state.epoch += 1
         return state.seen
 
-    def write_old(path, step, entries, *arguments, write=saving.files.write):
-        added = saving.LOADERS, saving.LOOP, saving.SHARDS
-        write(path, step, {n: entry for n, entry in entries.items() if n not in added}, *arguments)
+    def select_old(step, entries, *arguments, select=saving.files.select_share):
+        added = saving.LOADERS, saving.LOOP, saving.SHARDS, saving.FINGERPRINT
+        return select(
+            step, {n: entry for n, entry in entries.items() if n not in added}, *arguments
+        )
 
     with monkeypatch.context() as patch:
         patch.setattr(saving.files, "VERSION", 2)
-        patch.setattr(saving.files, "write", write_old)
+        patch.setattr(saving.files, "select_share", select_old)
         read(2, is_old=True)
     read(8)
     assert read() == read(is_old=True, folder="whole") != read(folder="new")

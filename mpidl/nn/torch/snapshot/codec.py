@@ -312,6 +312,22 @@ _ATOMS: dict[str, Callable[[bytes], Any]] = {
 }
 
 
+class DonatedBytes(np.ndarray[Any, np.dtype[np.uint8]]):
+    """Bytes in PyTorch's memory, which the last tensor that is decoded from them takes over."""
+
+    owner: torch.Tensor
+    uses = 0
+
+    @classmethod
+    def allocate(cls, size: int, uses: int) -> DonatedBytes:
+        """Return uninitialized bytes that will be decoded `uses` times."""
+        owner = torch.empty(size, dtype=torch.uint8, device="cpu")
+        array = host_bytes(owner).view(cls)
+        array.owner = owner
+        array.uses = uses
+        return array
+
+
 class NodeDecoder:
     """Decodes a tree of nodes and its byte arrays into a value; the inverse of `NodeEncoder`.
 
@@ -394,12 +410,14 @@ class NodeDecoder:
         raw = self._arrays.pop(index)
         if raw.dtype != np.uint8 or raw.shape != (math.prod(shape) * itemsize,):
             raise ValueError(f"array {index} does not match the shape {tuple(shape)}")
+        if isinstance(raw, DonatedBytes):
+            raw.uses -= 1
         return raw
 
     def _array(self, node: nodes.ArrayNode) -> Any:
         dtype = _numpy_dtype(node.dtype)
         raw = self._bytes(node.index, node.shape, dtype.itemsize)
-        array = raw.copy().view(dtype).reshape(node.shape)
+        array = np.array(raw).view(dtype).reshape(node.shape)
         if node.scalar:
             return array[()]
         return array.T if node.transposed else array
@@ -409,9 +427,12 @@ class NodeDecoder:
         if node.dtype.startswith(("qint", "quint")):
             raise ValueError("quantized tensors are not supported")
         raw = self._bytes(node.index, node.shape, dtype.itemsize)
-        # PyTorch's allocator aligns the copy like the original, which vectorized kernels depend on.
-        flat = torch.empty(math.prod(node.shape), dtype=dtype, device="cpu")
-        flat.view(torch.uint8).copy_(torch.from_numpy(np.require(raw, requirements="W")))
+        # PyTorch's allocator aligns the result like the original, as vectorized kernels require.
+        if isinstance(raw, DonatedBytes) and raw.uses == 0 and raw.size:
+            flat = raw.owner.view(dtype)
+        else:
+            flat = torch.empty(math.prod(node.shape), dtype=dtype, device="cpu")
+            flat.view(torch.uint8).copy_(torch.from_numpy(np.require(raw, requirements="W")))
         axes = [node.order.index(axis) for axis in range(len(node.shape))]
         tensor = flat.view(node.shape).permute(axes).detach()
         if node.accelerated and self._device is not None:
@@ -460,7 +481,7 @@ def encode_parts(value: Any, path: str, known: KnownCode | None = None) -> list[
 def decode_parts(
     parts: Sequence[Bytes], path: str, known: KnownCode | None = None, device: Any = None
 ) -> Any:
-    """Decode the result of `encode_parts`. The value shares no memory with `parts`.
+    """Decode the result of `encode_parts`. The value shares memory only with `DonatedBytes`.
 
     Args:
         path: Name of the value in error messages.

@@ -1,0 +1,109 @@
+"""Digests an optimizer and its parameters. Import this module only after PyTorch."""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+from collections.abc import Iterable
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
+from mpidl.launch.verify.history import OptimizerFingerprint, short_digest
+from mpidl.patches import private
+
+
+def numbered_parameters(optimizer: Optimizer) -> dict[str, Tensor]:
+    """Return the parameters of an optimizer by their position."""
+    parameters = (value for group in optimizer.param_groups for value in group["params"])
+    return {str(position): value for position, value in enumerate(parameters)}
+
+
+def numbered_state(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the state of an optimizer under names such as "3 exp_avg"."""
+    return {
+        f"{position} {name}": value
+        for position, parameter in numbered_parameters(optimizer).items()
+        for name, value in (optimizer.state.get(parameter) or {}).items()
+    }
+
+
+class PendingDigest:
+    """The digest of some tensors and numbers. Only `read` waits for a GPU."""
+
+    def __init__(self, values: Iterable[object], checksums: HostChecksums | None = None) -> None:
+        self._parts: list[bytes | float | Tensor] = []
+        for value in values:
+            if isinstance(value, Real):
+                self._parts.append(float(value))
+            elif (tensor := dense_tensor(value)) is None:
+                continue
+            elif tensor.numel() == 1 and not tensor.is_complex():
+                # Loading may change the type and the device of a step count.
+                self._parts.append(tensor.clone())
+            elif tensor.is_cpu:
+                self._parts.append((checksums or HostChecksums()).of_tensor(tensor))
+            else:
+                self._parts.append(fold_bits(tensor))
+
+    def read(self, digits: int = 17) -> str:
+        """Return the digest, with numbers rounded to `digits`; "" if there were no values."""
+        digest = hashlib.sha256()
+        for part in self._parts:
+            if isinstance(part, bytes):
+                digest.update(part)
+            elif isinstance(part, float) or part.numel() == 1:
+                digest.update(f"{float(part):.{digits}g} ".encode())
+            else:
+                digest.update(repr(part.tolist()).encode())
+        return digest.hexdigest()[:16] if self._parts else ""
+
+
+def digest_weights(optimizer: Optimizer, checksums: HostChecksums | None = None) -> PendingDigest:
+    """Start to digest the parameters of an optimizer."""
+    return PendingDigest(numbered_parameters(optimizer).values(), checksums)
+
+
+def digest_rates(optimizer: Optimizer) -> PendingDigest:
+    """Start to digest the learning rates of an optimizer."""
+    return PendingDigest(group.get("lr") for group in optimizer.param_groups)
+
+
+def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> OptimizerFingerprint:
+    """Return the fingerprint of this rank's part of an optimizer. This waits for the GPU."""
+    state = dict(sorted(numbered_state(optimizer).items()))
+    counts = [state.pop(name) for name in list(state) if name.endswith(" step")]
+    tensors = map(dense_tensor, numbered_parameters(optimizer).values())
+    layout = [(tuple(t.shape), str(t.dtype), t.is_cpu) for t in tensors if t is not None]
+    return OptimizerFingerprint(
+        layout=short_digest((type(optimizer).__name__, layout)),
+        weights=digest_weights(optimizer, checksums).read(),
+        state=PendingDigest(private.tree_leaves(state), checksums).read(),
+        counts=PendingDigest(counts).read(),
+        rates=digest_rates(optimizer).read(OptimizerFingerprint.RATE_DIGITS),
+    )
+
+
+def find_instances(kind: type) -> list[Any]:
+    """Return all objects of a class in this process. This takes about 0.1 s."""
+    return [value for value in gc.get_objects() if type.__subclasscheck__(kind, type(value))]
+
+
+def has_young_scheduler(optimizer: Optimizer, steps: int) -> bool:
+    """Return whether all schedulers of an optimizer have counted at most `steps` steps."""
+    schedulers = map(vars, find_instances(torch.optim.lr_scheduler.LRScheduler))
+    ages = [each.get("last_epoch", 0) for each in schedulers if each.get("optimizer") is optimizer]
+    return bool(ages) and max(ages) <= steps
+
+
+def holds_weights(value: object, optimizers: Iterable[Optimizer]) -> bool:
+    """Return whether the argument of `torch.save` may contain a model, unlike predictions."""
+    shapes = {p.shape for each in optimizers for p in numbered_parameters(each).values()}
+    return not isinstance(value, Tensor) and any(
+        leaf.shape in shapes if isinstance(leaf, Tensor) else hasattr(leaf, "__dict__")
+        for leaf in private.tree_leaves(value)
+    )

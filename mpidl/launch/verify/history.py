@@ -1,0 +1,221 @@
+"""The fingerprints of a run's checkpoints, and their comparison with a restarted job."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from typing import ClassVar
+
+import msgspec
+
+from mpidl.errors import UNDECODABLE
+
+WEIGHTS = "weights"
+OPTIMIZER = "optimizer"
+RATE = "learning rate"
+ORDER = "sample order"
+Matches = dict[str, bool | None]  # whether each part matches; None if that is unknown
+
+
+def short_digest(value: object) -> str:
+    """Return a digest of a plain value."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+
+
+class OptimizerFingerprint(msgspec.Struct, frozen=True):
+    """Digests of one optimizer on one rank. A digest of no values is empty.
+
+    Attributes:
+        layout: Of its class, and of its parameters' shapes, dtypes and kind of device. The other
+            digests can be compared only if this one is equal.
+        state: Of its state without the step counts.
+    """
+
+    RATE_DIGITS: ClassVar[int] = 6  # a restored schedule may round differently
+
+    layout: str
+    weights: str
+    state: str
+    counts: str
+    rates: str
+
+
+Fingerprints = list[OptimizerFingerprint]
+
+
+class CheckpointFingerprint(msgspec.Struct):
+    """The training state around a checkpoint.
+
+    Attributes:
+        step: Number of optimizer steps before it.
+        at_save: The state at each of its writes. A script may swap in averaged weights for some.
+        at_next_step: The state that the next step found; empty if the job ended before.
+        second_rate: A digest of the learning rate in the step after that one.
+    """
+
+    step: int
+    at_save: list[Fingerprints] = []
+    at_next_step: Fingerprints = []
+    second_rate: str = ""
+
+
+class FingerprintHistory(msgspec.Struct):
+    """What a run has recorded for its restarts.
+
+    Attributes:
+        checkpoints: The latest ones, oldest first.
+        initial_weights: The digest of the weights before the run's first step.
+        initial_rates: The digest of that step's learning rates.
+        early_rates: Digests of the first two different learning rates of the first group.
+        repeats_rates: Whether the schedule has returned to its first learning rate.
+        moves_weights: Whether the script also changes weights between optimizer steps.
+    """
+
+    checkpoints: list[CheckpointFingerprint] = []
+    initial_weights: str = ""
+    initial_rates: str = ""
+    early_rates: list[str] = []
+    repeats_rates: bool = False
+    moves_weights: bool = False
+
+    @classmethod
+    def decode(cls, raw: bytes) -> FingerprintHistory:
+        """Return the history in a JSON text, or an empty one if the text is malformed."""
+        try:
+            return msgspec.json.decode(raw, type=cls)
+        except UNDECODABLE:
+            return cls()
+
+
+class RestartVerdict(msgspec.Struct, frozen=True):
+    """The result of verifying a restart.
+
+    Attributes:
+        step: The step from which the job has resumed; None if it is unknown.
+        remark: Follows the list of parts.
+    """
+
+    step: int | None
+    parts: Matches = {}
+    remark: str = ""
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether some state differs from that of the checkpoint."""
+        return False in self.parts.values()
+
+    def describe(self) -> str:
+        """Return the result as one line."""
+        clauses = []
+        for result, verb in (False, "NOT restored"), (True, "match"), (None, "not verified"):
+            if names := [name for name, value in self.parts.items() if value is result]:
+                listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+                is_singular = result and len(names) == 1 and names != [WEIGHTS]
+                clauses.append(f"{listed} {'matches' if is_singular else verb}")
+        heads = {None: "restarted", 0: "started again from step 0"}
+        head = heads.get(self.step, f"resumed at step {self.step}")
+        remark = f" ({self.remark})" if self.remark else ""
+        return f"{head}: {'; '.join(clauses) or 'not verified'}{remark}"
+
+
+def all_match(results: Iterable[bool | None]) -> bool | None:
+    """Return False if any result is, else None if any is unknown or there is none, else True."""
+    distinct = set(results)
+    return False if False in distinct else True if distinct == {True} else None
+
+
+def _likeness(saved: OptimizerFingerprint, actual: OptimizerFingerprint) -> int:
+    """Return how strongly two fingerprints indicate the same step; 0 for not at all."""
+    pairs = (saved.counts, actual.counts), (saved.state, actual.state)
+    score = sum(weight for weight, (a, b) in zip((1, 4), pairs, strict=True) if a and a == b)
+    return score + 2 * (saved.weights == actual.weights) if saved.layout == actual.layout else 0
+
+
+def _pair_up(
+    saved: Fingerprints, current: Fingerprints
+) -> list[tuple[OptimizerFingerprint, OptimizerFingerprint]]:
+    """Pair optimizers of equal layout, the most similar first."""
+    candidates = sorted(
+        (-_likeness(old, new), second, first)
+        for first, old in enumerate(saved)
+        for second, new in enumerate(current)
+        if old.layout == new.layout and old.weights
+    )
+    partners: dict[int, int] = {}
+    for _, second, first in candidates:
+        if first not in partners and second not in partners.values():
+            partners[first] = second
+    return [(saved[first], current[second]) for first, second in partners.items()]
+
+
+def _score(states: Sequence[Fingerprints], current: Fingerprints) -> int:
+    totals = (sum(_likeness(*pair) for pair in _pair_up(saved, current)) for saved in states)
+    return max(totals, default=0)
+
+
+def find_checkpoint_of(
+    history: FingerprintHistory, current: Fingerprints
+) -> CheckpointFingerprint | None:
+    """Return the checkpoint from which a job has restored anything, if there is one."""
+
+    def score(checkpoint: CheckpointFingerprint) -> int:
+        return _score([*checkpoint.at_save, checkpoint.at_next_step], current)
+
+    return max(filter(score, reversed(history.checkpoints)), key=score, default=None)
+
+
+def compare_with_checkpoint(
+    history: FingerprintHistory, checkpoint: CheckpointFingerprint, current: Fingerprints
+) -> Matches:
+    """Return which parts of the state at the first step are as they were at a checkpoint."""
+    is_certain = bool(checkpoint.at_next_step)
+    states = [checkpoint.at_next_step] if is_certain else checkpoint.at_save[::-1]
+    saved = max(states, key=lambda state: _score([state], current), default=[])
+    if not (pairs := _pair_up(saved, current)):
+        return {}
+    unknown = [None] * (len(saved) - len(pairs))
+    weights: list[bool | None] = []
+    rates: list[bool | None] = []
+    for old, new in pairs:
+        # Otherwise the code between the checkpoint and the step may explain a difference.
+        is_conclusive = is_certain or not history.moves_weights
+        is_conclusive |= new.weights == history.initial_weights
+        weights.append(old.weights == new.weights or (False if is_conclusive else None))
+        is_conclusive = new.rates == history.initial_rates and not history.repeats_rates
+        is_conclusive |= is_certain
+        rates.append(old.rates in ("", new.rates) or (False if is_conclusive else None))
+    optimizers = [(old.state, old.counts) == (new.state, new.counts) for old, new in pairs]
+    return {
+        WEIGHTS: all_match([*weights, *unknown]),
+        OPTIMIZER: all_match([*optimizers, *unknown]),
+        RATE: all_match([*rates, *unknown]),
+    }
+
+
+def judge_restart(
+    history: FingerprintHistory, source: CheckpointFingerprint | None, current: Fingerprints
+) -> RestartVerdict:
+    """Judge the state at the first step of a restarted job.
+
+    Args:
+        source: The checkpoint that the job has restored; None if it resembles none.
+        current: Begins with the optimizer that is stepping.
+    """
+    if not history.checkpoints:
+        return RestartVerdict(None, remark="no checkpoint has a fingerprint")
+    newest = history.checkpoints[-1]
+    parts = compare_with_checkpoint(history, source or newest, current)
+    if not parts:
+        remark = "the optimizer, or the shapes or devices of its parameters, have changed"
+        return RestartVerdict(source.step if source else None, remark=remark)
+    remark = f"the latest save was at step {newest.step}"
+    if source is not None:
+        return RestartVerdict(source.step, parts, remark if source is not newest else "")
+    if current[0].weights == history.initial_weights:
+        return RestartVerdict(0, {name: False for name in parts if parts[name] is False}, remark)
+    if current[0].state or current[0].counts:
+        return RestartVerdict(None, remark="the state is not from a recorded checkpoint")
+    # Other initial weights cannot be told from wrong ones.
+    lost = {name: result for name, result in parts.items() if not result}
+    is_lost = False in lost.values()
+    return RestartVerdict(None, lost, f"as in a start from step 0; {remark}" if is_lost else "")

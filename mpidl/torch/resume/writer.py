@@ -1,0 +1,122 @@
+"""Writes the checkpoints of `State` with the trainer's writer, in the background if possible."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from mpidl.checkpoint import Snapshot, Writing, begin_writing
+from mpidl.comm import objects
+from mpidl.comm.context import Context
+from mpidl.data.loading.training import read_memory_limit
+from mpidl.environment import TRIAL
+from mpidl.torch.resume.group import GlooCommunicator
+
+SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread
+HEADROOM = 0.5  # the fraction of the free memory that the copies of a node's ranks may take
+NAP = 0.002  # seconds
+
+
+def _read_kibibytes(file: str, key: str) -> int:
+    return int(Path(file).read_text().partition(f"{key}:")[2].split()[0]) << 10
+
+
+def free_host_memory(local_ranks: int) -> int:
+    """Estimate the bytes that this node's ranks may still allocate; 0 if that is unknown."""
+    try:
+        used = local_ranks * _read_kibibytes("/proc/self/status", "VmRSS")
+        return min(_read_kibibytes("/proc/meminfo", "MemAvailable"), read_memory_limit() - used)
+    except (OSError, LookupError, ValueError):
+        return 0
+
+
+class CommitWriter:
+    """Writes one checkpoint at a time.
+
+    A loop may not call `State` for a whole epoch, so the thread completes a file by itself. It owns
+    a copy of this rank's share of the state, and a separate communicator.
+
+    Attributes:
+        error: Why the latest background write has failed, until `wait` raises it.
+    """
+
+    def __init__(self) -> None:
+        self.error: Exception | None = None
+        self._thread: threading.Thread | None = None
+        self._context: Context | None = None
+
+    def write(
+        self,
+        path: Path,
+        snapshot: Snapshot,
+        context: Context,
+        finish: Callable[[], None],
+        *,
+        background: bool,
+    ) -> None:
+        """Write a file, and call `finish` on rank 0 once it is durable. Collective."""
+        copy = _copy_if_possible(snapshot, context) if background else None
+        if copy is None:
+            begin_writing(path, snapshot, context, finish).finish()
+            return
+        if self._context is None:
+            self._context = _duplicate(context)
+        writing = begin_writing(path, copy, self._context, finish, background=True)
+        arguments = self._complete, writing, self._context.comm
+        self._thread = threading.Thread(None, copy_context().run, "mpidl-commit", arguments)
+        self._thread.start()
+
+    def _complete(self, writing: Writing, comm: Any) -> None:
+        try:
+            while True:
+                while not writing.is_ready:
+                    time.sleep(NAP)
+                # A blocking call of MPI would take a core until the slowest rank arrives.
+                request = comm.Ibarrier() if hasattr(comm, "Ibarrier") else None
+                while request is not None and not request.Test():
+                    time.sleep(NAP)
+                if writing.advance():
+                    return
+        except Exception as error:
+            self.error = error
+
+    def join(self) -> None:
+        """Wait for the background write. It does not need the other ranks' training threads."""
+        if self._thread is not None:
+            self._thread.join()
+            self._thread = None
+
+    def wait(self) -> None:
+        """Wait for the background write, and raise its error, which all ranks have."""
+        self.join()
+        error = self.error
+        self.error = None
+        if error is not None:
+            raise error
+
+
+def _duplicate(context: Context) -> Context:
+    if not isinstance(context.comm, GlooCommunicator):
+        return context.select(0)
+    comm: Any = GlooCommunicator()
+    return replace(context, comm=comm)
+
+
+def _copy_if_possible(snapshot: Snapshot, context: Context) -> Snapshot | None:
+    """Return a copy for a background write, unless any rank must write at once. Collective."""
+    size = sum(piece.values.nbytes for piece in snapshot.pieces)
+    fits = size * context.local_size <= HEADROOM * free_host_memory(context.local_size)
+    is_large = sum(dataset.size for dataset in snapshot.datasets.values()) > SMALL
+    has_threads = isinstance(context.comm, GlooCommunicator) or context.threads_allowed
+    copy = None
+    # `mpidl check` attributes a file to the step during which it is written.
+    if fits and is_large and has_threads and not TRIAL.value:
+        with suppress(MemoryError):
+            copy = snapshot.copy()
+    return None if objects.largest(context.comm, copy is None) else copy
