@@ -85,7 +85,7 @@ print(json.dumps([pages, sum(type(each) is FlatParameters for each in gc.get_obj
 """
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive("module")
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("model", ["mlp", "module"])
 def test_repeated_fits_do_not_accumulate_memory(model, tmp_path):

@@ -172,7 +172,7 @@ def test_custom_step_resumes(context, folder, case):
         assert actual.evaluations[-1][name] == pytest.approx(value, rel=1e-4), name
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive("Idioms", "Normalized")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
     train = {"epochs": 1, "seed": 3, "micro_batches": 1 if name == "Normalized" else 4}

@@ -32,7 +32,7 @@ CASES = [
 
 @pytest.mark.quick("sm_80-optim-float", "sm_90-pointwise-f16")
 @pytest.mark.parametrize(("family", "real"), CASES)
-@pytest.mark.exhaustive(*(f"sm_90-{family}-{real}" for family, real in CASES))
+@pytest.mark.exhaustive(*(f"sm_90-{family}-{real}" for family, real in CASES if real != "f16"))
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> None:
     names = [name for name, _ in KERNEL.findall(kernels.cuda_source(family))]

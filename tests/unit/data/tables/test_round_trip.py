@@ -8,6 +8,7 @@ from mpidl.data.formats import open_source
 from tests.roundtrip.check import PASSED, round_trip
 
 
+@pytest.mark.exhaustive("20", "40")
 @pytest.mark.parametrize("start", range(0, 140, 20))
 @pytest.mark.quick("0")
 def test_a_table_is_read_exactly_or_the_error_names_the_deciding_option(tmp_path, start):
