@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -15,7 +15,7 @@ from mpidl.data.storage.arrays.array_header import ArrayHeader
 from mpidl.data.storage.arrays.chunk_codec import ChunkBatch, ChunkError, clip_box, decode_chunks
 from mpidl.data.storage.arrays.chunk_table import ChunkTable, locate_chunks
 from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
-from mpidl.data.storage.arrays.tasks import MAX_TASK_BYTES, choose_task_bytes, run_tasks
+from mpidl.data.storage.arrays.tasks import MAX_TASK_BYTES, MIN_TASK_BYTES, run_tasks
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import fitting_rows, runs
 from mpidl.data.storage.row_readers import RowReader
@@ -136,7 +136,7 @@ class StoredArray:
         layers, rows = np.divmod(rows[order], header.chunks[0])
         layers, firsts = np.unique(layers, return_index=True)
         lasts = np.append(firsts[1:], len(rows))
-        tiles, corners = self._list_tiles(part)
+        tiles, corners = _list_tiles(header.shape[1:], header.chunks[1:], part)
         layer, tile = np.divmod(np.arange(len(layers) * len(tiles)), len(tiles))
         numbers = layers[layer] * math.prod(header.grid[1:]) + tiles[tile]
         at = table.numbers.searchsorted(numbers)
@@ -156,15 +156,6 @@ class StoredArray:
         columns = [offsets, sizes, masks, tile, firsts[layer], lasts[layer], starts, stops]
         return ChunkBatch(np.stack(columns, axis=1), rows, places[order], corners)
 
-    def _list_tiles(self, part: Part) -> tuple[Indices, Indices]:
-        """Return the numbers and corners of the chunks that overlap a slice of the first row."""
-        grid = self.header.grid[1:]
-        chunk = np.array(self.header.chunks[1:], np.int64)
-        origin, shape = np.array(part.slab(self.header.shape[1:]), np.int64)
-        corners = np.indices(grid).reshape(len(grid), math.prod(grid)).T * chunk - origin
-        tiles = np.flatnonzero(((corners < shape) & (corners > -chunk)).all(axis=1))
-        return tiles, np.ascontiguousarray(corners[tiles])
-
     def _read_chunks(
         self, file: ByteSource, batch: ChunkBatch, out: NDArray[Any], threads: int
     ) -> None:
@@ -175,8 +166,11 @@ class StoredArray:
             box = out[:, *clip_box(batch.corners[tile], header.chunks[1:])]
             box[batch.places[first:last]] = fill
         entries = batch.entries[is_written]
-        each = header.chunk_bytes if header.filters else int(entries[:, 1].max(initial=1))
-        step = -(-choose_task_bytes(len(entries) * each, threads) // each)
+        # A task buffers its stored bytes, but its time depends on the decoded bytes.
+        stored = int(entries[:, 1].max(initial=1))
+        decoded = header.chunk_bytes if header.filters else stored
+        step = max(-(-len(entries) // threads), -(-MIN_TASK_BYTES // decoded))
+        step = min(step, -(-MAX_TASK_BYTES // stored))
         parts = (entries[start : start + step] for start in range(0, len(entries), step))
         batches = (batch._replace(entries=part) for part in parts)
         run_tasks((partial(self._decode, file, part, out) for part in batches), threads)
@@ -196,6 +190,19 @@ class StoredArray:
             raise OSError(
                 f"the chunk of {self.name!r} at byte {offsets[index]:,} {fault}"
             ) from None
+
+
+@lru_cache(maxsize=16)
+def _list_tiles(
+    sample: tuple[int, ...], chunks: tuple[int, ...], part: Part
+) -> tuple[Indices, Indices]:
+    """Return the numbers and corners of the chunks that overlap a slice of a sample."""
+    grid = [-(-size // length) for size, length in zip(sample, chunks, strict=True)]
+    chunk = np.array(chunks, np.int64)
+    origin, shape = np.array(part.slab(sample), np.int64)
+    corners = np.indices(grid).reshape(len(grid), math.prod(grid)).T * chunk - origin
+    tiles = np.flatnonzero(((corners < shape) & (corners > -chunk)).all(axis=1))
+    return tiles, np.ascontiguousarray(corners[tiles])
 
 
 def _list_rows(ranges: Indices) -> Indices:
