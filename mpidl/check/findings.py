@@ -46,6 +46,8 @@ class CheckResult(msgspec.Struct, frozen=True):
         remedy: What to change so that the check passes, or can run at all.
         settings: Settings with which the check was repeated, and passed.
         inconclusive: The check applies to the job, but has compared nothing.
+        grade: The harm of a script's restart: "exact", "equivalent" if only fresh random numbers
+            differ, or "wrong". "note" marks another harmless finding.
     """
 
     status: Status
@@ -55,6 +57,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     remedy: str = ""
     settings: tuple[str, ...] = ()
     inconclusive: bool = False
+    grade: Literal["", "exact", "equivalent", "wrong", "note"] = ""
 
     @classmethod
     def of_error(cls, status: Status, error: MpidlError) -> CheckResult:
@@ -99,15 +102,56 @@ class CheckReport:
 def format_table(rows: Sequence[CheckRow]) -> str:
     """Return one line per check, followed by the explanation of each check that did not pass."""
     width = max(len(row.title) for row in rows)
-    lines, explanations = [], []
+    lines = [_format_row(row, width, has_detail=row.finding.status == "passed") for row in rows]
+    return "\n".join(lines + _explain([row for row in rows if row.finding.status != "passed"]))
+
+
+class GrowingTable:
+    """Prints the rows of a script's check as they become ready, and the explanations at the end."""
+
+    TITLE_WIDTH = 27
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._explained: list[CheckRow] = []
+
+    def add(self, report: CheckReport, ranks: int) -> None:
+        """Print the last row of a report."""
+        row = report.rows[-1]
+        finding = row.finding
+        if len(report.rows) == 1:
+            print(f"{self._name}: {report.steps} step(s) on {ranks} rank(s)\n")
+        if ranks == 1 and row.name in ("samples", "noise", "ranks"):
+            return  # the row of the replicas gives the reason
+        is_brief = not (finding.status == "failed" or finding.remedy or finding.inconclusive)
+        if not is_brief:
+            self._explained.append(row)
+        print(_format_row(row, self.TITLE_WIDTH, has_detail=is_brief), flush=True)
+
+    def close(self) -> None:
+        """Print the explanations of the rows so far."""
+        for line in _explain(self._explained):
+            print(line, flush=True)
+
+
+def _label(finding: CheckResult) -> str:
+    if finding.status == "failed":
+        return "FAILED"
+    return finding.grade if finding.grade in ("equivalent", "note") else finding.status
+
+
+def _format_row(row: CheckRow, width: int, *, has_detail: bool) -> str:
+    finding = row.finding
+    label = _label(finding)
+    parts = finding.grade if finding.grade != label else "", finding.detail if has_detail else ""
+    return f"{row.title:{width}}  {label:11}  {': '.join(filter(None, parts))}".rstrip()
+
+
+def _explain(rows: Sequence[CheckRow]) -> list[str]:
+    explanations = []
     for row in rows:
         finding = row.finding
-        if finding.status == "passed":
-            lines.append(f"{row.title:{width}}  {finding.status:11}  {finding.detail}")
-            continue
-        status = "FAILED" if finding.status == "failed" else finding.status
-        lines.append(f"{row.title:{width}}  {status}")
-        explanations += ["", f"{row.title}: {status}"]
+        explanations += ["", f"{row.title}: {_label(finding)}"]
         labeled = {"": finding.detail, "cause: ": finding.cause, "what to do: ": finding.remedy}
         explanations += [_wrap(label + text) for label, text in labeled.items() if text]
     if titles := [row.title for row in rows if row.finding.inconclusive]:
@@ -115,7 +159,7 @@ def format_table(rows: Sequence[CheckRow]) -> str:
             "",
             f"The job has not passed, because nothing was compared for: {'; '.join(titles)}",
         ]
-    return "\n".join(lines + explanations)
+    return explanations
 
 
 def _wrap(text: str) -> str:

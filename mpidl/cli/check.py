@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -36,6 +36,7 @@ class ScriptOptions(OptionGroup, frozen=True):
         nproc_per_node: Number of ranks, all on this machine (default: 2). Pass 1 for a script that
             starts its own ranks.
         timeout: Give up if the script takes no optimizer step for this many seconds.
+        strict: Also fail an equivalent restart, which only draws fresh random numbers.
     """
 
     TITLE = "for a script"
@@ -45,6 +46,7 @@ class ScriptOptions(OptionGroup, frozen=True):
         int, Flag(read=whole(1, 1024), metavar="N", alias="--nproc_per_node")
     ] = 0
     timeout: Annotated[int, Flag(read=whole(1), metavar="SECONDS")] = 300
+    strict: bool = False
     restart: RestartOptions = RestartOptions()
 
 
@@ -95,6 +97,7 @@ class CheckCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Run the checks and print their table. Collective."""
+        from mpidl.check.findings import format_table
         from mpidl.check.job import check_job
         from mpidl.config import load_on_root
 
@@ -102,14 +105,12 @@ class CheckCommand(Command, frozen=True):
         with print_messages(enabled=context.is_root):
             config, context = load_on_root(context, self.config, self.overrides, note=logger.info)
             report = check_job(config, context, steps=self.steps or 4, scratch=self.scratch)
-        return self._conclude(report, config.model.name, context.size, prints=context.is_root)
-
-    def _conclude(self, report: CheckReport, name: str, ranks: int, *, prints: bool) -> JsonObject:
-        from mpidl.check.findings import format_table
-
-        if prints and not self.json:
-            print(f"{name}: {report.steps} step(s) on {ranks} rank(s)\n")
+        if context.is_root and not self.json:
+            print(f"{config.model.name}: {report.steps} step(s) on {context.size} rank(s)\n")
             print(format_table(report.rows), flush=True)
+        return self._conclude(report, context.size)
+
+    def _conclude(self, report: CheckReport, ranks: int) -> JsonObject:
         return {
             "checks": {row.name: msgspec.to_builtins(row.finding) for row in report.rows},
             "failed": [row.name for row in report.rows if row.finding.status == "failed"],
@@ -127,6 +128,7 @@ class _ScriptCheck(CheckCommand, frozen=True):
 
     def run(self) -> JsonObject:
         """Run the trials and print the table. Under a launcher, rank 0 does this alone."""
+        from mpidl.check.findings import GrowingTable
         from mpidl.check.script.jobs import ScriptCommand
         from mpidl.check.script.session import check_script
         from mpidl.cluster.program import check_program
@@ -155,9 +157,11 @@ class _ScriptCheck(CheckCommand, frozen=True):
             restart.checkpoints,
             restart.restart_args,
             options.timeout,
+            options.strict,
         )
-        report, ranks = check_script(command, self.scratch)
-        return self._conclude(report, self.config, ranks, prints=True)
+        with closing(GrowingTable(self.config)) as table:
+            show = (lambda report, ranks: None) if self.json else table.add
+            return self._conclude(*check_script(command, self.scratch, show))
 
 
 def _is_script(path: str) -> bool:

@@ -94,6 +94,11 @@ JIT_SAVE = AttributePatch("torch.jit.RecursiveScriptModule.save", _GUARD)
 SAVE_OBJECT = AttributePatch("torch.serialization._save", "notice a script's checkpoints")
 SAVE_TENSORS = AttributePatch("safetensors.torch.serialize_file", SAVE_OBJECT.purpose)
 LOAD_STATE = AttributePatch("torch.nn.Module.load_state_dict", _RECORD)
+_SEEDS = "give a trial the random numbers of another"
+SEED_FUNCTIONS = [
+    AttributePatch(path, _SEEDS)
+    for path in ("torch.manual_seed", "numpy.random.seed", "random.seed")
+]
 _ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter"
 NEXT_BATCH = AttributePatch(f"{_ITERATOR}.__next__", _RECORD)
 NEXT_INDICES = AttributePatch(f"{_ITERATOR}._next_index", _RECORD)

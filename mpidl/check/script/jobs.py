@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from mpidl.check.script.mirror import build_mirror, hide_files, name_family
 from mpidl.check.script.records import (
     AnyRecord,
     RandomDraw,
+    RandomPlan,
     ScriptStep,
     TrialEvent,
     TrialPlan,
@@ -86,6 +88,7 @@ class ScriptCommand:
         checkpoints: Glob patterns of the checkpoint files; empty to recognize them by type.
         restart_args: The additional arguments of a restart.
         timeout: Seconds without a step after which a job counts as hanging.
+        is_strict: An equivalent restart fails.
     """
 
     words: tuple[str, ...]
@@ -94,6 +97,7 @@ class ScriptCommand:
     checkpoints: tuple[str, ...] = ()
     restart_args: str = ""
     timeout: float = 300.0
+    is_strict: bool = False
 
 
 @dataclass
@@ -167,8 +171,26 @@ class ScriptTrial:
     def _relative(self, path: str) -> str:
         return os.path.relpath(self._work / path, self._work)
 
-    def restart(self, earlier: JobRecords, purpose: str, last_step: int, seed: int) -> JobRecords:
-        """Run the command again with its restart arguments, after the job `earlier`."""
+    def restart(
+        self,
+        earlier: JobRecords,
+        purpose: str,
+        last_step: int,
+        seed: int,
+        random: RandomPlan | None = None,
+    ) -> JobRecords:
+        """Run the command again with its restart arguments, after the job `earlier`.
+
+        Args:
+            random: Repeat the previous restart, from the same files, with this plan.
+        """
+        stopped = self._folder / "stopped"
+        if random is None:
+            with suppress(shutil.Error):  # sockets and pipes cannot be copied
+                shutil.copytree(self._mirror, stopped, symlinks=True)
+        else:
+            self._mirror.rename(self._folder / "restarted")
+            stopped.rename(self._mirror)
         written = [path for paths in earlier.checkpoints.values() for path in paths]
         used = [event.path for event in earlier.select("read", "write", "other write")]
         # A script may look for the highest number only when it is restarted.
@@ -180,7 +202,7 @@ class ScriptTrial:
         files = find_files(f"{glob.escape(str(self._work))}/{pattern}" for pattern in patterns)
         newest = max(files, key=lambda name: (files[name], name), default="")
         extra = fill_arguments(self._command.restart_args, newest)
-        job = self.run(purpose, last_step, seed, extra=extra)
+        job = self.run(purpose, last_step, seed, extra=extra, random=random)
         job.restart_args = shlex.join(word.replace(f"{self._work}/", "") for word in extra)
         return job
 
@@ -192,6 +214,7 @@ class ScriptTrial:
         *,
         stop: tuple[int, int] = (0, 0),
         extra: Sequence[str] = (),
+        random: RandomPlan | None = None,
     ) -> JobRecords:
         """Run the command until it exits or has taken `last_step` steps.
 
@@ -208,7 +231,15 @@ class ScriptTrial:
         places = [str(self._temporary), str(folder), *find_caches()]
         places.append(f"{Path(sys.prefix).parent}.use")  # the lock of `mpidl stage-env`
         writable = list(map(os.path.realpath, places))
-        plan = TrialPlan(str(self._mirror), str(records), writable, last_step, *stop, seed)
+        plan = TrialPlan(
+            str(self._mirror),
+            str(records),
+            writable,
+            last_step,
+            *stop,
+            seed,
+            random or RandomPlan(),
+        )
         launch = [sys.executable, "-P", "-m", "mpidl", "launch", "--run-dir", str(folder / "run")]
         launch += ["--nproc-per-node", str(self._command.ranks)]
         job = JobRecords()

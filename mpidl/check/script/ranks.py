@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 
 from mpidl.check.findings import CheckResult, Difference
+from mpidl.check.script.advice import SEED_THE_SPLIT
 from mpidl.check.script.jobs import JobRecords
-from mpidl.check.script.records import IN_DATASET, LoadedBatch, ScriptStep, ValueKind
+from mpidl.check.script.records import IN_DATASET, IN_FORWARD, LoadedBatch, ScriptStep, ValueKind
+from mpidl.check.script.samples import has_other_split, training_epochs
 from mpidl.check.script.tolerance import (
     RunTolerance,
     describe_values,
@@ -117,19 +120,6 @@ def _explain(step: ScriptStep, other: ScriptStep, names: list[str]) -> tuple[str
     return "the optimizer state differs between the ranks", "restore it on every rank"
 
 
-def _epochs(steps: Sequence[ScriptStep]) -> list[list[LoadedBatch]]:
-    """Return the passes over DataLoaders that span several steps, and are thus for training."""
-    passes: list[list[tuple[int, LoadedBatch]]] = []
-    current: dict[str, list[tuple[int, LoadedBatch]]] = {}
-    for index, step in enumerate(steps):
-        for batch in step.batches:
-            if batch.is_first or batch.loader not in current:
-                current[batch.loader] = []
-                passes.append(current[batch.loader])
-            current[batch.loader].append((index, batch))
-    return [[batch for _, batch in each] for each in passes if each[0][0] < each[-1][0]]
-
-
 def _field(epoch: list[LoadedBatch], number: int) -> list[int]:
     return [value for batch in epoch for row in batch.fields[number : number + 1] for value in row]
 
@@ -149,9 +139,13 @@ def _has_constant_input(steps: Sequence[ScriptStep]) -> bool:
 def check_samples(job: JobRecords) -> CheckResult:
     """Check that ranks 0 and 1 train on different samples."""
     first, second = job.root, job.steps.get(1, [])
-    a, b = ([*_epochs(steps), []][0] for steps in (first, second))
+    a, b = ([*training_epochs(steps), []][0] for steps in (first, second))
     if not (a and b) and not any(step.samples for step in second):
         return NO_MODULE
+    if has_other_split(job, second, is_rank=True):
+        detail = "ranks 0 and 1 split the data differently"
+        cause = "each rank draws its own split, so it trains on samples that others use or hold out"
+        return CheckResult("failed", detail, None, cause, SEED_THE_SPLIT)
     ours, theirs = set(_field(a, 0)), set(_field(b, 0))
     is_distinct = len(ours) >= max(4, 0.9 * len(_field(a, 0)))  # not drawn with replacement
     # Augmented samples differ, but their labels do not.
@@ -183,7 +177,7 @@ def check_samples(job: JobRecords) -> CheckResult:
 
 def check_order(job: JobRecords) -> CheckResult:
     """Check that a shuffled order changes from epoch to epoch."""
-    epochs = _epochs(job.root)
+    epochs = training_epochs(job.root)
     epochs = [epoch for epoch in epochs if epoch[0].loader == epochs[0][0].loader]
     orders = [[index for batch in epoch for index in batch.indices] for epoch in epochs]
     orders = [order for order in orders if len(order) >= 4]
@@ -205,13 +199,19 @@ def check_order(job: JobRecords) -> CheckResult:
     return CheckResult("passed", f"in {len(orders)} epochs")
 
 
-def check_noise(job: JobRecords, single: JobRecords | None) -> CheckResult:
+def check_noise(job: JobRecords, single: JobRecords | None = None) -> CheckResult:
     """Check that the ranks draw different random numbers for their samples."""
     ranks_of = defaultdict(set)
     for draw in job.draws:
         ranks_of[draw.place, draw.checksum].add(draw.rank)
     places = [place for (place, _), ranks in ranks_of.items() if len(ranks) >= len(job.steps)]
     places += [f"the loop (generator {name})" for name in _shared_generators(job, single)]
+    # Other draws of a forward pass for its samples are also recorded with their line.
+    masks = [place for place in places if place.startswith(f"{IN_FORWARD} (generator torch")]
+    places = [place for place in places if place not in masks]
+    if masks and not places:
+        detail = "all ranks apply equal dropout masks to their different samples, which is harmless"
+        return CheckResult("warning", detail, grade="note")
     if places:
         return CheckResult(
             "failed",
@@ -240,14 +240,34 @@ def _shared_generators(job: JobRecords, single: JobRecords | None) -> list[str]:
     if single is None or len(single.root) < 3 or len(job.root) < 3:
         return []
     is_local_fixed = len(single.root[1].samples) == len(job.root[1].samples)
-    shared = []
-    for name in job.root[0]["generator"]:
+    ours = job.root[2]["generator"]
+    alone = single.root[2]["generator"]
+    return [n for n in equal_generators(job) if (alone.get(n) == ours[n]) == is_local_fixed]
+
+
+def equal_generators(job: JobRecords) -> list[str]:
+    """Return the used generators that are equal on all ranks, unless their draws were observed."""
+    places = {draw.place for draw in job.draws}
+    names = []
+    for name in job.root[0]["generator"] if len(job.root) > 2 else ():
         states = [[step["generator"].get(name) for step in steps] for steps in job.steps.values()]
-        ours, alone = states[0], [step["generator"].get(name) for step in single.root]
-        is_used = _is_used(job.root, name)
-        if is_used and name not in job.root[1].observed and all(each == ours for each in states):
-            shared += [name] * ((alone[2] == ours[2]) == is_local_fixed)
-    return shared
+        is_observed = name in job.root[1].observed or f"{IN_FORWARD} (generator {name})" in places
+        if _is_used(job.root, name) and not is_observed and all(s == states[0] for s in states):
+            names.append(name)
+    return names
+
+
+def rule_out_single(job: JobRecords, words: Sequence[str]) -> str:
+    """Return why a run on one rank cannot be compared, if that is known without running it."""
+    first = job.root[0]
+    if "sharded" in first.wrapping:
+        return "FSDP1 shards the parameters differently on one rank"
+    if any(draw.place.startswith(f"{IN_FORWARD} (generator torch") for draw in job.draws):
+        return f"each rank draws its own random numbers in {IN_FORWARD}"
+    sizes = re.findall(r"(?:batch[-_]?size|batch|(?<!\S)-b)[= ](\d+)", " ".join(words))
+    if set(sizes) == {str(len(first.samples))}:
+        return "the arguments fix the batch size per rank, so one rank has another global batch"
+    return ""
 
 
 def check_single(job: JobRecords, single: JobRecords, tolerance: RunTolerance) -> CheckResult:
@@ -292,8 +312,6 @@ def _find_obstacle(job: JobRecords, single: JobRecords) -> str:
     has_new_batches = first_difference(job.root, job.root[1:], "batch") is not None
     if has_new_batches and _has_constant_input(job.root):
         return "the model's largest input is constant, so it does not identify the samples"
-    if "sharded" in first.wrapping:
-        return "FSDP1 shards the parameters differently on one rank"
     if unequal_names(first["parameter"], alone["parameter"]):
         return "the initial parameters are different on one rank"
     return ""

@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -23,10 +24,14 @@ from torch.optim.optimizer import (
 
 from mpidl.accelerator.checksums import dense_tensor
 from mpidl.check.script.guard import WriteGuard, calling_line
+from mpidl.check.script.randomness import RandomTransfer
 from mpidl.check.script.records import (
     IN_DATASET,
+    IN_FORWARD,
+    SAVED_BY_MPIDL,
     LoadedBatch,
     RandomDraw,
+    RandomPlan,
     ScriptStep,
     append_record,
 )
@@ -34,22 +39,46 @@ from mpidl.check.script.variables import (
     ReachableState,
     digest_all,
     is_float_scalar,
+    reachable_generators,
     walk_values,
 )
 from mpidl.comm.signals import SIGNALS
-from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state
+from mpidl.launch.steps import count_callers
+from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state, selection_checksum
 from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
-from mpidl.patches.loaders import observe_loaders
+from mpidl.patches.loaders import known_length, observe_loaders
 from mpidl.patches.private import has_compiled
 from mpidl.patches.replace import LOAD_STATE, SAVE_OBJECT
 from mpidl.usercode import generators
+from mpidl.usercode.inspection import loaded
 
 DRAW_STEPS = 3  # until this step, calls of PyTorch's random functions are observed
 MAX_DRAWS = 64  # that a process records
 MAX_SAMPLES = 4096  # of a batch that get a checksum
 HALT_SECONDS = 600.0
 _RANDOM = {"rand", "randn", "randint", "normal", "uniform", "bernoulli", "poisson", "multinomial"}
+_DROPOUT = ("dropout", "droppath", "dropblock", "dropconnect", "stochasticdepth")
+_TRAINERS = {
+    "lightning.pytorch.trainer": "lightning",
+    "pytorch_lightning.trainer": "lightning",
+    "transformers.trainer": "transformers",
+    "accelerate": "accelerate",
+}
+
+
+def _is_in_dropout() -> bool:
+    """Return whether a function or class that is named like a kind of dropout is running."""
+    names = (frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe()))
+    caller = next(name for name in names if not name.startswith(("_", "StepRecorder.")))
+    return any(word in caller.lower().replace("_", "") for word in _DROPOUT)
+
+
+def _find_libraries() -> set[str]:
+    """Return the traits of a step that describe who runs and saves it."""
+    traits = {name for package, name in _TRAINERS.items() if count_callers(package)}
+    verification = loaded("mpidl.torch.resume.verification", "LoopVerification")
+    return traits | {SAVED_BY_MPIDL} if verification and verification.is_used else traits
 
 
 def _uncompiled(method: Callable[..., None]) -> Any:
@@ -105,7 +134,12 @@ class StepRecorder:
         self._forward, self._random_calls = ExitStack(), ExitStack()
         self._depth = self._draws = self._batch_size = 0
         self._trained: list[Any] = []  # the parameters of the latest step
+        self._owned: generators.Generators | None = None  # those of the latest step
+        self._selections: dict[str, int] = {}  # by loader
+        self._evaluated: Any = None  # the outermost module that runs without gradients
+        self._random = RandomTransfer(RandomPlan(), dict, int)
         self._begin_forward = _uncompiled(self._record_forward)
+        self._end_evaluation = _uncompiled(lambda: self._random.between_steps())
 
     def install(self) -> None:
         """Register the hooks for the rest of the process."""
@@ -118,12 +152,14 @@ class StepRecorder:
         module_hooks.register_module_forward_hook(self._after_forward, always_call=True)
         register_optimizer_step_pre_hook(_uncompiled(self._before_step))
         register_optimizer_step_post_hook(_uncompiled(self._after_step))
-        observe_loaders(self._note_batch, lambda: self._watch_generators(IN_DATASET))
+        self._random = RandomTransfer(self._plan.random, self._find_owned, lambda: _find_ranks()[0])
+        observe_loaders(self._note_batch, self._watch_fetch, self._random.choose_indices)
         self._guard.on_checkpoint = self._note_held
         load, save = LOAD_STATE.current(), SAVE_OBJECT.current()
 
         def load_state_dict(*args: Any, **options: Any) -> Any:
             self._guard.note("load")
+            self._random.after_load()
             return load(*args, **options)
 
         def save_object(value: Any, *args: Any, **options: Any) -> Any:
@@ -135,14 +171,30 @@ class StepRecorder:
         LOAD_STATE.replace_permanently(load_state_dict)
         SAVE_OBJECT.replace_permanently(save_object)
 
+    def _find_owned(self) -> generators.Generators:
+        if self._variables is not None:
+            return self._variables.generators
+        if self._owned is None:  # no restart needs the states before the reference's first step
+            return reachable_generators() if self._plan.random.start else {}
+        return self._owned
+
+    def _watch_fetch(self, dataset: Any, indices: Any) -> AbstractContextManager[Any]:
+        self._random.before_fetch(dataset, indices)
+        return self._watch_generators(IN_DATASET)
+
     def _note_held(self) -> None:
         is_main = threading.current_thread() is threading.main_thread()
+        if is_main:
+            self._random.between_steps()
         if is_main and self._trained and "held" not in self._record.values:
             values = ReachableState(self._trained).values
             self._record.values["held"] = values.get("variable", {}) | values.get("weights", {})
 
     def _before_forward(self, module: Any, args: Any) -> None:
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+        if torch.compiler.is_compiling():
+            return
+        if not torch.is_grad_enabled():
+            self._evaluated = module if self._evaluated is None else self._evaluated
             return
         if isinstance(module, private.BatchNormBase) and module.training:
             self._record.traits.add("batch norm")
@@ -165,10 +217,16 @@ class StepRecorder:
             self._batch_size = len(tensors[0])
             digests = digest_all({f"{len(calls)}.{n}": tensor for n, tensor in enumerate(tensors)})
             calls.append([digests, _sample_checksums(tensors[0])])
-        self._forward.enter_context(self._watch_generators("the forward pass"))
+        self._random.before_forward()
+        self._forward.enter_context(self._watch_generators(IN_FORWARD))
 
     def _after_forward(self, module: Any, args: Any, result: Any) -> None:
-        if not torch.compiler.is_compiling() and module is self._outer:
+        if torch.compiler.is_compiling():
+            return
+        if module is self._evaluated:
+            self._evaluated = None
+            self._end_evaluation()
+        if module is self._outer:
             self._outer = None
             self._forward.close()
 
@@ -189,6 +247,7 @@ class StepRecorder:
         """Record random numbers if there are some for each sample of this rank's batch."""
         tensor: Any = dense_tensor(value) if torch.is_grad_enabled() else None
         is_local = tensor is not None and tensor.dim() and len(tensor) == self._batch_size
+        is_local = is_local and not _is_in_dropout()
         if is_local and all(tensor.shape != value.shape for value in self._trained):
             # Two ranks may draw a few equal integers by chance, but not with equal generators.
             states = digest_all(generators.global_generators())["torch"].checksum
@@ -200,7 +259,9 @@ class StepRecorder:
         self._draws += 1
         append_record(self._plan.records, RandomDraw(_find_ranks()[0], place, checksum))
 
-    def _note_batch(self, dataset: Any, is_first: bool, indices: Any, batch: Any) -> None:
+    def _note_batch(
+        self, dataset: Any, is_first: bool, indices: Any, batch: Any, sampler: Any = None
+    ) -> None:
         if torch.is_grad_enabled():
             if isinstance(indices, tuple) and hasattr(indices, "keys"):
                 # mpidl's loader reads a `BatchRequest` from a wrapper that is new in each epoch.
@@ -209,7 +270,14 @@ class StepRecorder:
             numbers = list(map(int, indices)) if is_plain else []
             fields = [_sample_checksums(tensor) for tensor in _tensors(batch)[:4]]
             loader = str(id(dataset))
-            self._record.batches.append(LoadedBatch(loader, is_first, numbers, fields))
+            if is_first or loader not in self._selections:
+                self._selections[loader] = selection_checksum(dataset)
+            size = known_length(dataset)
+            is_share = 0 < known_length(sampler) * len(numbers) <= size - len(numbers)
+            replaces = getattr(getattr(sampler, "sampler", None), "replacement", False) is True
+            about = size, self._selections[loader], is_share, replaces
+            self._record.batches.append(LoadedBatch(loader, is_first, numbers, fields, *about))
+            self._random.after_batch(numbers)
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         self._depth += 1
@@ -236,6 +304,8 @@ class StepRecorder:
         self._record, self._variables, self._called, self._inputs = ScriptStep(), None, [], {}
         self._guard.step += 1
         step = self._guard.step
+        self._owned = variables.generators
+        self._random.after_step()
         if step == 1 and not has_compiled():  # it would recompile
             self._random_calls.enter_context(_RandomCalls(self._note_noise))
             self._record.observed = variables.torch_generators
@@ -262,6 +332,7 @@ class StepRecorder:
         record.signals = [int(number) for number in SIGNALS if callable(signal.getsignal(number))]
         if any(value.itemsize < 4 or not value.is_cpu for value in trained):  # GPUs may use TF32
             record.traits.add("low precision")
+        record.traits |= _find_libraries()
         self._trained = trained
         names = variables.name_parameters()
         record.names = [names.get(id(value), f"number {n}") for n, value in parameters.items()]

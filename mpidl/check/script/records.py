@@ -31,6 +31,25 @@ ValueKind = Literal[
     "held",
 ]
 IN_DATASET = "the dataset"
+IN_FORWARD = "the forward pass"
+SAVED_BY_MPIDL = "State or callback"
+
+
+class RandomPlan(msgspec.Struct, frozen=True):
+    """Whether a job stores its generator states, or uses the stored ones.
+
+    Attributes:
+        folder: The directory of the states; empty to do neither.
+        start: The step from which the job that uses them resumes; 0 to store them.
+        is_in_epoch: That job must continue an epoch, so it keeps its own order for that epoch.
+        draws_data: It draws its first batch without a DataLoader, and so needs the states as soon
+            as it has loaded its checkpoint.
+    """
+
+    folder: str = ""
+    start: int = 0
+    is_in_epoch: bool = False
+    draws_data: bool = False
 
 
 class TrialPlan(msgspec.Struct, frozen=True):
@@ -52,6 +71,7 @@ class TrialPlan(msgspec.Struct, frozen=True):
     signal_step: int = 0
     signal: int = 0
     seed: int = 0
+    random: RandomPlan = RandomPlan()
 
 
 class ValueDigest(msgspec.Struct, array_like=True, frozen=True):
@@ -81,12 +101,20 @@ class LoadedBatch(msgspec.Struct, frozen=True):
         is_first: The batch begins a pass over the dataset.
         indices: The indices of its samples; empty if they are not integers.
         fields: For each tensor of the batch, largest first, a checksum of each sample.
+        size: Number of samples in the dataset; 0 if it is unknown.
+        selection: A checksum of the indices of the `Subset`s within the dataset.
+        is_share: A pass covers only a part of the dataset, as with `DistributedSampler`.
+        has_replacement: The sampler draws with replacement.
     """
 
     loader: str
     is_first: bool
     indices: list[int]
     fields: list[list[int]]
+    size: int = 0
+    selection: int = 0
+    is_share: bool = False
+    has_replacement: bool = False
 
 
 class ScriptStep(msgspec.Struct, tag=True):
@@ -99,7 +127,8 @@ class ScriptStep(msgspec.Struct, tag=True):
         samples: A checksum of each sample that the model has received.
         wrapping: How each parameter is distributed: "ddp", "bypassed" if its DDP wrapper was not
             called, "sharded", or "".
-        traits: Any of "batch norm" and "low precision".
+        traits: Any of "batch norm", "low precision", `SAVED_BY_MPIDL`, and the libraries that run
+            the step: "lightning", "transformers" and "accelerate".
         observed: The generators whose calls were observed one by one, as `RandomDraw`s.
         signals: The stop signals that have a handler.
     """

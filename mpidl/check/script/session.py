@@ -8,18 +8,21 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count, islice
 from pathlib import Path
 
+import msgspec
+
 from mpidl.check.findings import CheckReport, CheckResult, CheckRow
 from mpidl.check.script import ranks
+from mpidl.check.script.advice import suggest_callback
 from mpidl.check.script.jobs import PLACEHOLDER, JobRecords, ScriptCommand, ScriptTrial
 from mpidl.check.script.mirror import PREFIX, name_family
-from mpidl.check.script.records import ScriptStep
-from mpidl.check.script.restarts import check_restart
+from mpidl.check.script.records import RandomPlan, ScriptStep
+from mpidl.check.script.restarts import check_restart, require_exact
 from mpidl.check.script.tolerance import RunTolerance
 from mpidl.errors import ConfigError, os_words
 from mpidl.log import logger
@@ -32,11 +35,14 @@ SHORTEN = (
 )
 
 
-def check_script(command: ScriptCommand, scratch: Path | None = None) -> tuple[CheckReport, int]:
+def check_script(
+    command: ScriptCommand, scratch: Path | None, show: Callable[[CheckReport, int], None]
+) -> tuple[CheckReport, int]:
     """Check a script in temporary directories, and return the report and the number of ranks.
 
     Args:
         scratch: The parent of the trials' directories; None for the system's temporary directory.
+        show: Receives the report so far and the number of ranks, whenever a row is ready.
 
     Raises:
         ConfigError: The script fails, takes no step, or writes outside its directory.
@@ -52,7 +58,12 @@ def check_script(command: ScriptCommand, scratch: Path | None = None) -> tuple[C
         except OSError as error:
             what = f"cannot create a scratch directory: {os_words(error)}"
             raise ConfigError(what, option="--scratch", remedy="name a writable one") from error
-        return _Session(command, *(folder.resolve() for folder in folders)).check()
+        return _Session(command, *(folder.resolve() for folder in folders)).check(show)
+
+
+def _without_checkpoint(detail: str, reference: JobRecords) -> CheckResult:
+    remedy = "; or ".join(filter(None, (SHORTEN, suggest_callback(reference.root[0].traits))))
+    return CheckResult("not checked", detail, remedy=remedy, inconclusive=True)
 
 
 class _Session:
@@ -62,6 +73,7 @@ class _Session:
         self._command, self._scratch, self._temporary = command, scratch, temporary
         self._hidden: list[str] = []
         self._numbers = count(1)
+        self._states = ""  # the folder with the reference's generator states
 
     def _new_trial(self, *hidden: str, ranks: int = 0) -> ScriptTrial:
         number = next(self._numbers)
@@ -87,52 +99,65 @@ class _Session:
             )
         return job
 
-    def check(self) -> tuple[CheckReport, int]:
+    def check(self, show: Callable[[CheckReport, int], None]) -> tuple[CheckReport, int]:
         """Run all checks."""
         reference = self._run_reference()
+        size = max(reference.root[0].size, 1)
+        titles = {
+            "repeat": "equal in two runs",
+            "signal": "resume after the signal",
+            "kill": "resume after a kill",
+            "order": "new order in each epoch",
+            "replicas": "replicas agree",
+            "samples": "ranks get different samples",
+            "noise": "ranks get different noise",
+            "ranks": f"equal on 1 and {size if size > 1 else 'N'} ranks",
+        }
+        report = CheckReport([], len(reference.root))
+        for names, result in zip(titles.items(), self._check_all(reference), strict=True):
+            report.rows.append(CheckRow(*names, result))
+            show(report, size)
+        return report, size
+
+    def _check_all(self, reference: JobRecords) -> Iterator[CheckResult]:
         plain = repeat = self._run("repeating the run", seed=0)
         if not ranks.is_repeated(reference, plain):
             repeat = self._run("repeating the run with seeded generators")
-        results = {
-            ("repeat", "equal in two runs"): ranks.check_repeatable(reference, plain, repeat),
-            ("signal", "resume after the signal"): self._check_signal(reference, repeat),
-            ("kill", "resume after a kill"): self._check_kill(reference, repeat),
-            ("order", "new order in each epoch"): ranks.check_order(reference),
-        }
-        size = max(reference.root[0].size, 1)
-        titles = [
-            ("replicas", "replicas agree"),
-            ("samples", "ranks get different samples"),
-            ("noise", "ranks get different noise"),
-            ("ranks", f"equal on 1 and {size if size > 1 else 'N'} ranks"),
-        ]
-        results |= zip(titles, self._check_ranks(reference, repeat), strict=True)
-        rows = [CheckRow(*names, result) for names, result in results.items()]
-        return CheckReport(rows, len(reference.root)), size
+        yield ranks.check_repeatable(reference, plain, repeat)
+        yield self._check_signal(reference, repeat)
+        yield self._check_kill(reference, repeat)
+        yield ranks.check_order(reference)
+        yield from self._check_ranks(reference, repeat)
+
+    def _run_storing(self, purpose: str, *hidden: str) -> tuple[JobRecords, str]:
+        """Run a possible reference; return it, and the folder with its generator states."""
+        plan = RandomPlan(tempfile.mkdtemp(dir=self._temporary))
+        job = self._new_trial(*hidden).run(purpose, self._command.steps, SEED, random=plan)
+        return job, plan.folder
 
     def _run_reference(self) -> JobRecords:
         """Run the script from its start, without the checkpoints of the user's real run."""
-        steps = self._command.steps
-        job = self._new_trial().run("running the script", steps, SEED)
+        job, self._states = self._run_storing("running the script")
         if job.root and not job.root[0].size and self._command.ranks > 1:
             self._command = replace(self._command, ranks=1)
-            job = self._new_trial().run("the ranks do not communicate: running one", steps, SEED)
+            job, self._states = self._run_storing("the ranks do not communicate: running one")
         tried: set[tuple[str, ...]] = set()
         for _ in range(MAX_PROBES):
             untried = (patterns for patterns in find_earlier_output(job) if patterns not in tried)
             if not (patterns := next(untried, ())):
                 break
             tried.add(patterns)
-            probe = self._new_trial(*patterns).run(f"hiding {', '.join(patterns)}", steps, SEED)
+            probe, states = self._run_storing(f"hiding {', '.join(patterns)}", *patterns)
             if probe.root and not probe.failure:
                 logger.notice("the script does not need these files, so no trial sees them")
                 job, self._hidden = probe, [*self._hidden, *patterns]
+                self._states = states
         return self._require_steps(job)
 
     def _check_kill(self, reference: JobRecords, repeat: JobRecords) -> CheckResult:
         if (stop := choose_step(reference.root, reference.checkpoints) + 1) == 1:
             detail = f"no checkpoint is written before step {len(reference.root)}"
-            return CheckResult("not checked", detail, remedy=SHORTEN, inconclusive=True)
+            return _without_checkpoint(detail, reference)
         trial = self._new_trial()
         earlier = self._require_steps(trial.run(f"killing a run after step {stop}", stop, SEED))
         return self._restart(trial, [reference, repeat, earlier], stop, f"killed after step {stop}")
@@ -153,7 +178,7 @@ class _Session:
                 return CheckResult("failed", f"{how}; the script fails: {earlier.failure}")
             if earlier.is_killed or not earlier.checkpoints:
                 detail = f"{how}; no checkpoint follows"
-                return CheckResult("not checked", detail, remedy=SHORTEN, inconclusive=True)
+                return _without_checkpoint(detail, reference)
             how += " (no new checkpoint)"
         how += " (killed, as it did not exit)" * earlier.is_killed
         return self._restart(trial, [reference, repeat, earlier], stop, how)
@@ -165,7 +190,7 @@ class _Session:
         reference, repeat, earlier = jobs
         if not earlier.checkpoints:
             detail = f"{how}; this run has written no checkpoint"
-            return CheckResult("not checked", detail, remedy=SHORTEN, inconclusive=True)
+            return _without_checkpoint(detail, reference)
         steps = len(reference.root) - max(earlier.checkpoints) + (0 if reference.is_killed else 2)
         restarted = trial.restart(earlier, "restarting it", max(steps, 1), RESTART_SEED)
         pairs = [
@@ -175,19 +200,35 @@ class _Session:
         ]
         # In the first step of a process, DDP has other buckets, and so adds in another order.
         rounds = reference.root[0].size > 2 and "ddp" in reference.root[0].wrapping
-        return check_restart(reference, earlier, restarted, RunTolerance(pairs, rounds=rounds), how)
+        tolerance = RunTolerance(pairs, rounds=rounds)
 
-    def _check_ranks(self, reference: JobRecords, repeat: JobRecords) -> list[CheckResult]:
+        def experiment(plan: RandomPlan) -> JobRecords:
+            purpose = "restarting it with the random numbers of the uninterrupted run"
+            plan = msgspec.structs.replace(plan, folder=self._states)
+            return trial.restart(earlier, purpose, max(steps, 1), RESTART_SEED, plan)
+
+        result = check_restart(reference, earlier, restarted, tolerance, how, experiment)
+        return require_exact(result, reference.root[0].traits, is_strict=self._command.is_strict)
+
+    def _check_ranks(self, reference: JobRecords, repeat: JobRecords) -> Iterator[CheckResult]:
         if reference.root[0].size < 2:
-            return [CheckResult("not checked", "the script runs on one rank")] * 4
-        single, equal = None, CheckResult("not checked", "the script starts its own ranks")
-        if self._command.ranks > 1:
+            yield from [CheckResult("not checked", "the script runs on one rank")] * 4
+            return
+        yield ranks.check_replicas(reference)
+        yield ranks.check_samples(reference)
+        single = None
+        obstacle = ranks.rule_out_single(reference, self._command.words)
+        if self._command.ranks == 1:
+            obstacle = "the script starts its own ranks"
+        elif not obstacle or ranks.equal_generators(reference):
             steps = min(ranks.SINGLE_STEPS, self._command.steps)
             single = self._new_trial(ranks=1).run("running one rank", steps, SEED)
+        yield ranks.check_noise(reference, single)
+        if obstacle or single is None:
+            yield CheckResult("not checked", obstacle)
+        else:
             tolerance = RunTolerance([(reference.root, repeat.root)])
-            equal = ranks.check_single(reference, single, tolerance)
-        replicas, samples = ranks.check_replicas(reference), ranks.check_samples(reference)
-        return [replicas, samples, ranks.check_noise(reference, single), equal]
+            yield ranks.check_single(reference, single, tolerance)
 
 
 def choose_step(steps: list[ScriptStep], candidates: Iterable[int]) -> int:

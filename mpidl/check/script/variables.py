@@ -132,6 +132,17 @@ def _running_variables() -> tuple[dict[str, Any], dict[str, Any]]:
     return of_user, of_packages
 
 
+def reachable_generators() -> generators.Generators:
+    """Return the generators that the running functions hold, under the paths of their digests."""
+    seen = {id(generator): generator for generator in generators.global_generators().values()}
+    return {
+        prefix + path: value
+        for prefix, roots in zip(("", "library:"), _running_variables(), strict=True)
+        for path, value, _ in walk_values(roots, seen)
+        if generators.kind_of(value)
+    }
+
+
 class ReachableState:
     """The state that the running functions can reach.
 
@@ -141,6 +152,7 @@ class ReachableState:
     Attributes:
         values: The digests by kind and path.
         objects: The modules and parameters by path.
+        generators: All random generators by path.
         torch_generators: The paths of PyTorch's generators.
     """
 
@@ -171,6 +183,7 @@ class ReachableState:
                 if kind != "variable" or size <= budget:
                     budget -= size * (kind == "variable")
                     chosen[kind][path] = value
+        self.generators = chosen["generator"]
         self.values = {kind: digest_all(values) for kind, values in chosen.items()}
 
     def name_parameters(self) -> dict[int, str]:

@@ -1,20 +1,24 @@
-"""Digests an optimizer and its parameters. Import this module only after PyTorch."""
+"""Digests optimizers, parameters and splits. Import this module only after PyTorch."""
 
 from __future__ import annotations
 
 import gc
 import hashlib
+import zlib
 from collections.abc import Iterable
 from numbers import Real
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import ConcatDataset, Subset
 
 from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
 from mpidl.launch.verify.history import OptimizerFingerprint, short_digest
 from mpidl.patches import private
+from mpidl.usercode.inspection import attributes_of, is_a
 
 
 def numbered_parameters(optimizer: Optimizer) -> dict[str, Tensor]:
@@ -107,3 +111,17 @@ def holds_weights(value: object, optimizers: Iterable[Optimizer]) -> bool:
         leaf.shape in shapes if isinstance(leaf, Tensor) else hasattr(leaf, "__dict__")
         for leaf in private.tree_leaves(value)
     )
+
+
+def selection_checksum(dataset: object, depth: int = 8) -> int:
+    """Return a checksum of the indices of the `Subset`s that a dataset consists of, or wraps."""
+    parts = attributes_of(dataset) if depth else {}
+    checksum = 0
+    if is_a(dataset, Subset):
+        indices = parts.get("indices")
+        array = np.asarray(indices.cpu() if isinstance(indices, Tensor) else indices)
+        checksum = 0 if array.dtype.hasobject else zlib.crc32(array.tobytes())
+    for part in parts.get("datasets", ()) if is_a(dataset, ConcatDataset) else parts.values():
+        if is_a(part, (Subset, ConcatDataset)):
+            checksum = zlib.crc32(selection_checksum(part, depth - 1).to_bytes(4), checksum)
+    return checksum

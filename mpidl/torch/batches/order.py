@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, Dataset, Subset
+from torch.utils.data import Dataset
 
 from mpidl.accelerator.checksums import HostChecksums, dense_tensor
 from mpidl.nn.torch.snapshot.inplace import restore_into
@@ -23,21 +22,6 @@ MAX_DEPTH = 5  # of samplers within samplers, and of containers of indices
 PackedAttributes = dict[str, Tensor | None]  # None for an attribute that does not exist yet
 # Whether each restored loader and replayed epoch has its former order; None if that is unknown
 order_checks: deque[bool | None] = deque(maxlen=64)
-
-
-def selection_checksum(dataset: object) -> int:
-    """Return a checksum of the samples that the `Subset`s within a dataset select."""
-    parts = inspection.attributes_of(dataset)
-    if is_a(dataset, ConcatDataset):
-        return zlib.crc32(repr(list(map(selection_checksum, parts.get("datasets", ())))).encode())
-    if not is_a(dataset, Subset):
-        subsets = [part for part in parts.values() if is_a(part, Subset)]
-        return selection_checksum(subsets[0]) if subsets else 0
-    indices = parts.get("indices")
-    packed = pack_state(lambda: indices)
-    inner = parts.get("dataset")
-    start = selection_checksum(inner) if is_a(inner, (Subset, ConcatDataset)) else 0
-    return start if packed is None else zlib.crc32(packed.numpy(), start)
 
 
 def batch_checksums(batch: object) -> list[bytes]:

@@ -17,9 +17,10 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, ge
 from mpidl.comm import launcher
 from mpidl.data.custom.seeding import mix_seed
 from mpidl.errors import ConfigError
+from mpidl.launch.verify.fingerprints import selection_checksum
 from mpidl.log import logger
 from mpidl.patches.private import LOADER_ITERATOR_KEY
-from mpidl.torch.batches.order import SamplerAttributes, order_checks, selection_checksum
+from mpidl.torch.batches.order import SamplerAttributes, order_checks
 from mpidl.torch.batches.samples import (
     RequestSampler,
     SampledEpoch,

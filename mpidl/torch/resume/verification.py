@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import torch
@@ -40,11 +40,17 @@ class LoopVerification:
     Args:
         parameters: Returns the saved parameters. Every optimizer that trains one of them is
             verified, also if it is not saved.
+
+    Attributes:
+        is_used: Whether this process has any, so that `mpidl check` expects exact restarts.
     """
+
+    is_used: ClassVar[bool] = False
 
     def __init__(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
         self._verifier = RestartVerifier(partial(_trains_any, parameters))
         self._has_saved = False
+        LoopVerification.is_used = True
 
     def capture(self, rank: int, checksums: HostChecksums, step: int = 0) -> bytes:
         """Return the fingerprint to store in a checkpoint, after a Trainer's `step` if given."""

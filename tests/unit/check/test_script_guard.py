@@ -129,5 +129,5 @@ def test_restart_gets_the_newest_match_of_the_patterns(patterns, expected, tmp_p
         path.write_text("state")
         os.utime(path, (time, time))
         earlier.checkpoints.setdefault(step, []).append(f"step_{step}/{name}")
-    monkeypatch.setattr(trial, "run", lambda *_, extra: JobRecords())
+    monkeypatch.setattr(trial, "run", lambda *_, extra, random: JobRecords())
     assert trial.restart(earlier, "restarting", 1, 1).restart_args == f"--resume {expected}"
