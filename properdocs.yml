@@ -114,6 +114,7 @@ nav:
   - Measurements:
       - Performance: evidence/performance.md
       - Asynchronous strategies: evidence/strategies.md
+      - Checkpoints of scripts: evidence/checkpoints.md
       - Accuracy of mpidl plan: evidence/cost-model.md
       - Reliability: evidence/reliability.md
   - Architecture: architecture.md

@@ -23,6 +23,7 @@ from mpidl.data.custom.names import is_custom_dataset
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.errors import MpidlError
+from mpidl.launch.verify.outcome import read_verification
 from mpidl.observe.progress import write_rate
 from mpidl.options import full_names
 from mpidl.report import BASE
@@ -352,6 +353,7 @@ def _interruptions(facts: RunFacts) -> str:
         if r["kind"] == "recovery"
     ]
     text = columns(rows) + columns(lost)
+    text += "".join(f"<p>{escape(line)}</p>" for line in read_verification(facts.folder).lines)
     if facts.damaged:
         lines = "1 damaged line" if facts.damaged == 1 else f"{facts.damaged:,} damaged lines"
         text += f"<p>Skipped {lines} in metrics.jsonl.</p>"

@@ -44,6 +44,7 @@ export -f steps
 
 is_quiet || echo "no figures will be written while it is: let other programs end first"
 bench launch 900 python scripts/bench/launch.py
+bench state-commit 600 mpirun -n 2 python scripts/bench/data/state_commit.py
 bench module-step 3600 bash -c 'steps --kept mlp cnn gpt'
 bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
 bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'

@@ -180,6 +180,31 @@ def _job_plan(folder: Path) -> Target:
     return Target([msgspec.json.encode(plan)], JobPlan.decode)
 
 
+@target("fingerprints of a script", "mpidl.launch.verify.history")
+def _fingerprints(folder: Path) -> Target:
+    from mpidl.launch.verify.history import FingerprintHistory, judge_restart
+
+    seed = b'{"checkpoints": [{"step": 3, "at_save": [[]]}], "early_rates": ["ab"]}'
+    return Target([seed], lambda raw: judge_restart(FingerprintHistory.decode(raw), None, []))
+
+
+@target("verified restarts of a script", "mpidl.launch.verify.outcome")
+def _verification(folder: Path) -> Target:
+    from mpidl.launch.verify.outcome import NAME, read_verification
+
+    read = by_file(folder / NAME, lambda path: read_verification(path.parent).lines)
+    return Target([b'{"latest": "a", "warnings": ["b"]}'], read)
+
+
+@target("command of an earlier run", "mpidl.launch.verify.script")
+def _earlier_run(folder: Path) -> Target:
+    from mpidl.launch.verify.script import _find_earlier_run
+
+    (run := folder / "train-20260101-000000").mkdir(exist_ok=True)
+    read = by_file(run / "config.json", lambda path: _find_earlier_run(path.parent))
+    return Target([b'{"script": {"name": "train.py", "arguments": ["a"]}}'], read)
+
+
 @target("state of a Trainer of transformers", "mpidl.torch.trainers.transformers")
 def _trainer_state(folder: Path) -> Target:
     pytest.importorskip("torch")

@@ -7,6 +7,7 @@ The ranks communicate through `torch.distributed`, so MPI is not needed.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -28,6 +29,7 @@ from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.verification import LoopVerification, NanWatch
+from mpidl.torch.trainers.damage import is_library_file_damaged, is_rank_file_damaged
 
 RANK_STATE_VERSION = 2  # version 1 has no fingerprint
 _NAME = re.compile(r"checkpoint-(\d+)")
@@ -111,12 +113,29 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         return list(filter(self._is_complete, paths))
 
     def newest(self) -> Path | None:
-        """Return the newest complete checkpoint that rank 0 sees, if there is one. Collective."""
-        paths = self.complete() if self.rank == 0 else []
-        if not (name := self._broadcast(paths[-1].name if paths else "")):
-            return None
-        sharedfs.refresh(self._rank_file(self.folder / name))
-        return self.folder / name
+        """Return the newest intact checkpoint that rank 0 sees, if there is one. Collective.
+
+        Newer ones are renamed, so that they are neither overwritten nor counted as kept.
+
+        Raises:
+            CheckpointError: All checkpoints are damaged.
+        """
+        names = " ".join(path.name for path in self.complete()) if self.rank == 0 else ""
+        paths = [self.folder / name for name in reversed(self._broadcast(names).split())]
+        for index, path in enumerate(paths):
+            sharedfs.refresh(self._rank_file(path))
+            is_damaged = self.rank == 0 and any(map(is_library_file_damaged, path.iterdir()))
+            if not self._any_rank(is_damaged or is_rank_file_damaged(self._rank_file(path)))[0]:
+                for newer in paths[:index] if self.rank == 0 else ():
+                    aside = newer.rename(
+                        self.folder / f"damaged-{newer.name}-{os.urandom(2).hex()}"
+                    )
+                    self.warn(f"resuming from {path.name}, since a newer one is damaged: {aside}")
+                return path
+        if paths:
+            remedy = "restore one from a backup, or move them away to start again"
+            raise CheckpointError("all checkpoints are damaged", file=self.folder, remedy=remedy)
+        return None
 
     def begin(self, step: int, module: torch.nn.Module, saved: dict[str, Any] | None) -> None:
         """Record the optimizer step at which training begins, and verify it if it resumes.

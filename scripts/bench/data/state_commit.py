@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 import mpidl
 from mpidl.torch import State
@@ -52,7 +53,7 @@ def compare(folder: Path, layers: int, rounds: int) -> None:
     state = State(folder / "state", keep=1, model=model, adam=adam)
     steps = state.loop(range(rounds + 2), every_steps=1)
     next(steps)
-    cached = dcp.FileSystemWriter(folder / "peer", cache_staged_state_dict=True)
+    cached = DefaultStager(StagingOptions(False, False, False, False))  # the options need a GPU
 
     def save_async(**options: Any) -> Any:
         return dcp.async_save({"model": model.state_dict(), "adam": adam.state_dict()}, **options)
@@ -61,7 +62,7 @@ def compare(folder: Path, layers: int, rounds: int) -> None:
         "`State.loop`": (lambda: next(steps), lambda _: state._writer.wait()),
         "`async_save`": (lambda: save_async(checkpoint_id=folder / "peer"), lambda f: f.result()),
         "`async_save`, keeping a full copy on each rank": (
-            lambda: save_async(storage_writer=cached),
+            lambda: save_async(checkpoint_id=folder / "peer", async_stager=cached),
             lambda future: future.result(),
         ),
     }

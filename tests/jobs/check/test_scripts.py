@@ -20,7 +20,7 @@ RESUME = "--restart-args", "--resume {checkpoint}"
 # The command, the check that must fail, and what its explanation must name
 FAULTS = {
     "scheduler": ("planted.py scheduler", "kill", "decay.load_state_dict"),
-    "generator": ("planted.py generator", "kill", "get_rng_state"),
+    "generator": ("--strict planted.py generator", "kill", "get_rng_state"),
     "scaler": ("planted.py scaler", "kill", "scaler.load_state_dict"),
     "ema": ("planted.py ema", "kill", "ema=shadow"),
     "sum": ("planted.py sum", "kill", "(total,)"),
@@ -88,6 +88,23 @@ def test_correct_script_has_no_finding(check, script):
     passed = {name for name, result in checks.items() if result["status"] == "passed"}
     assert status == 0 and passed >= expected | {"repeat", "kill"}, checks
     assert {result["status"] for result in checks.values()} <= {"passed", "not checked"}, checks
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("command", "grade", "term"),
+    [
+        ("shuffled.py 4 0", "equivalent", "jitter"),
+        ("shuffled.py 4 1", "equivalent", "harmless"),
+        ("shuffled.py 6 0", "wrong", "omitted"),
+        ("drawn.py reseed", "equivalent", "torch"),
+        ("drawn.py", "wrong", "repeated"),
+    ],
+)
+def test_fresh_random_numbers_are_graded_by_their_harm(check, command, grade, term):
+    status, checks = check("--nproc-per-node", "1", *command.split())
+    assert (status, checks["kill"]["grade"]) == (grade == "wrong", grade), checks["kill"]
+    assert term in checks["kill"]["cause"]
 
 
 @pytest.mark.exhaustive

@@ -84,5 +84,6 @@ def test_interrupted_runs_equal_uninterrupted_ones(terminal, ranks, cases):
     # The program catches each stop, but the launcher reports that there was one.
     output = terminal.run(f"mpidl launch --nproc-per-node {ranks} {PROGRAM} {cases}", STOPPED)
     assert output.count("all-equal") == ranks
+    assert "order match" in output and "NOT restored" not in output
     losses = [record for record in read_records(terminal) if "loss" in record]
     assert {record.get("split") for record in losses} == {None, "validation"}

@@ -8,11 +8,20 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpidl.check.script import ranks  # noqa: E402
+from mpidl.check.findings import CheckReport, CheckResult, CheckRow, GrowingTable  # noqa: E402
+from mpidl.check.script import advice, ranks, samples  # noqa: E402
 from mpidl.check.script.jobs import JobRecords  # noqa: E402
 from mpidl.check.script.recorder import StepRecorder  # noqa: E402
-from mpidl.check.script.records import IN_DATASET, LoadedBatch, RandomDraw, ScriptStep  # noqa: E402
-from mpidl.check.script.restarts import check_restart  # noqa: E402
+from mpidl.check.script.records import (  # noqa: E402
+    IN_DATASET,
+    IN_FORWARD,
+    SAVED_BY_MPIDL,
+    LoadedBatch,
+    RandomDraw,
+    ScriptStep,
+    TrialEvent,
+)
+from mpidl.check.script.restarts import check_restart, require_exact  # noqa: E402
 from mpidl.check.script.tolerance import RunTolerance, sketch_distance  # noqa: E402
 from mpidl.check.script.variables import ReachableState, digest_all, digest_value  # noqa: E402
 from mpidl.torch.batches.samples import BatchRequest, SeededSamples  # noqa: E402
@@ -56,6 +65,7 @@ def restart(changes, **options):
     reference, repeat = (simulate(fresh(), STEPS, **options)[0] for _ in range(2))
     earlier, saved = simulate(fresh(), SAVED + 1, **options)
     restarted, _ = simulate(saved | changes, STEPS, **options)
+    restarted.add(TrialEvent("read", 0, 1, "last.pt"))
     tolerance = RunTolerance([(reference.root, repeat.root)])
     return check_restart(reference, earlier, restarted, tolerance, "killed")
 
@@ -82,6 +92,38 @@ def test_lost_state_is_named_with_its_first_step(changes, step, term, jitter):
     result = restart(changes, jitter=jitter)
     assert result.status == "failed" and term in result.cause + result.remedy
     assert (result.difference and result.difference.step) == step
+
+
+def test_wrong_weights_come_first_and_are_reported_at_the_step_of_the_checkpoint():
+    result = restart({"w": np.full(40, 1.01), "decays": 0})
+    assert result.grade == "wrong" and f"step {SAVED};" in result.detail
+    assert result.cause.index("parameter") < result.cause.index("decay")
+    assert "batch" not in result.cause
+
+
+@pytest.mark.parametrize(
+    ("traits", "term"),
+    [
+        ({"lightning"}, "lightning_callback"),
+        ({"transformers", "accelerate"}, "add_transformers_callback"),
+        ({"accelerate"}, "register_for_checkpointing"),
+        ({SAVED_BY_MPIDL}, "state.iterate"),
+    ],
+)
+def test_advice_suits_the_trainer(traits, term):
+    assert term in advice.explain_causes([advice.RestartCause("order", "")], traits)[1]
+
+
+@pytest.mark.parametrize(
+    ("traits", "is_strict", "label"),
+    [(set(), False, "equivalent"), (set(), True, "FAILED"), ({SAVED_BY_MPIDL}, False, "FAILED")],
+)
+def test_equivalent_restart_fails_only_if_exactness_is_required(traits, is_strict, label, capsys):
+    result = CheckResult("warning", "", grade="equivalent")
+    row = CheckRow("kill", "kill", require_exact(result, traits, is_strict=is_strict))
+    GrowingTable("train.py").add(report := CheckReport([row], 4), 1)
+    assert capsys.readouterr().out.splitlines()[-1].split()[1] == label
+    assert report.has_passed == (label == "equivalent")
 
 
 def test_sum_without_an_effect_is_a_warning():
@@ -136,6 +178,38 @@ def test_only_a_repeated_shuffle_is_a_fault(orders, status):
 def test_ranks_that_shuffle_the_same_samples_differently_share_them():
     statuses = [ranks.check_samples(loading([A], [other])).status for other in (A, C, B)]
     assert statuses == ["failed", "failed", "passed"]
+
+
+def test_only_a_whole_epoch_may_get_another_order():
+    reference = loading([A, A]).root
+    assert not samples.describe_lost_position(reference, loading([C]).root, 3)
+    assert not samples.describe_lost_position(reference, loading([A[2:], C]).root, 1)
+    assert "2 of" in samples.describe_lost_position(reference, loading([C[2:]]).root, 1)
+
+
+@pytest.mark.parametrize("is_share", [True, False])
+@pytest.mark.parametrize("has_subset", [True, False])
+def test_ranks_that_share_a_dataset_must_split_it_equally(has_subset, is_share):
+    job = JobRecords()
+    for rank, step in itertools.product(range(2), range(3)):
+        indices = (A, B)[rank][2 * step :][:2]
+        rows = [index - rank * (not has_subset and step == 1) for index in indices]
+        batch = LoadedBatch("data", not step, indices, [rows], 12, rank * has_subset, is_share)
+        job.add(ScriptStep(rank, 2, samples=rows, batches=[batch]))
+    assert ("split" in ranks.check_samples(job).detail) == is_share
+
+
+def test_equal_dropout_masks_are_a_note():
+    job = loading([A], [B])
+    job.draws = [RandomDraw(rank, f"{IN_FORWARD} (generator torch)", 1) for rank in range(2)]
+    result = ranks.check_noise(job)
+    assert (result.status, result.grade) == ("warning", "note")
+
+
+def test_one_rank_is_not_run_if_the_arguments_fix_the_local_batch():
+    job = loading([A], [B])
+    assert ranks.rule_out_single(job, ["--batch-size", "2"])
+    assert not ranks.rule_out_single(job, ["--batch-size", "4", "--epochs", "2"])
 
 
 def with_constant_input(*orders):
