@@ -25,8 +25,14 @@ CONFIG ?= examples/fashion-mnist/cnn.toml
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
         test-wheels test-versions test-all test-cluster test-pretrained shards
 
+MAIN_TARGETS := train|test|setup-torch|docs|bench
+list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
+  sed -E 's/^/  /; s/:.*\#\# /\t/' | expand -t 20
+
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
+	@echo 'Start with these:'; $(call list_targets,grep -E '^($(MAIN_TARGETS)):')
+	@echo 'Further tests:'; $(call list_targets,grep '^test-')
+	@echo 'Other targets:'; $(call list_targets,grep -vE '^(test-|($(MAIN_TARGETS)):)')
 
 setup: ## create .venv: system and Python packages, parallel h5py, mpidl (idempotent)
 	@scripts/setup.sh
@@ -168,7 +174,7 @@ fuzz: setup ## fuzz each input parser for SECONDS=600 with atheris (NAMES="..." 
 	@$(PY) -c 'import atheris' 2>/dev/null || $(PY) -m pip install -qq atheris==3.0.0
 	$(PY) -m tests.fuzz --seconds $(or $(SECONDS),600) $(NAMES)
 
-bench: setup-peers data ## run the benchmarks and update docs/evidence/performance.md (NAMES="..." selects)
+bench: setup-peers data ## run the benchmarks and update docs/evidence (NAMES="..." selects)
 	@scripts/setup.sh embeddings
 	@scripts/bench/run.sh $(NAMES)
 

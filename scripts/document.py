@@ -11,6 +11,7 @@
 | docs/reference/api/deprecated.md | mpidl.compat |
 | docs/evidence/cost-model.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
+| docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
 | kernels/README.md | mpidl.backend.table |
 
 The text between two markers of a page is replaced. scripts/slurm/train.sbatch is generated from the
@@ -20,9 +21,11 @@ script of `mpidl submit`.
 from __future__ import annotations
 
 import argparse
+import ast
 import re
 import sys
 import textwrap
+import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
@@ -68,6 +71,7 @@ PAGES = (
     ROOT / "docs" / "evidence" / "cost-model.md",
     REFERENCE / "api.md",
     REFERENCE / "api" / "deprecated.md",
+    ROOT / "docs" / "architecture.md",
     ROOT / "kernels" / "README.md",
 )
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
@@ -108,6 +112,7 @@ def tables() -> dict[str, str]:
         "variables": variables(),
         "names": names(),
         "formats": formats(),
+        "packages": packages(),
         "kernels": kernels(),
         "api": api_reference.index(),
         "accuracy": published.summary(),
@@ -400,6 +405,18 @@ def formats() -> str:
     for name, item in FORMATS.items():
         for version, release in item.versions.items():
             lines.append(f"| {name} | {item.files} | {version} | {release} |")
+    return "\n".join(lines) + "\n"
+
+
+def packages() -> str:
+    """Return one row for each top-level package, in the order of the import layers."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lines = ["| package | purpose |", "| --- | --- |"]
+    for name in project["tool"]["importlinter"]["contracts"][0]["layers"]:
+        source = ROOT / "mpidl" / name / "__init__.py"
+        if source.exists():
+            docstring = ast.get_docstring(ast.parse(source.read_text())) or ""
+            lines.append(f"| `mpidl.{name}` | {docstring.splitlines()[0]} |")
     return "\n".join(lines) + "\n"
 
 

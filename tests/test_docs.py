@@ -25,6 +25,7 @@ MAX_LINES = 250  # of a start or how-to page
 MAX_WORDS = 60_000  # of all hand-written pages
 GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
+GENERATED_TABLE = re.compile(r"<!-- begin .*?<!-- end \w+ -->", re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
 
 
@@ -114,7 +115,7 @@ def test_guides_are_short(page: str) -> None:
 def test_the_manual_is_short() -> None:
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     written = [page for page in pages if not str(page.relative_to(ROOT)).startswith(GENERATED)]
-    texts = [BENCH_TABLE.sub("", page.read_text()) for page in written]
+    texts = [GENERATED_TABLE.sub("", page.read_text()) for page in written]
     assert sum(len(text.split()) for text in texts) <= MAX_WORDS
 
 

@@ -97,6 +97,25 @@ extra rank-agreement 600 python scripts/bench/step/rank_agreement.py
 extra tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
 extra bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
 extra divided-memory 300 python scripts/bench/step/divided_memory.py
+extra split 900 mpirun -n 4 python scripts/bench/step/split.py
+extra trace 600 mpirun -n 2 python scripts/bench/step/trace.py
+extra robust 3600 mpirun -n 4 python scripts/bench/step/robust.py
+extra examples 7200 python scripts/bench/step/examples.py
+extra libraries 7200 mpirun -n 2 python scripts/bench/libraries.py
+extra planned 300 mpirun -n 2 python scripts/bench/collectives/planned.py
+extra counts 1800 python scripts/bench/scale/counts.py
+extra growth 3600 python scripts/bench/data/growth.py
+extra augment 300 python scripts/bench/data/augment.py
+extra class-folders 7200 python scripts/bench/data/class_folders.py runs/class-folders
+extra gpu-launch 300 env PYTHONPATH=. .venv/cuda/bin/python scripts/bench/gpu/launch.py
+extra converted 3600 python scripts/bench/serving/converted.py
+extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # after `make train`
+extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
+extra generate 600 python scripts/bench/serving/generate.py
+extra serve 900 python scripts/bench/serving/serve.py
+extra sealing 900 python scripts/bench/security/sealing.py
+extra secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
+extra signing 900 python scripts/bench/security/signing.py
 python scripts/bench/page.py "$printed"
 if [ "${#missing[@]}" != 0 ]; then
     printf 'no figures are written of %s\n' "${missing[@]}"

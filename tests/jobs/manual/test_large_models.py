@@ -67,7 +67,7 @@ assert model.parameters.values.size < 0.6 * 4096 * (8 + 1 + 3)
 """
 
 
-@checks(PAGE, rules="def pair(", loop="DividedStep(")
+@checks(PAGE, rules="def pair(", loop="ModelParallelStep(")
 def test_model_parallel_programs(terminal, rules, loop):
     terminal.python(rules, SHARDED, ranks=2)
     terminal.python(loop, "assert 3 < sums.loss / sums.count < 6  # near ln 256", ranks=2)
