@@ -167,13 +167,20 @@ class Snapshot:
             pieces.append(ArrayPiece(place.dataset, place.start, values))
         return cls(contents.meta, contents.datasets, pieces, memory)
 
-    def copy(self, to_host: Callable[[Array], NDArray[Any]] = np.asarray) -> Snapshot:
+    def copy(
+        self,
+        to_host: Callable[[Array], NDArray[Any]] = np.asarray,
+        memory: NDArray[np.uint8] | None = None,
+    ) -> Snapshot:
         """Return a copy in one host buffer, which later steps do not affect.
 
         Args:
             to_host: Transfers the values of a piece to host memory.
+            memory: The buffer, with `ALIGNMENT` spare bytes for each piece. By default a new one.
         """
-        snapshot = self.allocate(self.meta, self.datasets, self.ranges)
+        contents = _lay_out(self.meta, self.datasets, self.ranges)
+        memory = np.empty(contents.nbytes, np.uint8) if memory is None else memory
+        snapshot = self.unpack(contents, memory[: contents.nbytes])
         for target, source in zip(snapshot.pieces, self.pieces, strict=True):
             target.values[...] = to_host(source.values)
         return snapshot

@@ -8,17 +8,25 @@ import zlib
 from collections.abc import Iterable
 from numbers import Real
 from typing import Any
+from weakref import WeakKeyDictionary, ref
 
 import numpy as np
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import ConcatDataset, Subset
 
 from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
 from mpidl.launch.verify.history import OptimizerFingerprint, short_digest
 from mpidl.patches import private
 from mpidl.usercode.inspection import attributes_of, is_a
+
+# Schedulers that cannot continue from the restored learning rate alone
+_COUNTING = (
+    *("StepLR", "MultiStepLR", "LinearLR", "PolynomialLR"),
+    *("CosineAnnealingLR", "OneCycleLR", "SequentialLR"),
+)
+_schedulers: WeakKeyDictionary[Optimizer, list[ref[LRScheduler]]] = WeakKeyDictionary()
 
 
 def numbered_parameters(optimizer: Optimizer) -> dict[str, Tensor]:
@@ -89,6 +97,7 @@ def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> Optimize
         state=PendingDigest(private.tree_leaves(state), checksums).read(),
         counts=PendingDigest(counts).read(),
         rates=digest_rates(optimizer).read(OptimizerFingerprint.RATE_DIGITS),
+        schedule=_schedule_position(optimizer),
     )
 
 
@@ -97,10 +106,31 @@ def find_instances(kind: type) -> list[Any]:
     return [value for value in gc.get_objects() if type.__subclasscheck__(kind, type(value))]
 
 
+def _schedulers_of(optimizer: Optimizer) -> list[LRScheduler]:
+    if "initial_lr" not in optimizer.param_groups[0]:  # which every scheduler adds
+        return []
+    if optimizer not in _schedulers:
+        instances = find_instances(LRScheduler)
+        _schedulers[optimizer] = [
+            ref(s) for s in instances if vars(s).get("optimizer") is optimizer
+        ]
+    return [each for reference in _schedulers[optimizer] if (each := reference()) is not None]
+
+
+def _schedule_position(optimizer: Optimizer) -> int | None:
+    positions = [
+        int(each.last_epoch)
+        for each in _schedulers_of(optimizer)
+        if type(each).__name__ in _COUNTING
+        # A new StepLR is right if it begins with a period.
+        and not (type(each) is StepLR and each.last_epoch and each.last_epoch % each.step_size == 0)
+    ]
+    return max(positions, default=None)
+
+
 def has_young_scheduler(optimizer: Optimizer, steps: int) -> bool:
     """Return whether all schedulers of an optimizer have counted at most `steps` steps."""
-    schedulers = map(vars, find_instances(torch.optim.lr_scheduler.LRScheduler))
-    ages = [each.get("last_epoch", 0) for each in schedulers if each.get("optimizer") is optimizer]
+    ages = [vars(each).get("last_epoch", 0) for each in _schedulers_of(optimizer)]
     return bool(ages) and max(ages) <= steps
 
 

@@ -13,6 +13,7 @@ from mpidl.errors import UNDECODABLE
 WEIGHTS = "weights"
 OPTIMIZER = "optimizer"
 RATE = "learning rate"
+SCHEDULE = "learning rate schedule"
 ORDER = "sample order"
 Matches = dict[str, bool | None]  # whether each part matches; None if that is unknown
 
@@ -29,6 +30,7 @@ class OptimizerFingerprint(msgspec.Struct, frozen=True):
         layout: Of its class, and of its parameters' shapes, dtypes and kind of device. The other
             digests can be compared only if this one is equal.
         state: Of its state without the step counts.
+        schedule: The position of its scheduler, if later rates depend on it; else None.
     """
 
     RATE_DIGITS: ClassVar[int] = 6  # a restored schedule may round differently
@@ -38,6 +40,7 @@ class OptimizerFingerprint(msgspec.Struct, frozen=True):
     state: str
     counts: str
     rates: str
+    schedule: int | None = None
 
 
 Fingerprints = list[OptimizerFingerprint]
@@ -69,6 +72,7 @@ class FingerprintHistory(msgspec.Struct):
         early_rates: Digests of the first two different learning rates of the first group.
         repeats_rates: Whether the schedule has returned to its first learning rate.
         moves_weights: Whether the script also changes weights between optimizer steps.
+        renews_optimizer: Whether it has begun to use a new optimizer right after a checkpoint.
     """
 
     checkpoints: list[CheckpointFingerprint] = []
@@ -77,6 +81,7 @@ class FingerprintHistory(msgspec.Struct):
     early_rates: list[str] = []
     repeats_rates: bool = False
     moves_weights: bool = False
+    renews_optimizer: bool = False
 
     @classmethod
     def decode(cls, raw: bytes) -> FingerprintHistory:
@@ -173,22 +178,42 @@ def compare_with_checkpoint(
     saved = max(states, key=lambda state: _score([state], current), default=[])
     if not (pairs := _pair_up(saved, current)):
         return {}
+    results = [_compare_pair(history, *pair, is_certain=is_certain) for pair in pairs]
     unknown = [None] * (len(saved) - len(pairs))
-    weights: list[bool | None] = []
-    rates: list[bool | None] = []
-    for old, new in pairs:
-        # Otherwise the code between the checkpoint and the step may explain a difference.
-        is_conclusive = is_certain or not history.moves_weights
-        is_conclusive |= new.weights == history.initial_weights
-        weights.append(old.weights == new.weights or (False if is_conclusive else None))
-        is_conclusive = new.rates == history.initial_rates and not history.repeats_rates
-        is_conclusive |= is_certain
-        rates.append(old.rates in ("", new.rates) or (False if is_conclusive else None))
-    optimizers = [(old.state, old.counts) == (new.state, new.counts) for old, new in pairs]
+    parts = {name: all_match([*(each[name] for each in results), *unknown]) for name in results[0]}
+    if parts[SCHEDULE] is not False or parts[RATE] is False:
+        del parts[SCHEDULE]
+    return parts
+
+
+def _compare_pair(
+    history: FingerprintHistory,
+    old: OptimizerFingerprint,
+    new: OptimizerFingerprint,
+    *,
+    is_certain: bool,
+) -> Matches:
+    """Compare one optimizer.
+
+    Args:
+        is_certain: `old` was taken before a step too. Otherwise the script's code between the
+            checkpoint and the step may explain a difference.
+    """
+
+    def judge(is_equal: bool, is_explained: bool) -> bool | None:
+        return None if not is_equal and is_explained and not is_certain else is_equal
+
+    may_move = history.moves_weights and new.weights != history.initial_weights
+    may_restart = history.repeats_rates or history.renews_optimizer
+    is_same_state = (old.state, old.counts) == (new.state, new.counts)
+    is_behind = new.schedule is not None and new.schedule < (old.schedule or 0)
     return {
-        WEIGHTS: all_match([*weights, *unknown]),
-        OPTIMIZER: all_match([*optimizers, *unknown]),
-        RATE: all_match([*rates, *unknown]),
+        WEIGHTS: judge(old.weights == new.weights, may_move),
+        OPTIMIZER: judge(is_same_state, history.renews_optimizer),
+        RATE: judge(
+            old.rates in ("", new.rates), may_restart or new.rates != history.initial_rates
+        ),
+        SCHEDULE: judge(not is_behind, may_restart),
     }
 
 

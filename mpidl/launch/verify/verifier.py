@@ -21,6 +21,7 @@ from mpidl.launch.verify import fingerprints
 from mpidl.launch.verify.fingerprints import PendingDigest, digest_weights, take_fingerprint
 from mpidl.launch.verify.history import (
     RATE,
+    SCHEDULE,
     WEIGHTS,
     CheckpointFingerprint,
     FingerprintHistory,
@@ -187,6 +188,7 @@ class RestartVerifier:
         if optimizer in self._ignored or not self._accepts(optimizer):
             self._ignored.add(optimizer)
             return False
+        self.history.renews_optimizer |= self.is_saving
         if count_callers("torch.optim.optimizer", "wrapper") > 1:
             self._wrapped.add(optimizer)
         return True
@@ -215,7 +217,7 @@ class RestartVerifier:
             self.step = 0
         self._report(verdict)
         self._schedule = _ScheduleWatch(optimizer, history)
-        if source is not None and verdict.parts.get(RATE):
+        if source is not None and verdict.parts.get(RATE) and SCHEDULE not in verdict.parts:
             self._schedule.source = source
         self._on_change()
 
@@ -277,7 +279,7 @@ class _RunStart:
 class _ScheduleWatch:
     """Follows the learning rate of one optimizer.
 
-    An optimizer's `state_dict` includes the current rate, so a scheduler that was not restored
+    An optimizer's `state_dict` includes the current rate, so a lost `LambdaLR` or custom schedule
     shows only when it next sets the rate.
 
     Attributes:
@@ -331,4 +333,4 @@ class _ScheduleWatch:
             is_lost = self._digest in early and previous not in (self._digest, early[0])
             is_lost = is_lost and fingerprints.has_young_scheduler(optimizer, step - source.step)
         remark = f"step {step + 1} has another learning rate than without the restart"
-        return RestartVerdict(source.step, {f"{RATE} schedule": False}, remark) if is_lost else None
+        return RestartVerdict(source.step, {SCHEDULE: False}, remark) if is_lost else None

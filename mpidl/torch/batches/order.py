@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -19,6 +20,7 @@ from mpidl.usercode import inspection
 from mpidl.usercode.inspection import is_a
 
 MAX_DEPTH = 5  # of samplers within samplers, and of containers of indices
+MAX_TABLE = 1 << 22  # elements; a larger array with several axes holds samples
 PackedAttributes = dict[str, Tensor | None]  # None for an attribute that does not exist yet
 # Whether each restored loader and replayed epoch has its former order; None if that is unknown
 order_checks: deque[bool | None] = deque(maxlen=64)
@@ -30,10 +32,12 @@ def batch_checksums(batch: object) -> list[bytes]:
     return [HostChecksums().of_tensor(t)[:8] for t in tensors if t is not None and t.is_cpu]
 
 
-def _is_numeric(value: object, depth: int = 0) -> bool:
+def _is_numeric(value: Any, depth: int = 0) -> bool:
     """Return whether a value is a number or an array, or begins like a container of them."""
+    if type(value) in (np.ndarray, Tensor):
+        return len(value.shape) <= 1 or math.prod(value.shape) <= MAX_TABLE
     if inspection.container_base(value) is None:
-        return type(value) in (*inspection.ATOMS, np.ndarray, Tensor) or is_a(value, np.generic)
+        return type(value) in inspection.ATOMS or is_a(value, np.generic)
     _, first = next(inspection.items_of(value), (0, None))
     return depth < MAX_DEPTH and _is_numeric(first, depth + 1)
 

@@ -49,6 +49,7 @@ class LoopVerification:
 
     def __init__(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
         self._verifier = RestartVerifier(partial(_trains_any, parameters))
+        self._parameters = parameters
         self._has_saved = False
         LoopVerification.is_used = True
 
@@ -73,7 +74,7 @@ class LoopVerification:
         """Verify the next optimizer step against the result of `capture`, if there is one."""
         history = FingerprintHistory.decode(saved or b"")
         script = active_verification()
-        if saved and not history.checkpoints:  # the script saves its model in another way
+        if not list(self._parameters()):  # the script saves its model in another way
             return
         if script is not None:
             script.verifier.expected = None

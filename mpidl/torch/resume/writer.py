@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import mmap
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from mpidl.checkpoint import Snapshot, Writing, begin_writing
+from mpidl.checkpoint.snapshot.pieces import ALIGNMENT
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import read_memory_limit
@@ -20,6 +25,7 @@ from mpidl.torch.resume.group import GlooCommunicator
 
 SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread
 HEADROOM = 0.5  # the fraction of the free memory that the copies of a node's ranks may take
+THREAD_NAME = "mpidl-commit"
 NAP = 0.002  # seconds
 
 
@@ -36,6 +42,18 @@ def free_host_memory(local_ranks: int) -> int:
         return 0
 
 
+@cache
+def _join_at_exit() -> None:
+    """Complete the writes before Python shuts its thread pools down, which precedes `atexit`."""
+
+    def join() -> None:
+        for thread in threading.enumerate():
+            if thread.name == THREAD_NAME:
+                thread.join()
+
+    threading._register_atexit(join)  # type: ignore[attr-defined]
+
+
 class CommitWriter:
     """Writes one checkpoint at a time.
 
@@ -50,6 +68,7 @@ class CommitWriter:
         self.error: Exception | None = None
         self._thread: threading.Thread | None = None
         self._context: Context | None = None
+        self._memory: mmap.mmap | None = None
 
     def write(
         self,
@@ -61,7 +80,7 @@ class CommitWriter:
         background: bool,
     ) -> None:
         """Write a file, and call `finish` on rank 0 once it is durable. Collective."""
-        copy = _copy_if_possible(snapshot, context) if background else None
+        copy = self._copy_if_possible(snapshot, context) if background else None
         if copy is None:
             begin_writing(path, snapshot, context, finish).finish()
             return
@@ -69,8 +88,32 @@ class CommitWriter:
             self._context = _duplicate(context)
         writing = begin_writing(path, copy, self._context, finish, background=True)
         arguments = self._complete, writing, self._context.comm
-        self._thread = threading.Thread(None, copy_context().run, "mpidl-commit", arguments)
+        self._thread = threading.Thread(None, copy_context().run, THREAD_NAME, arguments)
+        _join_at_exit()
         self._thread.start()
+
+    def _copy_if_possible(self, snapshot: Snapshot, context: Context) -> Snapshot | None:
+        """Return a copy for a background write, unless any rank must write at once. Collective."""
+        size = sum(piece.values.nbytes + ALIGNMENT for piece in snapshot.pieces)
+        fits = size * context.local_size <= HEADROOM * free_host_memory(context.local_size)
+        is_large = sum(dataset.size for dataset in snapshot.datasets.values()) > SMALL
+        has_threads = isinstance(context.comm, GlooCommunicator) or context.threads_allowed
+        copy = None
+        # `mpidl check` attributes a file to the step during which it is written.
+        if fits and is_large and has_threads and not TRIAL.value:
+            with suppress(MemoryError, OSError):
+                if self._memory is None or len(self._memory) < size:
+                    self._memory = mmap.mmap(-1, size + SMALL, mmap.MAP_PRIVATE)
+                    self._advise("MADV_HUGEPAGE")
+                copy = snapshot.copy(memory=np.frombuffer(self._memory, np.uint8))
+        if objects.largest(context.comm, copy is None):
+            self._memory = copy = None
+        return copy
+
+    def _advise(self, name: str) -> None:
+        with suppress(OSError, AttributeError):  # the system lacks this option
+            if self._memory is not None:
+                self._memory.madvise(getattr(mmap, name))
 
     def _complete(self, writing: Writing, comm: Any) -> None:
         try:
@@ -78,13 +121,16 @@ class CommitWriter:
                 while not writing.is_ready:
                     time.sleep(NAP)
                 # A blocking call of MPI would take a core until the slowest rank arrives.
-                request = comm.Ibarrier() if hasattr(comm, "Ibarrier") else None
+                request = comm.Ibarrier() if hasattr(type(comm), "Ibarrier") else None
                 while request is not None and not request.Test():
                     time.sleep(NAP)
                 if writing.advance():
                     return
         except Exception as error:
             self.error = error
+        finally:
+            # The next copy causes no page faults, unless the system has needed the memory.
+            self._advise("MADV_FREE")
 
     def join(self) -> None:
         """Wait for the background write. It does not need the other ranks' training threads."""
@@ -106,17 +152,3 @@ def _duplicate(context: Context) -> Context:
         return context.select(0)
     comm: Any = GlooCommunicator()
     return replace(context, comm=comm)
-
-
-def _copy_if_possible(snapshot: Snapshot, context: Context) -> Snapshot | None:
-    """Return a copy for a background write, unless any rank must write at once. Collective."""
-    size = sum(piece.values.nbytes for piece in snapshot.pieces)
-    fits = size * context.local_size <= HEADROOM * free_host_memory(context.local_size)
-    is_large = sum(dataset.size for dataset in snapshot.datasets.values()) > SMALL
-    has_threads = isinstance(context.comm, GlooCommunicator) or context.threads_allowed
-    copy = None
-    # `mpidl check` attributes a file to the step during which it is written.
-    if fits and is_large and has_threads and not TRIAL.value:
-        with suppress(MemoryError):
-            copy = snapshot.copy()
-    return None if objects.largest(context.comm, copy is None) else copy

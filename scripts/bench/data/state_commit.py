@@ -71,6 +71,7 @@ def compare(folder: Path, layers: int, rounds: int) -> None:
         adam.step()
         for name, functions in contenders.items():
             times[name].append(time_save(*functions))
+    state._writer._memory = None  # the system may reclaim it, which would lower the result
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = resident_bytes("VmRSS")
     state.restore()

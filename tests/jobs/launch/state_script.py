@@ -44,6 +44,10 @@ state, actual = train("parts")
 assert torch.equal(actual, expected)
 with pytest.raises(CheckpointError):
     State("bad", value=object() if dist.get_rank() else 0).commit()
+unfinished = State("left", weight=actual).loop(range(9), every_steps=1)
+next(unfinished)
+next(unfinished)
 dist.destroy_process_group()
 assert state.commit().is_file() and "mpi4py.MPI" not in sys.modules
+next(unfinished)  # the process ends during this background write
 print("all-equal")

@@ -27,6 +27,7 @@ def count_equal_ranks(folder, *command):
 
 def test_state_resumes_under_torchrun(tmp_path):
     assert count_equal_ranks(tmp_path, HERE / "state_script.py") == 2
+    assert (tmp_path / "left/step-00000002.h5").is_file()
 
 
 @pytest.mark.exhaustive

@@ -120,6 +120,11 @@ class Cyclic(Plain):
         return {"scheduler": schedulers.CosineAnnealingWarmRestarts(self.optimizer, SAVED + 1)}
 
 
+class Stepwise(Plain):
+    def more_parts(self):
+        return {"scheduler": schedulers.StepLR(self.optimizer, 5)}
+
+
 class Pickled(Plain):
     def save(self, path):
         path.write_bytes(pickle.dumps({n: part.state_dict() for n, part in self.parts.items()}))
@@ -184,6 +189,7 @@ def test_correct_script_gets_one_line_and_no_warning(job, kind, end):
         (Plain, ["net"], ": weights NOT"),
         (Plain, ["scheduler"], "schedule NOT"),
         (Plain, ["optimizer", "scheduler"], "rate NOT"),
+        (Stepwise, ["scheduler"], "schedule NOT"),
         (ManualRate, ["optimizer"], ": optimizer NOT"),
         (WeightsOnly, ["net"], ": weights NOT"),
         (TwoOptimizers, ["second"], ": optimizer NOT"),
