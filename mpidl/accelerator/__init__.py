@@ -3,7 +3,8 @@
 * `gpus`: finds, selects and describes the rank's GPU.
 * `streams`: the streams and events of a device.
 * `array`: `TensorArray`, which gives a tensor the interface of a NumPy array.
+* `checksums`: fast checksums of tensors.
 
-The modules import PyTorch when they are used, not when they are imported. Everything also works
+The first three import PyTorch when they are used, not when they are imported. Everything also works
 with the device "cpu", so that tests run the same code without a GPU.
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from dataclasses import asdict
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from mpidl.cli.arguments import check_alone
@@ -55,7 +56,13 @@ class JobsCommand(Command, frozen=True):
             print(
                 "\n".join(map(describe, statuses)) or "no job was submitted with 'mpidl submit' yet"
             )
-        return {"jobs": [asdict(status) for status in statuses]}
+        return {"jobs": [asdict(item) | {"verification": _findings(item)} for item in statuses]}
+
+
+def _findings(status: Status) -> list[str]:
+    from mpidl.launch.verify.outcome import read_verification
+
+    return read_verification(Path(status.folder)).lines if status.folder else []
 
 
 def is_meant(word: str, record: Submission) -> bool:
@@ -103,6 +110,7 @@ def describe(status: Status) -> str:
         f"{known if status.folder else f'log: {status.log}'}"
     ]
     lines += [f"{'':<10} reason: {status.reason} (log: {status.log})"] if status.reason else []
+    lines += [f"{'':<10} {line}" for line in _findings(status)]
     lines += [f"{'':<10} job {status.later} resumed it"] if status.later else []
     lines += [f"{'':<10} -> mpidl jobs {status.job} --continue"] if status.stopped else []
     return "\n".join(lines)

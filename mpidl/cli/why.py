@@ -42,6 +42,7 @@ class WhyCommand(Command, frozen=True):
         """Print the diagnosis, a table of the ranks, and their last collectives and stacks."""
         from mpidl.fault.diagnosis import diagnose, state
         from mpidl.fault.flight import jobs, look
+        from mpidl.launch.verify.outcome import read_verification
 
         run_folder = find_run(self.folder)
         job_folders = jobs(run_folder)
@@ -57,10 +58,11 @@ class WhyCommand(Command, frozen=True):
         if not flights:
             raise DataError("contains no flight records", file=folder)
         verdict = diagnose(flights, runs=runs)
+        findings = read_verification(run_folder).lines
         if not self.json:
-            _print(verdict, flights)
+            _print(verdict, flights, findings)
         ranks = [asdict(flight) | {"state": state(flight, verdict)} for flight in flights]
-        return asdict(verdict) | {"job": folder.name, "flights": ranks}
+        return asdict(verdict) | {"job": folder.name, "flights": ranks, "verification": findings}
 
 
 def find_run(named: Path) -> Path:
@@ -99,8 +101,8 @@ def find_run(named: Path) -> Path:
     return Path(status.folder)
 
 
-def _print(verdict: Verdict, flights: list[Flight]) -> None:
-    print(verdict.sentence)
+def _print(verdict: Verdict, flights: list[Flight], findings: list[str]) -> None:
+    print(verdict.sentence, *findings, sep="\n  ")
     if verdict.nodes:
         print(f"  start again without it: sbatch --exclude={','.join(verdict.nodes)} ...")
     if missing := flights[0].ranks - len(flights):

@@ -34,7 +34,8 @@ def observe_loaders(
         around_fetch: Returns a context in which a map-style dataset is read, also in a worker. It
             receives the dataset and the indices.
         choose_indices: Returns the indices to read. It receives a name of the loader that is equal
-            in all jobs, the number of the batch in its pass, and the sampler's indices.
+            in all jobs, the number of the batch in its pass, and the sampler's indices. It is not
+            called if the order is a function of the epoch.
     """
     next_indices, next_batch = NEXT_INDICES.current(), NEXT_BATCH.current()
     fetch = FETCH_BATCH.current()
@@ -51,7 +52,9 @@ def observe_loaders(
         queue = queue_of(iterator)
         sampler = getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
         name = f"{type(sampler).__name__} {known_length(iterator._dataset)}"
-        indices = choose_indices(name, next(pending[iterator][2]), indices)
+        # Lightning's wrapper has `set_epoch` whether or not the order depends on it.
+        if not hasattr(sampler, "set_epoch") or "Wrapper" in name:
+            indices = choose_indices(name, next(pending[iterator][2]), indices)
         queue.append(indices)
         return indices
 

@@ -95,10 +95,9 @@ SAVE_OBJECT = AttributePatch("torch.serialization._save", "notice a script's che
 SAVE_TENSORS = AttributePatch("safetensors.torch.serialize_file", SAVE_OBJECT.purpose)
 LOAD_STATE = AttributePatch("torch.nn.Module.load_state_dict", _RECORD)
 _SEEDS = "give a trial the random numbers of another"
-SEED_FUNCTIONS = [
-    AttributePatch(path, _SEEDS)
-    for path in ("torch.manual_seed", "numpy.random.seed", "random.seed")
-]
+TORCH_SEED = AttributePatch("torch.manual_seed", _SEEDS)
+NUMPY_SEED = AttributePatch("numpy.random.seed", _SEEDS)
+PYTHON_SEED = AttributePatch("random.seed", _SEEDS)
 _ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter"
 NEXT_BATCH = AttributePatch(f"{_ITERATOR}.__next__", _RECORD)
 NEXT_INDICES = AttributePatch(f"{_ITERATOR}._next_index", _RECORD)

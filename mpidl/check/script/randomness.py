@@ -19,7 +19,7 @@ import numpy as np
 from mpidl.check.script.records import RandomPlan
 from mpidl.errors import CheckpointError
 from mpidl.nn.torch.snapshot import codec
-from mpidl.patches.replace import SEED_FUNCTIONS
+from mpidl.patches.replace import NUMPY_SEED, PYTHON_SEED, TORCH_SEED
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
 
@@ -122,7 +122,7 @@ class RandomTransfer:
         """Note that a module has loaded its state."""
         if self._plan.draws_data and not self._has_loaded:
             self._has_loaded = True
-            for patch in SEED_FUNCTIONS:
+            for patch in NUMPY_SEED, PYTHON_SEED, TORCH_SEED:
                 patch.replace_permanently(self._overriding(patch.current()))
         self.between_steps()
 

@@ -186,6 +186,8 @@ def _find_sample_faults(comparison: _Comparison, generators: list[str]) -> list[
     if samples.has_other_split(reference, restarted.root, is_rank=False):
         text = "the split of the data changes with the restart, so held-out samples are trained on"
         causes.append(RestartCause("split", text))
+    if text := samples.describe_wrong_epoch(*arguments):
+        causes.append(RestartCause("steps", text))
     if text := samples.describe_lost_position(*arguments):
         causes.append(RestartCause("order", text))
     elif generators and samples.repeats_first_batches(*arguments):

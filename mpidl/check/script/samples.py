@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 
 from mpidl.check.script.jobs import JobRecords
 from mpidl.check.script.records import IN_DATASET, LoadedBatch, ScriptStep
@@ -118,6 +118,24 @@ def describe_lost_position(
         "the interrupted epoch is not continued in its order, so samples are repeated or omitted "
         f"({repeated} of the next {len(seen)} were already used in it)"
     )
+
+
+def describe_wrong_epoch(
+    reference: Sequence[ScriptStep], restarted: Sequence[ScriptStep], start: int
+) -> str:
+    """Return how the script's epoch counter differs after a restart, or ""."""
+    begins = [any(batch.is_first for batch in step) for step in training_batches(reference)]
+    for name, actual in restarted[0]["counter"].items() if any(begins[1:]) else ():
+        values = [step["counter"][name].number for step in reference if name in step["counter"]]
+        counts_passes = [b - a for a, b in pairwise(values)] == list(map(float, begins[1:]))
+        if (
+            name.endswith("epoch")
+            and counts_passes
+            and values[start:][:1] not in ([], [actual.number])
+        ):
+            effect = "repeated" if actual.number < values[start] else "skipped"
+            return f"an epoch is {effect}: {name} is {actual.number:g} instead of {values[start]:g}"
+    return ""
 
 
 def repeats_first_batches(

@@ -179,7 +179,7 @@ class _Session:
             if earlier.is_killed or not earlier.checkpoints:
                 detail = f"{how}; no checkpoint follows"
                 return _without_checkpoint(detail, reference)
-            how += " (no new checkpoint)"
+            return CheckResult("not checked", f"{how} ends the script without saving, like a kill")
         how += " (killed, as it did not exit)" * earlier.is_killed
         return self._restart(trial, [reference, repeat, earlier], stop, how)
 

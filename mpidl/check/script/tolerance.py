@@ -59,7 +59,7 @@ def describe_values(kind: ValueKind, names: Sequence[str], step: ScriptStep) -> 
     if kind == "batch":
         return "batch"
     shown = 1 if kind in (*_TENSORS, "gradient") else 3
-    words = list(names[:shown])
+    words = [re.sub(r"(\._\w+){2,}\.", "...", name) for name in names[:shown]]  # a library's inside
     if kind in (*_OF_OPTIMIZER, "gradient"):
         position, _, entry = names[0].partition(" ")
         words = [f"{entry}{entry and ' of '}{step.names[int(position)]}"]

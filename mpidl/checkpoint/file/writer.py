@@ -40,8 +40,8 @@ Tasks = Generator[Task, Any, None]
 class Writing:
     """A checkpoint that is being written.
 
-    The main thread makes all MPI calls. The background thread runs one file system task at a time
-    on a private copy of the state, and returns its result through a future.
+    The caller's thread makes all MPI calls. The background thread runs one file system task at a
+    time on a private copy of the state, and returns its result through a future.
 
     Args:
         background: Run the tasks in a thread. If False, `advance` runs them.

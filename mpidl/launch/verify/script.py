@@ -85,6 +85,8 @@ class ScriptVerification:
                 unfinished.replace(self._path)
 
     def _watch(self, optimizer: Optimizer) -> bool:
+        if count_callers("mpidl.train"):  # mpidl's trainer saves and checks its own state
+            return False
         if self._thread is None:
             self._observe(SAVE_OBJECT, self._is_checkpoint)
             after_import("safetensors.torch", lambda _: self._observe(SAVE_TENSORS, bool))

@@ -187,6 +187,14 @@ def test_only_a_whole_epoch_may_get_another_order():
     assert "2 of" in samples.describe_lost_position(reference, loading([C[2:]]).root, 1)
 
 
+def test_repeated_epoch_is_wrong_in_any_order():
+    reference = loading([A, C]).root
+    for index, step in enumerate(reference):
+        step.values = {"counter": digest_all({"epoch": index // 3})}
+    assert "repeated" in samples.describe_wrong_epoch(reference, reference, 3)
+    assert not samples.describe_wrong_epoch(reference, reference[3:], 3)
+
+
 @pytest.mark.parametrize("is_share", [True, False])
 @pytest.mark.parametrize("has_subset", [True, False])
 def test_ranks_that_share_a_dataset_must_split_it_equally(has_subset, is_share):
