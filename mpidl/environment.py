@@ -182,7 +182,7 @@ JOBS = Variable(
 SAVED = Variable(
     "MPIDL_SAVED",
     "",
-    "a file that names the latest checkpoint; `mpidl submit` sets it for Python scripts",
+    "a file that names the latest checkpoint; `mpidl submit` sets it",
     is_job_wide=True,
 )
 TRIAL = Variable("MPIDL_TRIAL", "", "internal: the plan of a trial of `mpidl check train.py`")

@@ -116,11 +116,15 @@ class Hosts:
         """Return the directory that a host sees as /tmp."""
         return Path(self._settings["CLUSTER"], host_name(host), "tmp")
 
-    def start_slurm(self, node_timeout: int = 60) -> None:
-        """Start SLURM, which marks a node as down after `node_timeout` seconds of silence."""
+    def start_slurm(self, node_timeout: int = 60, *settings: str) -> None:
+        """Start SLURM, which marks a node as down after `node_timeout` seconds of silence.
+
+        Args:
+            settings: Further lines of slurm.conf.
+        """
         if not all(map(shutil.which, ("slurmctld", "slurmd", "munged"))):
             pytest.skip("SLURM is not installed (scripts/setup.sh cluster)")
-        self.control("slurm", node_timeout)
+        self.control("slurm", node_timeout, *settings)
 
     def crash(self, host: int) -> None:
         """Power a host off: no connection is closed, and its cached writes are lost."""

@@ -52,10 +52,30 @@ def prune_loop_folder(path: Path, step: int, keep: int) -> None:
         path: The checkpoint that has just been written.
         keep: Number of files to keep; 0 keeps all.
     """
+    from mpidl.launch.identity import record_checkpoint
+
     with route_messages(logger.notice):
         set_aside_later(path.parent, path, step)
     if keep:
         retain(path, keep=keep)
+    record_checkpoint(path, step)
+
+
+def keep_unrestored(folder: Path, step: int) -> None:
+    """Rename the checkpoints that a loop would overwrite by saving `step` without a restore."""
+    with route_messages(logger.notice):
+        set_aside_later(folder, folder, step - 1)
+
+
+def check_folder_identity(folder: Path, context: Context, *, will_train: bool) -> None:
+    """Compare this program with the one that has written to a folder. Collective.
+
+    Raises:
+        ConfigError: The program will train, and the folder belongs to another task of a sweep.
+    """
+    from mpidl.launch.identity import check_identity
+
+    context.on_root(lambda: check_identity(folder, will_train=will_train), f"reading {folder}")
 
 
 def require_permission(action: str, context: Context) -> None:
@@ -72,4 +92,5 @@ def load_for_loop(
     with route_messages(logger.notice if context.is_root else None):
         if is_file:
             return source, load_snapshot(source, context, verify)
+        check_folder_identity(source, context, will_train=False)
         return load_newest(source, context, verify, streamed=streamed)

@@ -1,10 +1,10 @@
 """Detects crash loops: counts restarts without progress, to skip a checkpoint or to stop.
 
-Batch scripts restart a run after a crash (mpidl/cluster/train.sh), and some crashes recur at the
-same step. A checkpoint with valid checksums can also contain the state that causes the crash.
+Some crashes recur at the same step, and a checkpoint with valid checksums can contain the state
+that causes them. These counts also protect runs that a user's own batch script restarts.
 
-For a Python script, `note_saved` records the latest checkpoint in the file `MPIDL_SAVED`. Its batch
-script (mpidl/cluster/program.sh) restarts it only if that file shows progress.
+In a submitted job, `note_saved` records the latest checkpoint in the file `MPIDL_SAVED`, in which
+the supervisor (`mpidl.cluster.allocation`) sees the job's progress.
 """
 
 from __future__ import annotations
@@ -45,6 +45,15 @@ def note_saved(path: Path, step: int) -> None:
     if noted is None or noted.place != new.place or noted.step < new.step:
         with suppress(OSError):  # the checkpoint is there all the same
             write_file(SAVED.value, f"{new.step} {new.path}\n".encode())
+
+
+def note_resumable() -> None:
+    """In a submitted job, record that a restart would resume, even before the first checkpoint."""
+    if SAVED.value:
+        from mpidl.launch.supervisor.notes import JobNotes
+
+        notes = JobNotes.of_this_job()
+        notes.write("resumes", notes.read("resumes") or "")
 
 
 def read_saved(file: Path) -> Saved | None:
@@ -152,6 +161,7 @@ def note_attempt(folder: Path, step: int) -> None:
     Raises:
         CheckpointError: Too many consecutive jobs have made no progress.
     """
+    note_resumable()
     before = read_attempts(folder)
     count = before.count + 1 if step <= before.step else 1
     if count > MOST_JOBS:

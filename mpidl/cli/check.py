@@ -18,7 +18,13 @@ import msgspec
 
 from mpidl.cli.arguments import Overrides, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, OptionGroup, Positional
-from mpidl.cli.launch import RestartOptions
+from mpidl.cli.launch import (
+    TORCHRUN,
+    RestartOptions,
+    locate_script,
+    read_rank_count,
+    split_torchrun_options,
+)
 from mpidl.comm import launcher
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
@@ -43,7 +49,7 @@ class ScriptOptions(OptionGroup, frozen=True):
 
     module: Annotated[bool, Flag("-m", alias="--module")] = False
     nproc_per_node: Annotated[
-        int, Flag(read=whole(1, 1024), metavar="N", alias="--nproc_per_node")
+        int, Flag(read=read_rank_count, metavar="N", alias="--nproc_per_node")
     ] = 0
     timeout: Annotated[int, Flag(read=whole(1), metavar="SECONDS")] = 300
     strict: bool = False
@@ -75,13 +81,14 @@ class CheckCommand(Command, frozen=True):
         cls, words: Sequence[str], takes_value: Callable[[str], bool]
     ) -> tuple[list[str], Sequence[str]]:
         """Split after a script. The options of a TOML job may also follow its file."""
-        index = 0
-        while index < len(words) and words[index].startswith("-"):
-            index += 1 + takes_value(words[index])
-        is_module = not {"-m", "--module"}.isdisjoint(words[:index])
-        if index < len(words) and (is_module or _is_script(words[index])):
-            options, _ = super().split_arguments(words[:index], takes_value)
-            return [*options, words[index]], words[index + 1 :]
+        options, rest = split_torchrun_options(words, takes_value)
+        if rest and ("--module" in options or _is_script(rest[0])):
+            # The trials run on this machine and keep no logs, whatever torchrun's options say.
+            unused = set(TORCHRUN) - {"--module", "--nproc-per-node"}
+            options = [option for option in options if option.partition("=")[0] not in unused]
+            return [*options, rest[0] if "--module" in options else locate_script(rest[0])], rest[
+                1:
+            ]
         return list(words), ()
 
     @classmethod
@@ -167,4 +174,4 @@ class _ScriptCheck(CheckCommand, frozen=True):
 def _is_script(path: str) -> bool:
     from mpidl.cluster.program import is_program
 
-    return not path.endswith(".toml") and is_program(path)
+    return not path.endswith(".toml") and is_program(locate_script(path))

@@ -24,6 +24,7 @@ from mpidl.cli.command import Command, describe_command
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment
+from mpidl.environment import SAVED
 from mpidl.errors import MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import highlight_error, logger, print_traceback
 from mpidl.messages import SAME_COMMAND, parts_of
@@ -329,6 +330,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except Exception as error:
         if isinstance(error, OSError) or is_memory_error(error):
             return _fail(wrap(error, f"running mpidl {name}"))
+        _note_failure(error)
         print_traceback(error)
         if (context := _current_context()) is not None:
             context.abort(1)
@@ -365,11 +367,20 @@ def _wait_for_root() -> None:
         context.barrier()
 
 
+def _note_failure(error: Exception) -> None:
+    """In a submitted job, pass an error to the supervisor."""
+    if SAVED.value and not (launcher.rank() and getattr(error, "agreed", False)):
+        from mpidl.launch.supervisor.notes import note_failure
+
+        note_failure(error)
+
+
 def _fail(error: MpidlError) -> int:
     """Print an error once and return exit status 1.
 
     If all ranks have the error, they exit normally. Otherwise the job is aborted.
     """
+    _note_failure(error)
     context = _current_context()
     if context is None:
         # Without MPI the ranks cannot compare errors. If rank 0 fails too, mpirun ends the others

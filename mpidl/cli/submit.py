@@ -9,20 +9,30 @@ predict, generate or evaluate, write it after submit: mpidl submit predict RUN D
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from msgspec import structs
+
 from mpidl.cli.arguments import Faults, Overrides, check_alone, whole
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
-from mpidl.cli.launch import HangTimeout, RestartOptions
+from mpidl.cli.launch import (
+    ExistingCheckpoints,
+    HangTimeout,
+    LogOptions,
+    RestartOptions,
+    locate_script,
+)
 from mpidl.cluster.records import BATCH_COMMANDS
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, reading, refuse_existing
-from mpidl.log import route_notes
+from mpidl.log import logger, route_notes
 
 if TYPE_CHECKING:
+    from mpidl.cluster.profile import ClusterProfile
     from mpidl.cluster.sizing import JobOptions, JobWorkload
     from mpidl.cluster.submit import PlannedJob
 
@@ -30,19 +40,30 @@ if TYPE_CHECKING:
 COUNT = whole(1, 1 << 20)
 
 
+def _read_option(text: str) -> str:
+    if not (text.startswith("-") and text.isprintable()):
+        raise argparse.ArgumentTypeError(f"expected an option such as --mem=64G, got {text!r}")
+    return text
+
+
 class SubmitCommand(Command, frozen=True):
     """Options of `mpidl submit`.
 
     Attributes:
-        config: The run configuration, a TOML file (docs/reference/settings.md); a Python script; or
-            predict, generate or evaluate, followed by its arguments.
+        config: The run configuration, a TOML file (docs/reference/settings.md); a Python script or
+            a command on PATH; or predict, generate or evaluate, followed by its arguments.
+        module: Run the script as a module, like python -m.
         nodes: Number of nodes.
         ranks_per_node: Ranks per node (default: one per GPU, or one per 4 cores).
         cores_per_rank: Cores per rank (default: the node's cores divided by its ranks).
         gpus_per_node: GPUs per node (default: all).
         time: Time limit of each job, as HH:MM:SS or in minutes.
+        notice: Seconds before the time limit at which the job is told to save (default: 120, more
+            for a large model, and at most a quarter of the limit).
         partition: Partition or queue (default: from cluster.toml).
         account: Account to charge.
+        scheduler_option: An option of sbatch, qsub, bsub or flux batch, such as --mem=64G or
+            --qos=long; may be given several times.
         array: Submit a job array with one task for each configuration in this sweep file.
         chain: Submit a chain of N dependent jobs, for sites that do not allow requeuing.
         after: Start after this job has ended.
@@ -56,14 +77,17 @@ class SubmitCommand(Command, frozen=True):
     ACCESS = NOTHING
     STARTS_PROGRAMS = True
     config: Annotated[str, Positional(metavar="CONFIG_OR_SCRIPT")]
+    module: Annotated[bool, Flag("-m", alias="--module")] = False
     overrides: Overrides = ()
     nodes: Annotated[int, Flag(read=COUNT)] = 1
     ranks_per_node: Annotated[int, Flag(read=COUNT)] = 0
     cores_per_rank: Annotated[int, Flag(read=COUNT)] = 0
     gpus_per_node: Annotated[int | None, Flag(read=whole(0, 64), metavar="N")] = None
     time: Annotated[str, Flag(metavar="HH:MM:SS")] = ""
+    notice: Annotated[int, Flag(read=whole(1, 65535), metavar="SECONDS")] = 0
     partition: str = ""
     account: str = ""
+    scheduler_option: Annotated[tuple[str, ...], Flag(read=_read_option, metavar="OPTION")] = ()
     array: Annotated[Path | None, Flag(metavar="SWEEP.toml")] = None
     chain: Annotated[int, Flag(read=COUNT, metavar="N")] = 1
     after: Annotated[str, Flag(metavar="JOB")] = ""
@@ -74,11 +98,12 @@ class SubmitCommand(Command, frozen=True):
     run_dir: Annotated[str, Flag(metavar="DIR")] = ""
     hang_timeout: HangTimeout = 0.0
     restart: RestartOptions = RestartOptions()
+    existing: ExistingCheckpoints = ExistingCheckpoints()
+    logs: LogOptions = LogOptions()
 
     def run(self) -> JsonObject:
         """Check and submit the job. Needs no MPI."""
         from mpidl.cluster import jobs
-        from mpidl.cluster.profile import load_profile
         from mpidl.cluster.program import is_program, plan_batch, plan_program
         from mpidl.cluster.submit import plan_job, submit
 
@@ -87,15 +112,16 @@ class SubmitCommand(Command, frozen=True):
         notes: dict[str, None] = {}  # tasks of a sweep have the same ones
         with route_notes(notes.setdefault):
             is_batch = options.config in BATCH_COMMANDS
-            if not is_batch and is_program(options.config):
-                plan = plan_program(options, load_profile(self.cluster), _launch_options(self))
+            if self.module or (not is_batch and is_program(options.config)):
+                plan = plan_program(options, _load_profile(self), _launch_options(self))
+                _check_existing(self, options)
             elif given := _launch_options(self):
                 what, remedy = "this option is for Python scripts only", "remove it"
                 raise ConfigError(what, option=given[0].partition("=")[0], remedy=remedy)
             elif is_batch:
-                plan = plan_batch(options, load_profile(self.cluster), _check_batch(options))
+                plan = plan_batch(options, _load_profile(self), _check_batch(options))
             else:
-                plan = plan_job(options, load_profile(self.cluster))
+                plan = plan_job(options, _load_profile(self))
         for text in notes:
             print(f"note: {text}", file=sys.stderr)
         print(describe(plan), file=sys.stderr)
@@ -127,8 +153,9 @@ class SubmitCommand(Command, frozen=True):
             return word in flags or takes_value(word.partition("=")[0])
 
         others = [word for word in (*own, *passed) if not is_own(word)]
-        if not others or others[0] not in BATCH_COMMANDS:
-            return own, passed
+        if not others or others[0] not in BATCH_COMMANDS or {"-m", "--module"} & set(own):
+            is_script = others and not others[0].endswith(".toml")
+            return [*(_read_pet_layout() if is_script else ()), *own], passed
         return [others[0], *filter(is_own, (*own, *passed))], others[1:]
 
     @classmethod
@@ -136,9 +163,50 @@ class SubmitCommand(Command, frozen=True):
         from mpidl.cluster.program import is_program
 
         script = str(given.config)
-        if not is_program(script):
+        if not (given.module or is_program(locate_script(script))):
             return ""
-        return f"arguments of {script} itself come after --: mpidl submit {script} -- ARGUMENTS"
+        return (
+            f"arguments of {script} itself come after --: mpidl submit {script} -- ARGUMENTS; "
+            "those of the batch system need --scheduler-option"
+        )
+
+
+def _read_pet_layout() -> list[str]:
+    """Return the options that torchrun's variables for the numbers of nodes and ranks stand for."""
+    options = {"--nodes": "PET_NNODES", "--ranks-per-node": "PET_NPROC_PER_NODE"}
+    values = {option: os.environ.get(name, "") for option, name in options.items()}
+    return [f"{option}={value}" for option, value in values.items() if value.isdecimal()]
+
+
+def _load_profile(args: SubmitCommand) -> ClusterProfile:
+    """Return the cluster's profile, with this command's scheduler options after the site's."""
+    from mpidl.cluster.profile import load_profile
+
+    profile = load_profile(args.cluster)
+    options = (*profile.cluster.options, *args.scheduler_option)
+    return structs.replace(profile, cluster=structs.replace(profile.cluster, options=options))
+
+
+def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
+    """Raise the job's error about checkpoints of an unknown run now, before it waits in a queue."""
+    from mpidl.cluster.program import words_of
+    from mpidl.launch.checkpoints import find_earlier_run
+    from mpidl.launch.settings import ScriptLaunch
+
+    if args.after or (args.run_dir and Path(args.run_dir).exists()):  # only the job can tell
+        return
+    for task, settings in enumerate(options.sweep or [{}]):
+        index = str(task) if options.sweep else "%a"
+        launch = ScriptLaunch(
+            options.config,
+            tuple(word.replace("%a", index) for word in (*args.passed, *words_of(settings))),
+            checkpoints=tuple(word.replace("%a", index) for word in args.restart.checkpoints),
+            restart_args=args.restart.restart_args,
+            resume=args.existing.resume,
+            overwrite=args.existing.overwrite,
+        )
+        if checkpoints := find_earlier_run(launch).checkpoints:
+            logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
 
 
 def _check_batch(options: JobOptions) -> JobWorkload:
@@ -190,8 +258,11 @@ def _launch_options(args: SubmitCommand) -> list[str]:
         ("--restart-args", args.restart.restart_args),
         ("--hang-timeout", args.hang_timeout),
         ("--run-dir", args.run_dir),
+        ("--module", args.module),
     ]
-    return [f"{name}={value}" for name, value in values if value]
+    for name, value in (structs.asdict(args.existing) | structs.asdict(args.logs)).items():
+        values.append((f"--{name.replace('_', '-')}", value))
+    return [name if value is True else f"{name}={value}" for name, value in values if value]
 
 
 def _job_options(args: SubmitCommand) -> JobOptions:
@@ -202,8 +273,9 @@ def _job_options(args: SubmitCommand) -> JobOptions:
     if args.time and not seconds:
         remedy = "write 90 (minutes), 01:30:00 or 2-00:00:00"
         raise ConfigError(f"{args.time!r} is not a time", option="--time", remedy=remedy)
+    is_name = args.module or args.config in BATCH_COMMANDS
     return JobOptions(
-        args.config,
+        args.config if is_name else locate_script(args.config),
         args.overrides,
         load_sweep(args.array) if args.array else (),
         args.nodes,
@@ -218,6 +290,7 @@ def _job_options(args: SubmitCommand) -> JobOptions:
         args.simulate,
         args.passed or (),
         args.read_data,
+        args.notice,
     )
 
 

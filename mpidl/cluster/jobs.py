@@ -17,6 +17,7 @@ from mpidl.cluster.schedulers.base import JobState, Scheduler
 from mpidl.cluster.submit import submit_script
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault import flight
+from mpidl.launch.supervisor.notes import JobNotes
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics
 ERROR = re.compile(r"mpidl: error[^:]*: (.*)")
@@ -131,7 +132,7 @@ def check_alone(submission: Submission, after: str = "") -> None:
 
 def resubmit(status: Status) -> str:
     """Resubmit a stopped job, which resumes from its latest checkpoint. Return the new job ID."""
-    Path(f"{status.script}{status.task and f'.{status.task}'}.status").unlink(missing_ok=True)
+    JobNotes(f"{status.script}{status.task and f'.{status.task}'}").remove("status", "attempts")
     tasks = [int(status.task)] if status.task else []
     scheduler, folder = SCHEDULERS[status.scheduler](), Path(status.log).parent
     return submit_script(scheduler, status.script, tasks, task=status.task, folder=folder)

@@ -35,7 +35,28 @@ choose_launcher() {
         [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
     elif [ -n "${SLURM_JOB_ID:-}" ] && [[ $(srun --version 2>/dev/null) = *\ 21.08* ]]; then
         # With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
+        task_cores=${SLURM_CPUS_PER_TASK:-}
         unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT
+    fi
+}
+
+# offers_srun: return whether srun could replace the mpirun that `choose_launcher slurm` has found.
+offers_srun() {
+    [ -z "${MPIRUN:-}" ] && [ "$launcher" != srun ] || return 1
+    plugin=${SLURM_MPI_TYPE:-$(srun_plugin)}
+    [[ $(srun --mpi=list 2>&1) = *"${plugin%%_v*}"* ]]
+}
+
+# prefer_srun: in a job, switch to srun if it can connect two ranks of this MPI library. SLURM then
+# signals the ranks themselves, whereas the signal of a preemption would kill mpirun's daemons.
+prefer_srun() {
+    local plugin ranks=$((${SLURM_NTASKS:-1} > 1 ? 2 : 1)) hosts=$((${nodes:-1} > 1 ? 2 : 1))
+    local test='from mpi4py import MPI; print(f"connected {MPI.COMM_WORLD.allreduce(1)}")'
+    if offers_srun && [[ $(timeout -k 5 60 srun --mpi="$plugin" --cpu-bind=none --nodes=$hosts \
+        --ntasks=$ranks --ntasks-per-node=$((ranks / hosts)) --kill-on-bad-exit=1 \
+        python -c "$test" 2>/dev/null </dev/null) = *"connected $ranks"* ]]; then
+        [ -z "${task_cores:-}" ] || export SLURM_CPUS_PER_TASK=$task_cores
+        choose_launcher slurm srun
     fi
 }
 

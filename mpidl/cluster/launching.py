@@ -63,18 +63,24 @@ def write_choice(scheduler: Scheduler, launcher: str) -> str:
     return f"choose_launcher {scheduler.NAME}" + (f' "{program}"' if is_known else "")
 
 
+def prefers_srun(scheduler: Scheduler, launcher: str, *, survives: bool) -> bool:
+    """Return whether a job tests srun, and uses it in place of mpirun if it works."""
+    return scheduler.LAUNCHER == "srun" and not (launcher or survives)
+
+
 def write_launch(launcher: str) -> str:
     """Return the shell command that starts a job's ranks, given `cluster.launcher`."""
     if not is_custom_launcher(launcher):
         return '"${launch[@]}"'
     program = r'^(\s*(?:\w+=\S*\s+)*[^\s"\']*(?:mpirun|mpiexec)[\w.-]*)(?=\s|$)'
-    return re.sub(program, r'\1 "${forward[@]}"', launcher)
+    command = re.sub(program, r'\1 "${forward[@]}"', launcher)
+    return f"env {command}" if re.match(r"\s*\w+=", launcher) else command
 
 
 def check_job_launcher(
     scheduler: Scheduler, cluster: ClusterConfig, *, survives: bool = False
 ) -> str:
-    """Check a job's launcher, and return the name of its program.
+    """Check a job's launcher, and return the name of its program, or of both candidates.
 
     Args:
         survives: Whether the job must continue after a rank fails.
@@ -88,7 +94,7 @@ def check_job_launcher(
     except PlatformError as error:
         logger.info(f"the launcher of the job is not checked: {error.what}")
         return _find_program(cluster.launcher)
-    program, path, kind, python, library, output, plugin = answers
+    program, path, kind, python, library, output, plugin, preferred = answers
     version = vendor.read_launcher(output)
     if survives:
         _check_survival(cluster.launcher if is_custom else "--with-ft", program, version, output)
@@ -105,6 +111,8 @@ def check_job_launcher(
         raise ConfigError(what, setting=SETTING, remedy=NAME_IT)
     elif re.search("mpirun|mpiexec", program):
         _check_version(program, version, library if is_certain else "")
+    if preferred and prefers_srun(scheduler, cluster.launcher, survives=survives):
+        return f"srun or {program}"
     return program
 
 
@@ -124,6 +132,7 @@ def _query(scheduler: Scheduler, cluster: ClusterConfig) -> list[str]:
         "mpi_library",
         "case $launcher in srun) $program --mpi=list ;; flux) ;; *) $program --version ;; esac",
         '[ "$launcher" != srun ] || echo "${SLURM_MPI_TYPE:-$(srun_plugin)}"',
+        '[ "$scheduler" = slurm ] && offers_srun && echo srun',
     )
     lines = [
         *prepare_setup(cluster.setup),

@@ -36,7 +36,7 @@ class ClusterConfig(Section, frozen=True):
         setup: Shell lines that run at the start of each job, to load modules and activate Python.
         options: Additional scheduler options, such as "--constraint=ib".
         launcher: "srun", or the whole command that starts the ranks, such as "srun --mpi=pmix
-            --cpu-bind=none". Empty detects the site's launcher: mpirun, PALS mpiexec or srun.
+            --cpu-bind=none". Empty detects the site's launcher: srun, mpirun or PALS mpiexec.
         ranks_per_node: Number of ranks per node. 0 uses one rank per GPU, or one per 4 cores on
             nodes without GPUs.
     """

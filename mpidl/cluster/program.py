@@ -7,6 +7,7 @@ import io
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +20,8 @@ from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
 from mpidl.cluster.submit import REQUIRE_GPUS, PlannedJob, new_submission, plan_request, write_job
 from mpidl.errors import ConfigError, os_remedy
 from mpidl.files import meant
+from mpidl.launch.identity import find_script_code
+from mpidl.launch.settings import has_python_header
 from mpidl.log import logger
 
 SCRIPT, NOTEBOOK = ".py", ".ipynb"
@@ -39,7 +42,7 @@ def is_program(path: str) -> bool:
             first = file.readline(200)
     except OSError:
         return False
-    if first.startswith(b"#!") and b"python" not in first:
+    if first.startswith(b"#!") and not has_python_header(path):
         raise ConfigError(
             "is a script of another language, not Python",
             file=path,
@@ -61,7 +64,10 @@ def plan_program(
         MpidlError: The job could not start, or would end at once.
     """
     _check_options(wish)
-    check_program(wish.config)
+    if "--module" in options:
+        _check_module(wish.config)
+    else:
+        check_program(wish.config)
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, JobWorkload())
     launcher = check_job_launcher(scheduler, profile.cluster)
@@ -69,9 +75,9 @@ def plan_program(
     arguments = set_arguments(
         [wish.config, *wish.arguments], [words_of(task) for task in wish.sweep]
     )
-    words = [*options, f"--job-notice={request.notice}"]
-    arguments.insert(0, f"launch_options=({shlex.join(words)})")
-    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher)
+    arguments.insert(0, f"launch_options=({shlex.join(options)})")
+    job = write_job(scheduler, request, submission, arguments, profile.cluster, launcher, "program")
+    return replace(job, code=find_script_code(wish.config, is_module="--module" in options))
 
 
 def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> PlannedJob:
@@ -88,7 +94,7 @@ def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> 
     if request.gpus and work.can_use(request.gpu_vendor) and work.backend == "auto":
         arguments = [*REQUIRE_GPUS, *arguments]
     submission = new_submission(wish, scheduler, ())
-    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher)
+    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher, "batch")
 
 
 def _check_options(wish: JobOptions) -> None:
@@ -116,6 +122,17 @@ def words_of(settings: Settings) -> list[str]:
         listed = value if isinstance(value, list) else [] if value is True else [value]
         words += [f"--{name}", *map(str, listed)]
     return words
+
+
+def _check_module(name: str) -> None:
+    if not all(part.isidentifier() for part in name.split(".")) or name.endswith(SCRIPT):
+        remedy = "pass a dotted name such as package.train, or a script without -m"
+        raise ConfigError(f"{name!r} is not the name of a module", option="-m", remedy=remedy)
+    if not find_script_code(name, is_module=True):
+        logger.info(
+            f"this Python ({sys.executable}) has no module {name}: the job ends at once, unless "
+            "cluster.setup provides it"
+        )
 
 
 def check_program(path: str) -> None:

@@ -45,13 +45,6 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the job runs a Python script rather than a TOML configuration."""
         return not self.outputs
 
-    @property
-    def template(self) -> str:
-        """The name of the template that launches the ranks."""
-        if not self.is_program:
-            return "train.sh"
-        return "batch.sh" if self.config in BATCH_COMMANDS else "program.sh"
-
     def run_folder(self, task: str) -> Path:
         """Return the output folder of an array task, or of the run if `task` is empty."""
         output = Path(self.folder) / self.outputs[int(task or 0)]
@@ -133,6 +126,7 @@ def forget(submission: Submission) -> None:
     script = Path(submission.script)
     for path in (script, script.with_suffix(".json"), jobs_file(submission.script)):
         path.unlink(missing_ok=True)
+    submission.notes("", "code").unlink(missing_ok=True)
 
 
 def load_records() -> Iterator[Submission]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
-from textwrap import indent
+from typing import Literal
 
 from mpidl.cluster.launching import (
+    prefers_srun,
     prepare_setup,
     read_template,
     write_choice,
@@ -18,28 +19,36 @@ from mpidl.cluster.launching import (
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler
 
-CHAINED = 'echo "${cause:-time limit: saved}; the next job of the chain continues"\nexit 0'
-RESTARTED = """\
-# SIGUSR1 arrived during start-up, but an earlier attempt has trained: treat it as a clean stop.
-if [ "$status" = 138 ] && {{ {}; }}; then
-    status=75
-fi
-"""
-AGAIN = '[ -n "${again:-}" ]'  # a rank was lost before, in this job
+JobKind = Literal["train", "program", "batch"]
+CHAINED = 'echo "$cause; the next job of the chain continues"; exit 0'
 OVER = """\
 if [ -e "$notes.status" ]; then
     echo "an earlier job of the chain has ended the script: nothing is left to do"
     exit 0
 fi
 """
-LOST = """\
-    # Open MPI 5 may end with exit status 0 when a node is lost.
-    if [ "$status" = 0 ] && [ ! -e "$notes.end" ]; then status=76; fi
-"""
-TIMER = """\
-# The batch system does not signal this shell {notice} s before the time limit, so use a timer.
-(trap 'kill $!' TERM; sleep {seconds} & wait $! && kill -USR1 $$) & timer=$!
-trap 'kill $timer 2>/dev/null' EXIT"""
+# Shell lines that turn "$@" into the command of a rank, for each kind of job
+COMMANDS = {
+    "train": """\
+# --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
+set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json""",
+    "batch": 'set -- mpidl "$@" --json',
+    "program": """\
+[ -z "$task" ] || launch_options=("${launch_options[@]//%a/$task}")
+run=mpidl-runs/$(basename @NOTES@ .sh)
+for option in "${launch_options[@]}"; do
+    options+=(--option="$option")
+    [[ $option != --run-dir=* ]] || run=${option#*=}
+done
+run+=${task:+/task-$task}
+options+=(--run="$run")
+set -- python -m mpidl launch "${launch_options[@]}" --run-dir="$run" --job-notes="$notes" -- "$@"
+[ "$launcher" != pals ] || export WORLD_SIZE=${launch[2]} # which HPE's launcher omits""",
+}
+# The ranks' Python may exist only in a container, and that of the login node may not run here.
+PYTHON = """\
+python={}
+"$python" -P -c 'import mpidl, msgspec' 2>/dev/null || python=python"""
 
 
 @dataclass(frozen=True)
@@ -53,8 +62,9 @@ class Script:
         arguments: Shell lines that set "$@" to the arguments of `mpidl train` or of a Python
             script.
         launcher: The setting `cluster.launcher`.
-        body: Template that launches the ranks: "train.sh", "program.sh" for a Python script, or
-            "batch.sh" for inference.
+        kind: "train", "program" for a Python script, or "batch" for inference.
+        python: The preferred interpreter of the supervisor; empty for the one on PATH.
+        notes: A shell word for the path prefix of the job's notes; empty for `path`.
     """
 
     path: str
@@ -62,32 +72,34 @@ class Script:
     setup: Sequence[str]
     arguments: Sequence[str]
     launcher: str = ""
-    body: str = "train.sh"
+    kind: JobKind = "train"
+    python: str = ""
+    notes: str = ""
 
 
 def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     """Return the text of a job script."""
-    requeue = scheduler.again(shlex.quote(script.path))
-    again = requeue if request.resubmits else CHAINED
-    timer = TIMER.format(
-        notice=request.notice,
-        seconds=max(1, request.seconds - request.notice),
-    )
+    again = scheduler.again(shlex.quote(script.path))
+    if not request.resubmits:  # after other causes, the chain waits for a job that keeps its ID
+        at_limit = f'if [[ $cause = *"time limit"* || $cause = *stopped ]]; then\n    {CHAINED}\nfi'
+        again = f"{at_limit}\n{again}" if scheduler.KEEPS_JOB_ID else CHAINED
     launcher, command = render_launcher(scheduler, request, script.launcher)
-    common = f"{launcher}\n\n{read_template('common.sh')}"
-    text = read_template(script.body).replace("@COMMON@\n", common)
     # Flux signals only ranks that it has started itself
     uses_scheduler = not script.launcher or scheduler.COMMAND in script.launcher.split()
+    signal = scheduler.SIGNAL if uses_scheduler else Scheduler.SIGNAL
+    options = [f"--notice={request.notice}", f"--signal={shlex.quote(signal)}"]
+    if not scheduler.signals(request):
+        options.append(f"--seconds=$(({request.seconds} - SECONDS))")
+    text = read_template("job.sh")
     pieces = {
-        "@SIGNAL@": scheduler.SIGNAL if uses_scheduler else Scheduler.SIGNAL,
+        "@LAUNCHER@": launcher,
+        "@COMMAND@": COMMANDS[script.kind],
+        "@OPTIONS@": " ".join(options),
+        "@PYTHON@": PYTHON.format(shlex.quote(script.python)) if script.python else "python=python",
         "@LAUNCH@": command,
-        "@PATH@": shlex.quote(script.path),
-        "@OVER@\n": "" if request.resubmits else OVER,
-        "@LOST@\n": LOST if request.all_nodes > 1 else "",
-        "@RESTARTED@\n": RESTARTED.format(" || ".join(filter(None, (AGAIN, scheduler.RESTARTED)))),
-        "@TIMER@\n": "" if scheduler.signals(request) else f"{timer}\n",
-        "@AGAIN@": indent(again, "    "),
-        "@REQUEUE@": indent(requeue if scheduler.KEEPS_JOB_ID else again, "    "),
+        "@NOTES@": script.notes or shlex.quote(script.path),
+        "@OVER@\n": "" if request.resubmits or script.kind == "train" else OVER,
+        "@AGAIN@": again,
     }
     for mark, piece in pieces.items():
         text = text.replace(mark, piece)
@@ -105,6 +117,7 @@ def render_launcher(scheduler: Scheduler, request: JobRequest, launcher: str) ->
         read_template("launcher.sh"),
         f'nodes={scheduler.NODES or request.all_nodes} hostfile="{scheduler.HOSTFILE}"',
         write_choice(scheduler, launcher),
+        *["prefer_srun"] * prefers_srun(scheduler, launcher, survives=request.survives),
         f"set_launch {scheduler.placement(request)}{options}",
     )
     return "\n".join(lines), write_launch(launcher)
@@ -149,12 +162,13 @@ def sample_script(scheduler: Scheduler) -> str:
         "all of them, because CUDA copies between GPUs directly only where one process sees both",
         "(so not --gpus-per-task).",
         "`mpidl submit` writes such scripts for your cluster (docs/how-to/clusters.md). This one",
-        "is made from the same text: mpidl/cluster/train.sh.",
+        "is made from the same text: mpidl/cluster/job.sh.",
     )
     setup = (
         "# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).",
         'source "${MPIDL_VENV:-.venv}/bin/activate"',
     )
     arguments = ("[ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml",)
-    script = Script("scripts/slurm/train.sbatch", intro, setup, arguments)
+    notes = "${MPIDL_JOBS:-$HOME/.local/state/mpidl/jobs}/sbatch-$SLURM_JOB_ID"
+    script = Script("scripts/slurm/train.sbatch", intro, setup, arguments, notes=notes)
     return render(scheduler, JobRequest("mpidl"), script)

@@ -96,6 +96,7 @@ class JobOptions:
         simulate: Faults to inject, as in `mpidl train --simulate`, or None.
         arguments: Arguments of the Python script.
         reads_data: Whether the checks may open the datasets.
+        notice: Seconds from the warning signal to the time limit.
     """
 
     config: str
@@ -113,6 +114,7 @@ class JobOptions:
     simulate: str | None = None
     arguments: Sequence[str] = ()
     reads_data: bool = True
+    notice: int = 0
 
 
 @dataclass(frozen=True)

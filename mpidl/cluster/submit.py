@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -24,13 +25,15 @@ from mpidl.cluster.records import (
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import ask
-from mpidl.cluster.script import Script, render, set_arguments
+from mpidl.cluster.script import JobKind, Script, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
 from mpidl.config.load import check_inputs
 from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.injection import parse
+from mpidl.launch.identity import note_submitted_code
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 
 NOTICE = 120  # seconds before the time limit in which the run saves
@@ -50,6 +53,7 @@ class PlannedJob:
     Attributes:
         text: Script of the job.
         launcher: Name of the program that starts the ranks; empty if unknown.
+        code: The paths of a Python script and of the user's files that it imports.
     """
 
     scheduler: Scheduler
@@ -57,6 +61,7 @@ class PlannedJob:
     submission: Submission
     text: str
     launcher: str = ""
+    code: tuple[str, ...] = ()
 
 
 def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
@@ -87,7 +92,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
         parse(wish.simulate, request.total)
         faults = ["--simulate", wish.simulate]
     margin = NOTICE + int(largest / WRITE_RATE)
-    request = replace(request, notice=min(margin, request.seconds // 4))
+    request = replace(request, notice=wish.notice or min(margin, request.seconds // 4))
     arguments = set_arguments(
         [wish.config, *_set(wish.overrides), *faults],
         [_set(overrides(task)) for task in wish.sweep],
@@ -114,7 +119,10 @@ def plan_request(
     limits = choose_nodes(wish, limits, work)
     request = size_job(wish, profile, name, limits, work)
     check_limits(request, name, limits)
-    return replace(request, notice=min(NOTICE, request.seconds // 4))
+    if wish.notice > request.seconds // 2:
+        what = f"must be at most half of the time limit ({request.seconds} s), got {wish.notice}"
+        raise ConfigError(what, option="--notice", remedy="lower it, or raise --time")
+    return replace(request, notice=wish.notice or min(NOTICE, request.seconds // 4))
 
 
 def new_submission(wish: JobOptions, scheduler: Scheduler, outputs: tuple[str, ...]) -> Submission:
@@ -140,6 +148,7 @@ def write_job(
     arguments: Sequence[str],
     cluster: ClusterConfig,
     launcher: str,
+    kind: JobKind = "train",
 ) -> PlannedJob:
     """Generate the job script. `arguments` are shell lines that set the command's arguments."""
     script = Script(
@@ -148,7 +157,8 @@ def write_job(
         [f"cd {shlex.quote(submission.folder)} || exit", *cluster.setup],
         arguments,
         cluster.launcher,
-        submission.template,
+        kind,
+        sys.executable,
     )
     return PlannedJob(scheduler, request, submission, render(scheduler, request, script), launcher)
 
@@ -191,6 +201,8 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
         PlatformError: The scheduler rejects a job. If it rejects the first, the record is deleted.
     """
     save_script(plan.submission, plan.text)
+    if plan.code:
+        note_submitted_code(JobNotes(plan.submission.script), plan.code)
     numbers: list[str] = []
     before: list[str] = []
     try:

@@ -213,6 +213,14 @@ def job_id() -> str:
     return value[:100] if value.isprintable() else ""
 
 
+def array_task() -> str:
+    """Return the index of this task in its job array, or an empty string outside an array."""
+    index = read_count(["MPIDL_TASK", "SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX"], -1)
+    if index < 0:  # LSF counts from 1
+        index = read_count(["LSB_JOBINDEX"], 0) - 1
+    return str(index) if index >= 0 else ""
+
+
 def restart_count() -> int:
     """Return how often SLURM has requeued this job; other schedulers do not report it."""
     return read_count(["SLURM_RESTART_COUNT"], 0)

@@ -73,6 +73,7 @@ class Stacks:
         self._file = path.open("rb+", buffering=0)
         self._offset = self._file.seek(offset)
         self._on_sigterm = False
+        self._requested_end = self._offset  # the position after the last dump on request
         self._written = False
         self._lock = threading.Lock()
         self._before = faulthandler.is_enabled()
@@ -83,14 +84,18 @@ class Stacks:
         with self._lock:
             if not self._written and not self._file.closed:
                 self._written = True
-                faulthandler.dump_traceback(self._file)
+                self._dump()
 
     def replace(self) -> None:
         """Dump the stacks in place of all earlier dumps."""
         with self._lock:
             os.pwrite(self._file.fileno(), bytes(self._file.tell() - self._offset), self._offset)
             self._file.seek(self._offset)
-            faulthandler.dump_traceback(self._file)
+            self._dump()
+
+    def _dump(self) -> None:
+        faulthandler.dump_traceback(self._file)
+        self._requested_end = self._file.tell()
 
     def write_on_sigterm(self) -> None:
         """Dump the stacks before SIGTERM ends this process, unless a handler is installed later."""
@@ -98,6 +103,18 @@ class Stacks:
             self._on_sigterm = True
             faulthandler.register(signal.SIGTERM, self._file, chain=True)
             os.register_at_fork(after_in_child=self._leave_sigterm)
+
+    def defer_sigterm(self) -> None:
+        """After `write_on_sigterm`, let the process continue after the dump."""
+        if self._on_sigterm:
+            faulthandler.unregister(signal.SIGTERM)
+            faulthandler.register(signal.SIGTERM, self._file, all_threads=False)
+
+    @property
+    def has_deferred_sigterm(self) -> bool:
+        """Whether SIGTERM has caused a dump."""
+        with self._lock:
+            return self._file.tell() != self._requested_end
 
     def _leave_sigterm(self) -> None:
         """Stop dumping on SIGTERM, and keep the handler that the program has installed since."""

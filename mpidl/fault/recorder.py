@@ -86,7 +86,7 @@ class Recorder:
         sharedfs.refresh(folder)
         self._memory = _map(self.path, slot)
         self._text_offset = slot.text_offset
-        self._stacks = Stacks(self.path, slot.text_offset + flight.SIGNAL_BYTES)
+        self.stacks = Stacks(self.path, slot.text_offset + flight.SIGNAL_BYTES)
         node = socket.gethostname().encode()[:63]
         header = (flight.MAGIC, rank, ranks, os.getpid(), wall or time.time(), now, node)
         flight.HEADER.pack_into(self._memory, 0, *header)
@@ -107,7 +107,7 @@ class Recorder:
         self._wakeup = signal.set_wakeup_fd(self._signals, warn_on_full_buffer=False)
         self._handler = signal.getsignal(signal.SIGTERM)
         if is_guest:
-            self._stacks.write_on_sigterm()
+            self.stacks.write_on_sigterm()
         elif self._handler is signal.SIG_DFL:  # only signals with a handler are noted
             signal.signal(signal.SIGTERM, _terminate)
         journal.latest.journal = self._journal
@@ -148,7 +148,7 @@ class Recorder:
             self._note_memory()
             last = now
             if signal.SIGTERM in self.signals():
-                self._stacks.write()
+                self.stacks.write()
             if self._delay and now - flushed > self._delay:
                 flushed = now
                 os.fdatasync(self._signals)  # also what was written through memory
@@ -165,7 +165,7 @@ class Recorder:
 
     def dump_stacks(self) -> None:
         """Record the current stacks in place of earlier ones."""
-        self._stacks.replace()
+        self.stacks.replace()
 
     def _note_memory(self) -> None:
         used = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
@@ -173,7 +173,7 @@ class Recorder:
 
     def _watchdog_reports(self, text: str, causes: Sequence[int]) -> None:
         """Dump the stacks after a watchdog timeout, and record any `text` as the exit reason."""
-        self._stacks.write()
+        self.stacks.write()
         if text:
             self.end("watchdog", text, causes)
 
@@ -216,7 +216,7 @@ class Recorder:
         journal.latest.journal = None
         if _record_fast is not None:
             _record_fast(None)
-        self._stacks.close()
+        self.stacks.close()
         signal.set_wakeup_fd(self._wakeup)
         if signal.getsignal(signal.SIGTERM) is _terminate:
             signal.signal(signal.SIGTERM, self._handler)

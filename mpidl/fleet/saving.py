@@ -174,7 +174,7 @@ class LoopCheckpoints:
         single = target.suffix == SUFFIX
         path = target if single else ckpt.checkpoint_path(_checkpoint_folder(target), step)
         if not single:
-            self.lock.before_save(path.parent, self.context)
+            self.lock.before_save(path.parent, step, self.context)
         finish = (lambda: None) if single else partial(loops.prune_loop_folder, path, step, keep)
         ckpt.begin_writing(path, snapshot, self.context, finish).finish()
         return path

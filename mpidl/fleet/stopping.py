@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable
 
 from mpidl.comm.signals import StopRequest
+from mpidl.patches.workers import shield_workers
 
 _begun = time.monotonic()
 
@@ -51,6 +53,8 @@ class Stops:
         if self._signals is None and threading.current_thread() is threading.main_thread():
             self._signals = StopRequest()
             self._signals.install()
+            if "torch" in sys.modules:
+                shield_workers()
 
 
 # Signal handlers are process-wide, so this object is too.

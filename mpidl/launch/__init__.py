@@ -1,9 +1,10 @@
 """`mpidl launch`: runs an unchanged training script as torchrun would, and observes it.
 
-* `local` starts the ranks on one machine; `rank` prepares a rank and runs the script in it.
+* `supervisor` starts and restarts the ranks; `rank` prepares a `process` and runs the script in it.
 * `meeting`: the ranks learn each other's hosts through files, so that MPI remains the script's.
 * `observer` writes the run directory, from the events of `steps`, and reports `stalls`.
 * `checkpoints` follows the script's checkpoint files; `ending` reports a failure once.
+* `identity` records which command has written a run's checkpoints.
 
 This package runs inside the script's process. It must not import NumPy, PyTorch, h5py or MPI, whose
 thread counts and libraries depend on what the script does before it imports them.

@@ -6,23 +6,33 @@ A file is a new checkpoint if its size or modification time has changed, so no c
 from __future__ import annotations
 
 import glob
+import hashlib
 import os
+import re
 import shlex
 import threading
-from collections.abc import Iterable, Sequence
+import zipfile
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain, dropwhile, islice, takewhile
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from mpidl import sharedfs
-from mpidl.errors import UNDECODABLE
+from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.files import write_file
+from mpidl.launch import identity
+from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
+from mpidl.launch.settings import ScriptLaunch
+from mpidl.log import logger
 from mpidl.observe.versions import add_version, read_versioned
 
 PLACEHOLDER = "{checkpoint}"
 NAME = "checkpoints.json"
+_ESCAPED = re.compile(r"\[([*?[])\]")  # by `glob.escape`
 Files = dict[str, tuple[int, int]]  # the modification time and size of each path
 
 
@@ -48,6 +58,72 @@ def fill_arguments(text: str, checkpoint: str) -> list[str]:
     return [word.replace(PLACEHOLDER, checkpoint) for word in shlex.split(text)]
 
 
+def _make_absolute(patterns: Iterable[str]) -> tuple[str, ...]:
+    here = glob.escape(str(Path.cwd()))  # the script may change its working directory
+    return tuple(str(Path(here, Path(pattern).expanduser())) for pattern in patterns)
+
+
+def _record_paths(patterns: Sequence[str]) -> tuple[Path, Path]:
+    """Return the places for the record of a script's checkpoints: beside and in their folder.
+
+    The first is preferred, since a script may take each file in that folder for a checkpoint.
+    """
+    pattern = Path(min(patterns))
+    literal = takewhile(
+        lambda part: not glob.has_magic(_ESCAPED.sub("", part)), pattern.parent.parts
+    )
+    folder = Path(*(_ESCAPED.sub(r"\1", part) for part in literal))
+    rest = "/".join(pattern.parts[len(folder.parts) :])  # tasks of a sweep may share the folder
+    name = f".{hashlib.sha256(os.fsencode(rest)).hexdigest()[:8]}{identity.NAME}"
+    return folder.parent / f".{folder.name}{name}", folder / name
+
+
+def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
+    """Return the existing checkpoints that a new run of a script continues, and their command.
+
+    Raises:
+        ConfigError: The script would start over among checkpoints of an unknown origin.
+    """
+    patterns = _make_absolute(settings.checkpoints)
+    files = find_files(patterns)
+    if settings.overwrite or not files:
+        return RunRecord()
+    records = map(identity.read_run_record, _record_paths(patterns))
+    record = max(records, key=lambda record: len(record.checkpoints))
+    known = {saved.path: saved for saved in record.checkpoints}
+    names = sorted(files, key=lambda name: (files[name], name))
+    if not settings.resume:
+        given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
+        is_chosen = not given.isdisjoint(map(os.path.realpath, names))  # by the user's arguments
+        if is_chosen and record.command.words[1:] != settings.arguments:
+            return RunRecord()
+        # The batch scripts of 0.5.0 cannot have either option.
+        if not known and settings.restart_args and not settings.notice:
+            raise ConfigError(
+                f"{len(names)} file(s) of an unknown run match, and the script would start over "
+                f"and may overwrite them. The newest is {names[-1]}",
+                option="--checkpoints",
+                remedy="give mpidl --resume to continue from it, or --overwrite to start over",
+            )
+        names = list(dropwhile(lambda name: os.path.normpath(name) not in known, names))
+    history: list[SavedFile] = []
+    for number, name in enumerate(names[-identity.KEPT :], 1):
+        saved = known.get(os.path.normpath(name), history[-1] if history else SavedFile(name))
+        history.append(SavedFile(name, saved.step, number))
+    return RunRecord(record.command, tuple(history))
+
+
+def _find_defect(path: Path) -> str:
+    """Return why a checkpoint is certain not to load, or an empty string."""
+    if not sharedfs.exists(path):
+        return "is missing"
+    with suppress(OSError), path.open("rb") as file:
+        start = file.read(4)
+        if not start or (start == b"PK\3\4" and not zipfile.is_zipfile(file)):  # of torch.save
+            return "is truncated"
+    return ""
+
+
 class LatestCheckpoint(msgspec.Struct, frozen=True):
     """The newest checkpoint of a run.
 
@@ -58,6 +134,11 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
         step: Number of optimizer steps when the checkpoint was found.
         count: Number of checkpoints so far.
         has_steps: Whether the run has taken a step of a PyTorch optimizer.
+        command: The command of the latest job.
+        record: The path of the run's record, which a later run of the script finds.
+        history: The latest checkpoints, oldest first.
+        rejected: The paths of checkpoints from which restarts have failed.
+        furthest: The checkpoint that was last counted as progress.
     """
 
     patterns: tuple[str, ...] = ()
@@ -66,13 +147,16 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
     step: int = 0
     count: int = 0
     has_steps: bool = False
+    command: RunCommand = RunCommand()
+    record: str = ""
+    history: tuple[SavedFile, ...] = ()
+    rejected: tuple[str, ...] = ()
+    furthest: SavedFile = SavedFile("")
 
     @property
     def progress(self) -> str:
-        """A text that changes with each checkpoint, unless no step was taken since the last one."""
-        if not self.count:
-            return ""
-        return f"step {self.step}" if self.has_steps else f"checkpoint {self.count}"
+        """A text that changes with each checkpoint that gets further than all earlier ones."""
+        return f"checkpoint {self.furthest.number}" if self.furthest.path else ""
 
 
 class CheckpointTracker:
@@ -84,13 +168,71 @@ class CheckpointTracker:
         with suppress(OSError, *UNDECODABLE):
             raw = read_versioned(self._path)
             self.latest = msgspec.json.decode(raw, type=LatestCheckpoint)
+        if self.latest.path and not self.latest.history:  # written by 0.5.0
+            saved = SavedFile(self.latest.path, self.latest.step, self.latest.count)
+            self.latest = replace(self.latest, history=(saved,), furthest=saved)
+
+    def prepare_job(self, settings: ScriptLaunch, command: RunCommand) -> None:
+        """Choose the checkpoint that a job resumes from, and report changes of its command.
+
+        Raises:
+            ConfigError: The existing checkpoints belong to another run.
+        """
+        self.catch_up()
+        before = self.latest.command
+        if _make_absolute(settings.checkpoints) != self.latest.patterns:
+            earlier = find_earlier_run(settings)
+            if earlier.checkpoints:
+                before = earlier.command
+                newest = earlier.checkpoints[-1]
+                identity.require_same_task(before, command, Path(newest.path))
+                # Without a path, this checkpoint does not count as progress of the new job.
+                self._store(history=earlier.checkpoints, furthest=replace(newest, path=""))
+            self.watch(settings.checkpoints)
+        identity.report_changes(before, command)
+        chosen = self._choose(can_skip=PLACEHOLDER in settings.restart_args)
+        self._store(command=command, path=chosen.path, step=chosen.step)
+
+    def _choose(self, *, can_skip: bool) -> SavedFile:
+        """Return the newest usable checkpoint, else the newest that exists, else an empty one."""
+        history = self.latest.history
+        existing = (saved for saved in reversed(history) if sharedfs.exists(Path(saved.path)))
+        chosen = next(chain(self._find_usable() if can_skip else (), existing), SavedFile(""))
+        if can_skip and history and chosen != history[-1]:
+            defect = _find_defect(Path(history[-1].path)) or "has led to an error"
+            instead = f"resuming from {chosen.path}" if chosen.path else "starting over"
+            logger.warning(f"the checkpoint {history[-1].path} {defect}: {instead}")
+        return chosen
+
+    def _find_usable(self) -> Iterator[SavedFile]:
+        for saved in reversed(self.latest.history):
+            if saved.path not in self.latest.rejected and not _find_defect(Path(saved.path)):
+                yield saved
+
+    def has_previous(self) -> bool:
+        """Return whether a usable checkpoint would remain after `reject_newest`."""
+        return len(list(islice(self._find_usable(), 2))) == 2
+
+    def reject_newest(self) -> None:
+        """Skip the newest usable checkpoint until the script rewrites it. The file stays."""
+        newest = [saved.path for saved in islice(self._find_usable(), 1)]
+        self._store(rejected=(*self.latest.rejected, *newest))
+
+    def forget_failures(self) -> None:
+        """Accept all checkpoints again, and measure progress from the newest that exists."""
+        if self.latest.history:
+            self._store(rejected=(), furthest=self._choose(can_skip=False))
 
     def watch(self, patterns: Sequence[str]) -> None:
-        """Follow other patterns from now on. Files that match already are not of this run."""
-        here = glob.escape(str(Path.cwd()))  # the script may change its working directory
-        absolute = tuple(str(Path(here, Path(pattern).expanduser())) for pattern in patterns)
-        if absolute != self.latest.patterns:
-            self._store(patterns=absolute, files=find_files(absolute))
+        """Follow other patterns from now on. Files that match already are not new checkpoints."""
+        absolute = _make_absolute(patterns)
+        record = ""
+        if absolute:
+            beside, inside = _record_paths(absolute)
+            is_writable = os.access(beside.parent, os.W_OK) or not beside.parent.exists()
+            is_ours = is_writable and not Path.cwd().is_relative_to(inside.parent)
+            record = str(beside if is_ours else inside)
+        self._store(patterns=absolute, files=find_files(absolute), record=record)
 
     def poll(self, step: int) -> bool:
         """Look for a new checkpoint after `step` optimizer steps; return whether there is one."""
@@ -98,7 +240,7 @@ class CheckpointTracker:
             files = find_files(self.latest.patterns)
             changed = [name for name in files if files[name] != self.latest.files.get(name)]
             if changed:
-                self._add(max(changed, key=lambda name: (files[name], name)), step, files)
+                self._add(sorted(changed, key=lambda name: (files[name], name)), step, files)
         return bool(changed)
 
     def begin_steps(self, step: int) -> None:
@@ -118,13 +260,30 @@ class CheckpointTracker:
     def note(self, path: str, step: int) -> None:
         """Record a checkpoint that the script has announced."""
         with self._lock:
-            self._add(path, step, find_files(self.latest.patterns))
+            self._add([path], step, find_files(self.latest.patterns))
 
-    def _add(self, path: str, step: int, files: Files) -> None:
-        self._store(path=path, step=step, files=files, count=self.latest.count + 1)
+    def _add(self, paths: Sequence[str], step: int, files: Files) -> None:
+        latest = self.latest
+        base = next((saved.number for saved in latest.history if saved.path == latest.path), 0)
+        added = [SavedFile(path, step, number) for number, path in enumerate(paths, base + 1)]
+        history = (*(saved for saved in latest.history if saved.path not in paths), *added)
+        # A checkpoint that is written again after a fallback, or without a step, is no progress.
+        has_trained = step > latest.furthest.step or not latest.has_steps
+        is_further = has_trained and added[-1].number > latest.furthest.number
+        self._store(
+            path=paths[-1],
+            step=step,
+            files=files,
+            count=latest.count + 1,
+            history=history[-identity.KEPT :],
+            rejected=tuple(path for path in latest.rejected if path not in paths),
+            furthest=added[-1] if is_further else latest.furthest,
+        )
+        if latest.record:
+            identity.write_run_record(Path(latest.record), latest.command, history)
 
     def _store(self, **changes: object) -> None:
-        self.latest = msgspec.structs.replace(self.latest, **changes)
+        self.latest = replace(self.latest, **changes)
         with suppress(OSError):  # the checkpoint is there all the same
             write_file(self._path, msgspec.json.encode(add_version(self.latest)))
 

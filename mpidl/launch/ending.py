@@ -20,6 +20,7 @@ NAME = "ending.json"
 _PEER_LOST = re.compile(
     r"gloo.*(closed by peer|reset by peer|Broken pipe|Timed out waiting)|ncclRemoteError"
     r"|DistNetworkError: (Failed to recv|Connection reset|Broken pipe)|failed to recv, got 0"
+    r"|MPI_ERR_(PROC_FAILED|PROC_ABORTED|REVOKED)|RankLostError"
 )
 
 

@@ -5,19 +5,17 @@ from __future__ import annotations
 import signal
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
-from mpidl import sharedfs
 from mpidl.errors import STOPPED
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.observer import POLL, ScriptObserver
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 
-# Fractions of the time from the warning to the limit: for waiting for the script's next checkpoint,
-# and after which the job ends wherever it is
-PATIENT, LATEST = 0.4, 0.7
+PATIENT = 0.4  # fraction of the notice in which the script may write its next checkpoint
+LATEST = 0.8  # fraction after which a job without a supervisor ends wherever it is
 
 
 class TimeLimit:
@@ -27,38 +25,45 @@ class TimeLimit:
     including its checkpoint, and block in their next collective.
 
     Args:
-        warning: A file that the job script creates when it receives the warning signal. It is
-            empty unless an earlier attempt of this job has written a checkpoint.
-        notice: Seconds from the warning to the time limit.
+        notes: The note "limit" appears with the warning signal, and holds the notice in seconds.
+        notice: The notice of a batch script of 0.5.0, which has no supervisor; otherwise 0. Its
+            note is empty unless an earlier attempt of the job has written a checkpoint.
     """
 
     def __init__(
-        self, observer: ScriptObserver, checkpoints: CheckpointTracker, warning: Path, notice: float
+        self,
+        observer: ScriptObserver,
+        checkpoints: CheckpointTracker,
+        notes: JobNotes,
+        notice: float,
     ) -> None:
-        self._observer, self._checkpoints = observer, checkpoints
-        self._warning, self._notice = warning, notice
+        self._observer = observer
+        self._checkpoints = checkpoints
+        self._notes = notes
+        self._notice = notice
         self._warned: tuple[float, int] | None = None  # the time, and the checkpoints until then
         self._is_halting = False
         self._progress = checkpoints.latest.progress
 
     def poll(self) -> None:
         """Act on the warning, if it has come. The monitor thread calls this method regularly."""
-        try:
-            has_saved = bool(sharedfs.read_current(self._warning))
-        except OSError:
+        note = self._notes.read("limit")
+        if note is None:
             return
-        has_saved |= self._checkpoints.latest.progress != self._progress
+        notice = self._notice or (float(note) if note.isdecimal() else 0) or POLL
+        has_saved = self._checkpoints.latest.progress != self._progress
+        has_saved |= bool(self._notice and note)
         if self._warned is None:
             self._warned = time.monotonic(), self._checkpoints.latest.count
             if not has_saved:
                 logger.warning(
                     "the time limit is near, but the script has written no new file that matches "
-                    "--checkpoints; the job is requeued only if one appears in time"
+                    "--checkpoints; without one, the work of this attempt is lost"
                 )
-        if not has_saved:  # a stop would end the run for good
+        if not has_saved:
             return
-        used = (time.monotonic() - self._warned[0]) / self._notice
-        if used > LATEST:
+        used = (time.monotonic() - self._warned[0]) / notice
+        if self._notice and used > LATEST:
             self._stop_when_written()
         is_due = used > PATIENT or self._checkpoints.latest.count > self._warned[1]
         modules = sys.modules.get("torch.nn.modules.module")

@@ -49,32 +49,40 @@ class _Answer(msgspec.Struct, frozen=True):
     content: bytes
 
 
+def name_job(command: str) -> str:
+    """Return a name that all ranks of this job share: from the launcher, or else `command`."""
+    names = next((names for names in JOB_NAMES if names[0] in os.environ), ())
+    return repr([os.environ.get(name) for name in names] or command)
+
+
 def meet(
     parent: Path,
-    command: str,
+    name: str,
     rank: int,
     size: int,
     decide: Callable[[Sequence[str]], bytes],
     confirm: Callable[[bytes], None] = lambda content: None,
+    label: str = "",
 ) -> bytes:
     """Call `decide` on rank 0 with the host of each rank, and return its result on all ranks.
 
     Args:
         parent: A directory that all ranks share. It is created if it is missing.
-        command: Distinguishes simultaneous jobs whose launcher gives them no name.
+        name: Distinguishes simultaneous jobs.
         confirm: Checks the result on the other ranks. If it raises, rank 0 does not return either.
+        label: What `decide` gets from this rank in place of its host.
 
     Raises:
         PlatformError: A rank does not arrive within MPIDL_WATCHDOG seconds, or `parent` is on a
             local disk of a node that rank 0 is not on.
         OSError: The directory cannot be written.
     """
+    label = label or socket.gethostname()
     if size == 1:
-        return decide([socket.gethostname()])
-    names = next((names for names in JOB_NAMES if names[0] in os.environ), ())
-    key = repr([os.environ.get(name) for name in names] or (command, size))
+        return decide([label])
+    key = repr((name, size))
     folder = parent / f".start-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
-    entry = folder / "ranks" / f"{rank}.{os.urandom(8).hex()}.{socket.gethostname()}"
+    entry = folder / "ranks" / f"{rank}.{os.urandom(8).hex()}.{label}"
     return _follow(entry, size, confirm) if rank else _lead(entry, size, decide)
 
 
@@ -140,14 +148,19 @@ def _reject_local_disk(ranks: Path) -> None:
         )
 
 
-def _register(entry: Path) -> None:
-    """Create an entry and its directories, which other hosts may be creating at the same time."""
-    if sharedfs.exists(entry):
-        return
-    for folder in reversed(entry.parents):
+def create_shared_folder(path: Path) -> None:
+    """Create a directory and its parents, which other hosts may be creating at the same time."""
+    for folder in (*reversed(path.parents), path):
         if not sharedfs.exists(folder):
             with suppress(FileExistsError):
                 folder.mkdir()
+            sharedfs.refresh(folder)
+
+
+def _register(entry: Path) -> None:
+    if sharedfs.exists(entry):
+        return
+    create_shared_folder(entry.parent)
     sharedfs.refresh(entry)
     os.close(os.open(entry, os.O_WRONLY | os.O_CREAT, 0o666))
 

@@ -98,6 +98,7 @@ class ScriptObserver:
         is_stopping: Whether the script has announced that it stops before it has finished.
         has_nan_loss: Whether the script has logged a training loss of NaN.
         on_poll: Called by the monitor thread every `POLL` seconds.
+        on_exit: Called with the job's ending, before this rank ends the job.
     """
 
     def __init__(
@@ -115,7 +116,8 @@ class ScriptObserver:
         self.job, self.run, self.rank, self.ranks = job, job.parents[1], rank, ranks
         self.step, self.is_stopping = step, False
         self.has_nan_loss = False
-        self.on_poll: Callable[[], None] = lambda: None
+        self.on_poll: list[Callable[[], None]] = []
+        self.on_exit: Callable[[JobEnding], None] = lambda reason: None
         sharedfs.refresh(job)
         self.recorder = Recorder(job, rank, ranks, nodes=nodes, slot=slot, is_guest=True)
         self.checkpoints = None if rank else CheckpointTracker(self.run)
@@ -219,7 +221,8 @@ class ScriptObserver:
             if now >= scanned:
                 self.find_checkpoint()
                 scanned = now + 100 * (time.monotonic() - now)  # at most 1 % of the time
-            self.on_poll()
+            for poll in self.on_poll:
+                poll()
             if clock.idle and now - checked >= self._delay:  # spares the file server in a large job
                 checked = now
                 self._check_stall(clock)
@@ -270,6 +273,7 @@ class ScriptObserver:
             self._wait(self._have_all_ended, GRACE)
         else:
             logger.error(reason.text)
+        self.on_exit(reason)
         os._exit(reason.status)
 
     def follow(self, reason: JobEnding) -> NoReturn:
@@ -296,9 +300,9 @@ class ScriptObserver:
         )
 
     def _wait(self, condition: Callable[[], bool], seconds: float) -> None:
-        deadline = time.monotonic() + seconds + 2 * self._delay
+        deadline = time.monotonic() + seconds + 2 * min(self._delay, GRACE)
         while not condition() and time.monotonic() < deadline:
-            time.sleep(0.05 + self._delay / 4)
+            time.sleep(0.05 + min(self._delay / 4, GRACE))
 
     def close(self, how: str, reason: str = "", frame: Any = None) -> None:
         """Record how the script has ended, and stop observing. Later calls have no effect.

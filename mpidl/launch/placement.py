@@ -19,12 +19,13 @@ from mpidl.environment import BIND, SAVED
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
-from mpidl.launch.meeting import meet
+from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
+from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
+from mpidl.launch.steps import after_import
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
-from mpidl.usercode.execution import find_module
-from mpidl.usercode.imports import find_imports
 
 
 class JobPlan(msgspec.Struct, frozen=True):
@@ -73,17 +74,22 @@ class JobPlan(msgspec.Struct, frozen=True):
 
 def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
     """Meet the other ranks and set torchrun's variables. Return the rank and the job's plan."""
-    size = _world_size()
-    rank = launcher.rank() if size > 1 else 0
+    size = sum(settings.layout) or _world_size()
+    rank = settings.rank
+    if rank is None:
+        rank = launcher.rank() if size > 1 else 0
+    if settings.notes:
+        os.environ[SAVED.name] = f"{settings.notes}.saved"
+    name = settings.job_name or name_job(repr(settings))
     parent, decide = Path(settings.run_dir or RUNS).absolute(), partial(_decide, settings)
-    answer = meet(parent, repr(settings), rank, size, decide, partial(_agree_with_root, rank))
+    answer = meet(parent, name, rank, size, decide, partial(_agree_with_root, rank))
     plan = JobPlan.decode(answer)
     if plan.has_failed:
         return rank, plan
-    if settings.notes:
-        os.environ[SAVED.name] = f"{settings.notes}.saved"
     if settings.has_variables:
         _export(settings, rank, plan)
+        if not settings.layout:
+            _export_slurm(settings, rank, plan)
     if not settings.is_plain_job:  # another number of threads would change its results
         _share_cores(plan.slot(rank).total, is_job=bool(settings.notes))
     return rank, plan
@@ -103,17 +109,6 @@ def _describe_node(code: Sequence[str]) -> dict[str, str]:
     return software.describe_software({path: Path(path) for path in code})
 
 
-def _find_script_code(settings: ScriptLaunch) -> tuple[str, ...]:
-    """Return the paths of the script and its local imports, relative if they are below here."""
-    module = settings.script if settings.is_module else ""
-    entry = find_module(module, False) if module else Path(settings.script)
-    if entry is None or not entry.is_file():
-        return ()
-    imports = (file.path.absolute() for file in find_imports(entry.read_bytes(), entry, module))
-    here, paths = Path.cwd(), (entry.absolute(), *imports)
-    return tuple(str(p.relative_to(here) if p.is_relative_to(here) else p) for p in paths)
-
-
 def _world_size() -> int:
     if launcher.size() > 1 or "PALS_RANKID" not in os.environ:
         return launcher.size()
@@ -128,17 +123,25 @@ def _decide(settings: ScriptLaunch, hosts: Sequence[str]) -> bytes:
         return msgspec.json.encode(_plan_job(settings, hosts))
     except MpidlError as error:
         logger.error(str(error))
+        JobNotes(settings.notes).write_ending(1, str(error))
         return msgspec.json.encode(JobPlan(has_failed=True))
 
 
 def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     counts = Counter(hosts)
-    _check_layout(settings, list(counts.values()))
+    if settings.layout:
+        nodes = tuple(node for node, count in enumerate(settings.layout) for _ in range(count))
+    else:
+        _check_layout(settings, list(counts.values()))
+        nodes = tuple(map({host: node for node, host in enumerate(counts)}.__getitem__, hosts))
     run = settings.create_run_dir()
     restarts = count_jobs(run)  # rejects a newer format before anything is written
     checkpoints = CheckpointTracker(run)
-    checkpoints.catch_up()
-    checkpoints.watch(settings.checkpoints)
+    code = find_script_code(settings.script, is_module=settings.is_module)
+    command = identify_process((settings.script, *settings.arguments), code)
+    checkpoints.prepare_job(settings, command)
+    if not restarts:
+        report_queued_edits(JobNotes(settings.notes), command)
     latest = checkpoints.latest.path
     is_resumable = latest or (restarts and not settings.checkpoints)
     more = fill_arguments(settings.restart_args, latest) if is_resumable else []
@@ -146,15 +149,17 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     job, step = begin_job(run, script)
     resumed = f"; restart {restarts}" * bool(restarts) + f" with {shlex.join(more)}" * bool(more)
     logger.notice(f"run directory {os.path.relpath(run)}{resumed}")
-    address = settings.master_addr or os.environ.get("MASTER_ADDR")
+    address = settings.master_addr
+    port = settings.master_port
+    if not settings.is_standalone:
+        address = address or os.environ.get("MASTER_ADDR", "")
+        port = port or launcher.read_count(["MASTER_PORT"], 0)
     address = address or (hosts[0] if len(counts) > 1 else "127.0.0.1")
-    port = settings.master_port or launcher.read_count(["MASTER_PORT"], 0) or _reserve_port()
-    nodes = tuple(map({host: node for node, host in enumerate(counts)}.__getitem__, hosts))
-    code = _find_script_code(settings) if len(counts) > 1 else ()
+    port = port or _reserve_port()
     return JobPlan(
         *(nodes, address, port, str(job), step, restarts, tuple(more)),
         variables=software.read_job_variables(),
-        code=code,
+        code=code if len(counts) > 1 else (),
         software=_describe_node(code) if len(counts) > 1 else {},
     )
 
@@ -167,8 +172,8 @@ def _check_layout(settings: ScriptLaunch, counts: Sequence[int]) -> None:
             f"expected {nodes} node(s) with {each} rank(s) each, but {sum(counts)} rank(s) were "
             f"started on {len(counts)} node(s)",
             option="--nnodes" if nodes != len(counts) else "--nproc-per-node",
-            remedy="unlike torchrun, mpidl launch is started once per rank: "
-            f"srun --nodes {nodes} --ntasks-per-node {each} mpidl launch {settings.script}",
+            remedy="start mpidl launch once per node, or once per rank: request "
+            f"--nodes {nodes} with --ntasks-per-node 1 or --ntasks-per-node {each}",
         )
 
 
@@ -196,22 +201,49 @@ def _export(settings: ScriptLaunch, rank: int, plan: JobPlan) -> None:
         "GROUP_WORLD_SIZE": max(plan.nodes) + 1,
         "ROLE_RANK": rank,
         "ROLE_WORLD_SIZE": size,
-        "ROLE_NAME": "default",
+        "ROLE_NAME": settings.role,
         "MASTER_ADDR": plan.address,
         "MASTER_PORT": plan.port,
         "TORCHELASTIC_RESTART_COUNT": plan.restarts,
         "TORCHELASTIC_MAX_RESTARTS": settings.max_restarts,
         # Lightning and PyTorch recognize torchrun by this variable.
-        "TORCHELASTIC_RUN_ID": Path(plan.job).parents[1].name,
+        "TORCHELASTIC_RUN_ID": settings.run_id or Path(plan.job).parents[1].name,
         "TORCHELASTIC_USE_AGENT_STORE": False,  # rank 0 hosts the store
     }
     # In a plain job Lightning keeps its own detection, with which it starts ranks and requeues.
-    # That fails only under mpirun in a SLURM job, where it would read the rank from SLURM_PROCID.
-    has_mpirun = size > 1 and bool({"OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS"} & os.environ.keys())
-    if settings.is_plain_job and not (has_mpirun and "SLURM_JOB_ID" in os.environ):
+    if settings.is_plain_job:
         del variables["TORCHELASTIC_RUN_ID"]
     os.environ |= {name: str(value) for name, value in variables.items()}
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+
+
+def _export_slurm(settings: ScriptLaunch, rank: int, plan: JobPlan) -> None:
+    """Give a rank in a SLURM job what a task of srun has. Under mpirun it has its node's values."""
+    if "SLURM_JOB_ID" not in os.environ:
+        return
+    slot = plan.slot(rank)
+    if {"OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS"} & os.environ.keys():
+        variables = {
+            "SLURM_PROCID": rank,
+            "SLURM_LOCALID": slot.number,
+            "SLURM_NODEID": slot.node,
+            "SLURM_NTASKS": len(plan.nodes),
+            "SLURM_NPROCS": len(plan.nodes),
+            "SLURM_NTASKS_PER_NODE": slot.total,
+            "SLURM_NNODES": max(plan.nodes) + 1,
+        }
+        os.environ |= {name: str(value) for name, value in variables.items()}
+    # Lightning saves and requeues only if it detects SLURM instead of torchrun. Its support for
+    # SLURM requires the tasks per node, and is off in interactive jobs.
+    is_batch = os.environ.get("SLURM_JOB_NAME") not in ("bash", "interactive")
+    is_supported = is_batch and os.environ.get("SLURM_NTASKS_PER_NODE") == str(slot.total)
+    if is_supported and not (settings.checkpoints or settings.restart_args):
+        for package in ("lightning.pytorch", "pytorch_lightning"):
+            after_import(package, _hide_torchrun)
+
+
+def _hide_torchrun(package: object) -> None:
+    os.environ.pop("TORCHELASTIC_RUN_ID", None)
 
 
 def _share_cores(local_size: int, *, is_job: bool) -> None:

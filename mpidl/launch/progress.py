@@ -1,6 +1,6 @@
 """`python -m mpidl.launch.progress RUN` prints a text that changes with each new checkpoint.
 
-The job script of `mpidl submit` compares this text before and after an attempt.
+The batch scripts that release 0.5.0 has written compare this text before and after an attempt.
 """
 
 import sys

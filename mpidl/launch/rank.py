@@ -6,10 +6,13 @@ import builtins
 import io
 import os
 import signal
+import subprocess
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Sequence
+from functools import partial
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec, module_from_spec
 from pathlib import Path
@@ -20,22 +23,37 @@ from mpidl.comm import launcher
 from mpidl.errors import LOST, STOPPED, MpidlError, os_words
 from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
-from mpidl.launch.limit import TimeLimit
+from mpidl.launch.limit import LATEST, TimeLimit
+from mpidl.launch.meeting import create_shared_folder
 from mpidl.launch.observer import GRACE, ScriptObserver
-from mpidl.launch.placement import place_rank
+from mpidl.launch.placement import JobPlan, place_rank
+from mpidl.launch.process.lifeline import attach_to_launcher
+from mpidl.launch.process.logs import RankLogs
+from mpidl.launch.process.signals import PreemptionWatch, ignore_warning, keep_ignoring_warning
 from mpidl.launch.settings import RUNS, ScriptLaunch
+from mpidl.launch.steps import after_import
+from mpidl.launch.supervisor.loop import shell_status
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.verify.script import verify_restarts
 from mpidl.log import logger
+from mpidl.patches.workers import shield_workers
 
 ECHO_DELAY = 3.0  # seconds in which the cause of a lost connection can be reported first
-SAVING = 60.0  # seconds that a rank that has stopped waits for ranks that still save
+SAVING = 3600.0  # seconds that a stopped rank waits for ranks that still save, within the notice
+UNSUPERVISED_SAVING = 60.0  # the same if nothing limits the stop
+EXITING = 120.0  # seconds that a failed rank of a job waits for its threads and exit handlers
+UNCONNECTED = (
+    "the script loads MPI, which connects no ranks with one launcher per node or without mpirun. "
+    "If it needs MPI, start mpidl launch once per rank with mpirun or srun"
+)
 
 
 def run_rank(word: str) -> None:
     """Run the script of an encoded `ScriptLaunch`, and exit with its status if that is not 0."""
-    # Subprocesses inherit this, which matters because launchers signal them too.
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    ignore_warning()
     settings, process, hook = ScriptLaunch.decode(word), os.getpid(), sys.excepthook
+    if settings.lifeline:
+        attach_to_launcher(settings.lifeline)
     observer, arguments = _start(settings)
     failure: BaseException | None = None
     try:
@@ -46,18 +64,23 @@ def run_rank(word: str) -> None:
         failure = error
     if os.getpid() != process:
         return
+    keep_ignoring_warning()
     status = 0 if failure is None else ending.exit_status(failure)
     if status == STOPPED or (not status and _was_stopped(observer, settings)):
         observer.close("stopped")
-        observer.wait_until_saved(settings.notice / 2 or SAVING)
+        has_deadline = JobNotes(settings.notes).read("limit") is not None
+        seconds = SAVING if has_deadline else UNSUPERVISED_SAVING
+        observer.wait_until_saved(settings.notice * LATEST or seconds)
+        if not observer.rank and ending.read_job_ending(observer.job) is None:
+            observer.on_exit(JobEnding(STOPPED, 0))
         sys.exit(STOPPED)
     if failure is not None and status:
-        _fail(observer, failure, hook)
+        _fail(observer, failure, hook, settings.hang_timeout or EXITING * bool(settings.notes))
     if not (observer.rank or observer.has_stepped or settings.is_plain_job):
         logger.notice(_describe_idle_end(settings.script, observer.step, failure))
     observer.close("finished")
-    if settings.notes and not observer.rank:
-        Path(f"{settings.notes}.end").touch()
+    if not observer.rank:
+        JobNotes(settings.notes).write("end")
 
 
 def _describe_idle_end(script: str, step: int, exit_call: BaseException | None) -> str:
@@ -85,6 +108,10 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
         rank, plan = place_rank(settings)
         if plan.has_failed:
             sys.exit(1)
+        logs = _open_logs(settings, rank, plan)
+        arguments = [*settings.arguments, *plan.arguments]
+        if not settings.is_python:
+            _run_program([settings.script, *arguments])
         observer = ScriptObserver(
             Path(plan.job),
             rank,
@@ -102,12 +129,53 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
             error = MpidlError(what, file=settings.run_dir or RUNS, remedy=remedy)
         logger.error(str(error))
         sys.exit(1)
-    if settings.notice and settings.checkpoints and observer.checkpoints is not None:
-        warning = Path(f"{settings.notes}.limit")
-        observer.on_poll = TimeLimit(observer, observer.checkpoints, warning, settings.notice).poll
+    notes = JobNotes(settings.notes)
+    observer.on_exit = partial(_announce, logs, notes)
+    observer.on_poll.append(keep_ignoring_warning)
+    if settings.is_supervised and "SLURM_STEP_NUM_TASKS" in os.environ:
+        observer.on_poll.append(PreemptionWatch(observer.recorder, notes).poll)
+    if settings.notes and settings.checkpoints and observer.checkpoints is not None:
+        limit = TimeLimit(observer, observer.checkpoints, notes, settings.notice)
+        observer.on_poll.append(limit.poll)
+    after_import("torch", lambda torch: shield_workers())
     if not rank:
         verify_restarts(observer.run, observer.step)
-    return observer, [*settings.arguments, *plan.arguments]
+    if settings.rank == 0 and observer.ranks > 1:
+        after_import("mpi4py.MPI", lambda mpi: logger.warning(UNCONNECTED))
+    return observer, arguments
+
+
+def _open_logs(settings: ScriptLaunch, rank: int, plan: JobPlan) -> RankLogs:
+    """Redirect the streams, and name the file for the `record` decorator of PyTorch."""
+    run = Path(plan.job).parents[1]
+    place = Path(f"attempt_{plan.restarts}", str(rank))
+    folder = run / "logs" / place
+    error_file = Path(plan.job, f"error-{rank}.json")
+    if settings.logs.log_dir not in ("", os.devnull):
+        folder = Path(settings.logs.log_dir, f"{settings.run_id or 'none'}_{run.name}", place)
+        error_file = folder.absolute() / "error.json"
+        create_shared_folder(error_file.parent)
+    if settings.has_variables:
+        os.environ["TORCHELASTIC_ERROR_FILE"] = str(error_file)
+    return RankLogs(settings.logs, folder.absolute(), plan.slot(rank).number, settings.role)
+
+
+def _announce(logs: RankLogs, notes: JobNotes, reason: JobEnding) -> None:
+    """Pass the reason for which this rank ends the job to the supervisor and the console."""
+    notes.write_ending(reason.status, reason.text)
+    logs.flush(reason.text and f"mpidl: error on rank {reason.rank}: {reason.text}")
+
+
+def _run_program(command: list[str]) -> NoReturn:
+    """Run a program of another language, pass signals on to it, and exit with its status."""
+    try:
+        program = subprocess.Popen(command, close_fds=False)  # MPICH passes a descriptor
+    except OSError as error:
+        raise MpidlError(f"cannot be executed: {os_words(error)}", file=command[0]) from error
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # it reaches the whole process group
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
+        signal.signal(number, lambda number, _: program.send_signal(number))
+    sys.exit(shell_status(program.wait()))
 
 
 def _execute(settings: ScriptLaunch, arguments: Sequence[str]) -> None:
@@ -149,12 +217,20 @@ def _was_stopped(observer: ScriptObserver, settings: ScriptLaunch) -> bool:
     runs, loops = map(sys.modules.get, ("mpidl.comm.signals", "mpidl.fleet.stopping"))
     by_mpidl = bool(runs and runs.StopRequest.ended_early) or bool(loops and loops.stops.agreed)
     # If such a script had in fact finished, its restart has nothing left to do.
-    by_handler = bool(settings.checkpoints) and signal.SIGUSR1 in observer.recorder.signals()
+    handled = observer.recorder.signals()
+    by_handler = bool(settings.checkpoints) and signal.SIGUSR1 in handled
+    by_handler |= settings.is_supervised and signal.SIGTERM in handled
     return observer.is_stopping or by_mpidl or by_handler
 
 
-def _fail(observer: ScriptObserver, error: BaseException, default_hook: Any) -> NoReturn:
-    """Report an uncaught exception unless another rank has reported a cause, and exit."""
+def _fail(
+    observer: ScriptObserver, error: BaseException, default_hook: Any, timeout: float
+) -> NoReturn:
+    """Report an uncaught exception unless another rank has reported a cause, and exit.
+
+    Args:
+        timeout: Seconds that the script's threads and exit handlers may take; 0 for no limit.
+    """
     text, status = ending.format_failure(error), ending.exit_status(error)
     cause = error.__context__ if isinstance(error, SystemExit) and error.__context__ else error
     reason = traceback.format_exception_only(cause)[-1].strip()
@@ -170,6 +246,11 @@ def _fail(observer: ScriptObserver, error: BaseException, default_hook: Any) -> 
     if not ending.claim(observer.job / ending.NAME, failure):
         observer.follow(ending.read_job_ending(observer.job) or failure)
     logger.error(text, rank=observer.rank)
+    observer.on_exit(failure)
+    if timeout:
+        timer = threading.Timer(min(timeout, EXITING), os._exit, [status])
+        timer.daemon = True
+        timer.start()
     is_ours = str(getattr(sys.excepthook, "__module__", "")).startswith(("torch.", "mpidl."))
     if not (is_ours or sys.excepthook is default_hook or isinstance(error, SystemExit)):
         sys.excepthook(type(error), error, error.__traceback__)

@@ -15,7 +15,25 @@ from mpidl.errors import UNDECODABLE, PlatformError
 RUNS = "mpidl-runs"  # contains the default run directories
 
 
-class ScriptLaunch(msgspec.Struct, frozen=True):
+def has_python_header(path: str) -> bool:
+    """Return whether a file begins like an executable Python script."""
+    with open(path, "rb") as file:
+        first = file.readline(4096)
+        # If the interpreter's path is long, pip starts it from a shell command in a string.
+        is_wrapped = file.readline(4096).startswith(b"'''exec'")
+    return first.startswith(b"#!") and (b"python" in first or is_wrapped)
+
+
+class LogSettings(msgspec.Struct, frozen=True):
+    """Where the output of the ranks goes. `mpidl.cli.launch.LogOptions` describes the fields."""
+
+    log_dir: str = ""
+    redirects: str = ""
+    tee: str = ""
+    local_ranks_filter: str = ""
+
+
+class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     """A script and how to run it. `mpidl.cli.launch.LaunchCommand` describes the options.
 
     Attributes:
@@ -23,8 +41,15 @@ class ScriptLaunch(msgspec.Struct, frozen=True):
         nodes: The required number of nodes; 0 for any.
         per_node: The required number of ranks on each node; 0 for any.
         notes: Path prefix of the status files of a job of `mpidl submit`, or "".
-        notice: Seconds from that job's warning signal to its time limit.
+        notice: In a batch script of 0.5.0, the seconds from the warning signal to the time limit.
         has_variables: Whether the script gets torchrun's variables.
+        is_python: Whether the script is Python. Another program is started, but not observed.
+        is_standalone: Whether to ignore an inherited MASTER_ADDR and MASTER_PORT.
+        run_id: The value of --rdzv-id.
+        layout: The number of ranks on each node, if `mpidl launch` starts the ranks itself.
+        job_name: With `layout`, a name that only the ranks of this attempt share.
+        lifeline: With `layout`, the address of this node's launcher.
+        rank: The rank of this process; None if mpirun or srun assigns it.
     """
 
     script: str
@@ -42,6 +67,22 @@ class ScriptLaunch(msgspec.Struct, frozen=True):
     notes: str = ""
     notice: float = 0.0
     has_variables: bool = True
+    resume: bool = False
+    overwrite: bool = False
+    logs: LogSettings = LogSettings()
+    is_python: bool = True
+    is_standalone: bool = False
+    run_id: str = ""
+    role: str = "default"
+    layout: tuple[int, ...] = ()
+    job_name: str = ""
+    lifeline: str = ""
+    rank: int | None = None
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether this is a submitted job, unless release 0.5.0 or older wrote its batch script."""
+        return bool(self.notes) and self.has_variables and not self.notice
 
     @property
     def is_plain_job(self) -> bool:

@@ -4,6 +4,7 @@
 * `replace`: the attributes of PyTorch and of `builtins` that mpidl replaces.
 * `batch_norm`: the patches of synchronized batch norm, for eager and compiled code.
 * `loaders`: the patches of DataLoader in the trials of `mpidl check`.
+* `workers`: keeps stop signals from killing DataLoader workers.
 * `pretrained`: redirects `from_pretrained` of transformers to the files that a run has stored.
 * `paddle`: the replacements and private names of PaddlePaddle.
 * `lookup`: finds names, and raises a clear error if the installed PyTorch lacks one.

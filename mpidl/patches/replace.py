@@ -102,3 +102,7 @@ _ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter"
 NEXT_BATCH = AttributePatch(f"{_ITERATOR}.__next__", _RECORD)
 NEXT_INDICES = AttributePatch(f"{_ITERATOR}._next_index", _RECORD)
 FETCH_BATCH = AttributePatch("torch.utils.data._utils.fetch._MapDatasetFetcher.fetch", _RECORD)
+START_WORKERS = AttributePatch(
+    "torch.utils.data.dataloader._MultiProcessingDataLoaderIter.__init__",
+    "keep stop signals from killing DataLoader workers",
+)

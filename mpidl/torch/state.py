@@ -186,6 +186,7 @@ class State:
         loop = ResumableLoop(
             self._variables(variables), every_minutes, every_steps, has_optimizer=has_optimizer
         )
+        loops.check_folder_identity(self._folder, self._context, will_train=True)
         if self._has_checkpoint is None:
             self.restore()
         if self._saved_loop is not None:
@@ -298,8 +299,8 @@ class State:
             return self._stop_path  # in a `finally` block, the position is no longer known
         self._require_position()
         self._writer.wait()
-        self._lock.before_save(self._folder, context)
         number = self._commits + 1 if step is None else step
+        self._lock.before_save(self._folder, number, context)
         with saving_with_fingerprint():
             snapshot = self._capture(number)
         path, keep = self._choose_file(number)

@@ -2,6 +2,7 @@
 # SLURM for cluster.sh, which reads this file:
 #   slurm [TIMEOUT]   start slurmctld on login, and one slurmd with 2 cores on each node. A node
 #                     that does not respond for TIMEOUT seconds (default 60) is marked as down.
+#                     Further arguments are lines of slurm.conf.
 # Needs the packages slurm-wlm and munge. Logs are in $CLUSTER/HOST/tmp.
 
 slurm() {
@@ -35,9 +36,10 @@ SlurmdParameters=config_overrides
 NodeName=n[1-$count] CPUs=2 RealMemory=4000
 PartitionName=all Nodes=ALL Default=YES MaxTime=1-0 State=UP
 END
+    printf '%s\n' "${@:2}" >>"$settings/slurm.conf"
     for host in $(hosts); do start_daemons "$host"; done
     for _ in $(seq 300); do
-        [ "$(on login sinfo -h -N -t idle -o %N | wc -l)" != "$count" ] || return 0
+        [ "$(on login sinfo -h -N -p all -t idle -o %N | wc -l)" != "$count" ] || return 0
         sleep 0.2
     done
     tail -n 5 "$CLUSTER"/*/tmp/slurm*.log >&2

@@ -11,7 +11,7 @@
 # all of them, because CUDA copies between GPUs directly only where one process sees both
 # (so not --gpus-per-task).
 # `mpidl submit` writes such scripts for your cluster (docs/how-to/clusters.md). This one
-# is made from the same text: mpidl/cluster/train.sh.
+# is made from the same text: mpidl/cluster/job.sh.
 #SBATCH --job-name=mpidl
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=2
@@ -29,10 +29,10 @@ source "${MPIDL_VENV:-.venv}/bin/activate"
 task=${SLURM_ARRAY_TASK_ID:-}
 [ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml
 
-arguments=("$@")
-if [ -n "$task" ]; then # a folder for each task of an array
-    arguments=("${arguments[@]//%a/$task}" --subfolder "task-$task")
-fi
+# Path prefix of this task's status files, through which the ranks report to the supervisor.
+notes=${MPIDL_JOBS:-$HOME/.local/state/mpidl/jobs}/sbatch-$SLURM_JOB_ID${task:+.$task}
+export MPIDL_SAVED=$notes.saved
+[ -z "$task" ] || set -- "${@//%a/$task}"
 
 # mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.
 mpi_library() {
@@ -71,7 +71,28 @@ choose_launcher() {
         [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
     elif [ -n "${SLURM_JOB_ID:-}" ] && [[ $(srun --version 2>/dev/null) = *\ 21.08* ]]; then
         # With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
+        task_cores=${SLURM_CPUS_PER_TASK:-}
         unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT
+    fi
+}
+
+# offers_srun: return whether srun could replace the mpirun that `choose_launcher slurm` has found.
+offers_srun() {
+    [ -z "${MPIRUN:-}" ] && [ "$launcher" != srun ] || return 1
+    plugin=${SLURM_MPI_TYPE:-$(srun_plugin)}
+    [[ $(srun --mpi=list 2>&1) = *"${plugin%%_v*}"* ]]
+}
+
+# prefer_srun: in a job, switch to srun if it can connect two ranks of this MPI library. SLURM then
+# signals the ranks themselves, whereas the signal of a preemption would kill mpirun's daemons.
+prefer_srun() {
+    local plugin ranks=$((${SLURM_NTASKS:-1} > 1 ? 2 : 1)) hosts=$((${nodes:-1} > 1 ? 2 : 1))
+    local test='from mpi4py import MPI; print(f"connected {MPI.COMM_WORLD.allreduce(1)}")'
+    if offers_srun && [[ $(timeout -k 5 60 srun --mpi="$plugin" --cpu-bind=none --nodes=$hosts \
+        --ntasks=$ranks --ntasks-per-node=$((ranks / hosts)) --kill-on-bad-exit=1 \
+        python -c "$test" 2>/dev/null </dev/null) = *"connected $ranks"* ]]; then
+        [ -z "${task_cores:-}" ] || export SLURM_CPUS_PER_TASK=$task_cores
+        choose_launcher slurm srun
     fi
 }
 
@@ -152,6 +173,7 @@ signal_ranks() {
 
 nodes=$SLURM_JOB_NUM_NODES hostfile=""
 choose_launcher slurm
+prefer_srun
 set_launch "$SLURM_NTASKS" ''
 
 # The job may have inherited a TMPDIR that exists only on the login node.
@@ -163,96 +185,42 @@ if [ -n "${MPIDL_NODE_DISK:-}" ]; then
     eval "$(set_launch "$nodes" 1; "${launch[@]}" mpidl stage-env --folder "$MPIDL_NODE_DISK")"
 fi
 
-# status_of STATUS: normalize mpirun's exit status to 128 + N if signal N killed a rank. MPICH omits
-# the 128. Intel MPI 2021.10 returns 255 for any lost rank: treat that as SIGKILL before the time
-# limit signal, and as SIGUSR1 after it. srun returns the highest status, which after a lost rank is
-# that of the others, which it ends with SIGTERM.
-status_of() {
-    local status=$1
-    case $status in
-    6 | 7 | 9 | 10 | 11) [ "$launcher" != hydra ] || status=$((128 + status)) ;;
-    143) [ "$launcher" != srun ] || status=137 ;;
-    255) [ "$launcher" != intel ] || status=$((${limit:+1} + 137)) ;;
-    esac
-    echo "$status"
-}
-
-# can_start_on COUNT: return whether a process starts on each of the job's first COUNT nodes.
-can_start_on() (
-    set_launch "$1" 1
-    if [ "$scheduler" = slurm ]; then
-        launch=(srun --overlap --mpi=none --nodes="$1" --ntasks="$1" --ntasks-per-node=1)
-        [ "$1" != 1 ] || launch+=(${SLURMD_NODENAME:+--nodelist="$SLURMD_NODENAME"})
-    fi
-    timeout -s KILL "$([ -z "${limit:-}" ] && echo 60 || echo 10)" "${launch[@]}" true </dev/null
-) &>/dev/null
-
-# requeue_if_node_lost STATUS: after a launch, get a new allocation if a node of this one is dead.
-# Launchers cannot continue without a node, and may fail before the batch system notices the loss.
-# Without srun, only a status that follows a successful start counts: otherwise a job whose launcher
-# never reaches the other nodes would be requeued forever.
-requeue_if_node_lost() {
-    case $scheduler:$1 in
-    *:0 | *:75) return ;;
-    slurm:* | *:14 | *:16 | *:17 | *:76 | *:137) ;;
-    *) return ;;
-    esac
-    if [ "$nodes" = 1 ] || can_start_on "$nodes" || ! can_start_on 1; then return; fi
-    local cause="a node was lost (exit status $1)"
-    name=$SLURM_JOB_ID
-    [ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
-    echo "${cause:-time limit}: asking SLURM to run job $name again"
-    scontrol requeue "$name" && exit 0
-    echo "SLURM refuses: submit this script again, it continues from there" >&2
-    exit 75
-}
-
-# The signal before the time limit reaches this shell, which passes it on to every rank.
-trap 'limit=reached; signal_ranks $job || kill -USR1 $job' USR1
-
 # End the job if a node is unreachable for 80 s. This must happen before the ranks time out, after
 # which Open MPI 5 would need 15 minutes to detect the failure.
 export PRTE_MCA_oob_tcp_keepalive_time=${PRTE_MCA_oob_tcp_keepalive_time:-20}
 export PRTE_MCA_oob_tcp_keepalive_intvl=10 PRTE_MCA_oob_tcp_keepalive_probes=8
 
-# Ranks start unbound (mpirun would bind each to one core), because mpidl partitions each node's
-# cores among them.
-# --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
-file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file" # for results
-while
-    "${launch[@]}" \
-        mpidl train "${arguments[@]}" --auto-resume --json >&3 &
-    job=$!
-    while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job
-    wait $job; status=$(status_of $?)
-    # Open MPI 5 may end with exit status 0 when a node is lost, so also require a result.
-    if result=$(grep . <&4); then echo "$result"; elif [ "$status" = 0 ]; then status=76; fi
-    requeue_if_node_lost "$status"
-    # Restart if a rank was killed, crashed or timed out (76), or if MPI lost a rank on another
-    # node (14, 16, 17).
-    case $status in 14 | 16 | 17 | 76 | 134 | 135 | 137 | 139) ;; *) false ;; esac
-do
-    if [ -n "${limit:-}" ]; then # a new job has more time
-        status=75
-        break
+# probe COUNT: print a command that succeeds if the job's first COUNT nodes are alive.
+probe() (
+    set_launch "$1" 1
+    if [ "$scheduler" = slurm ]; then
+        launch=(srun --overlap --mpi=none --nodes="$1" --ntasks="$1" --ntasks-per-node=1)
+        [ "$1" != 1 ] || launch+=(${SLURMD_NODENAME:+--nodelist="$SLURMD_NODENAME"})
     fi
-    # Resume from the latest state in memory or on disk. After several restarts without progress,
-    # mpidl exits with a different status, which ends this loop.
-    echo "a rank was lost (exit status $status): starting again" >&2
-    again=yes
-done
+    printf '%q ' "${launch[@]}" true
+)
 
-# SIGUSR1 arrived during start-up, but an earlier attempt has trained: treat it as a clean stop.
-if [ "$status" = 138 ] && { [ -n "${again:-}" ] || [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ]; }; then
-    status=75
-fi
-if [ "$status" = 75 ]; then # stopped by the signal after saving
-    name=$SLURM_JOB_ID
-    [ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
-    echo "${cause:-time limit}: asking SLURM to run job $name again"
-    scontrol requeue "$name" && exit 0
-    echo "SLURM refuses: submit this script again, it continues from there" >&2
-elif [ "$status" = 138 ]; then # ended by SIGUSR1: no rank had begun to train
-    echo "the time limit is too short: the job was stopped before it began to train" >&2
-fi
-exit "$status"
+options=(--scheduler="$scheduler" --launcher="$launcher" --notes="$notes")
+options+=(--notice=120 --signal='signal_ranks $job || kill -USR1 $job')
+[ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
+# --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
+set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json
+
+# The supervisor starts and restarts the ranks. They start unbound, because mpidl partitions each
+# node's cores among them. If the job needs a new allocation, the cause is written to descriptor 3.
+python=python
+file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file"
+trap '' USR1
+"$python" -P -m mpidl.cluster.allocation "${options[@]}" -- "${launch[@]}" "$@" &
+supervisor=$!
+for signal in USR1 TERM INT; do trap "kill -$signal $supervisor 2>/dev/null" $signal; done
+while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends `wait`
+wait $supervisor; status=$?
+trap - TERM INT
+read -r cause <&4 || exit "$status"
+name=$SLURM_JOB_ID
+[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
+echo "$cause: asking SLURM to run job $name again"
+scontrol requeue "$name" && exit 0
+echo "SLURM refuses: submit this script again, it continues from there" >&2
+exit 75

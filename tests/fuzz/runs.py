@@ -139,6 +139,24 @@ def _script_files(folder: Path) -> Target:
     return Target([b'{"files": {"a.pt": [1, 2]}, "path": "a.pt", "step": 3, "count": 1}'], read)
 
 
+@target("identity of a run", "mpidl.launch.identity")
+def _run_record(folder: Path) -> Target:
+    from mpidl.launch.identity import NAME, read_run_record
+
+    seed = b'{"command": {"words": ["a.py"], "task": "1"}, "checkpoints": [{"path": "."}]}'
+    return Target([seed], by_file(folder / NAME, read_run_record))
+
+
+@target("state of a supervisor", "mpidl.cluster.allocation")
+def _supervisor_state(folder: Path) -> Target:
+    from mpidl.cluster.allocation import read_supervisor_state
+    from mpidl.launch.supervisor.notes import JobNotes
+
+    notes = JobNotes(str(folder / "job"))
+    read = by_file(notes.path("attempts"), lambda path: read_supervisor_state(notes))
+    return Target([b'{"history": {"idle": 2, "errors": ["E"]}, "running_from": "1"}'], read)
+
+
 @target("ending of a script", "mpidl.launch.ending")
 def _script_ending(folder: Path) -> Target:
     from mpidl.launch.ending import NAME, read_job_ending

@@ -39,7 +39,7 @@ PLACEHOLDER = "{scratch}"
 GRACE_SECONDS = 20.0  # for the other ranks to reach the last step, and for the launcher to exit
 # With the variables of the user's job, Lightning would requeue it, and trackers would append to it.
 _OMITTED = (
-    *("SLURM_", "PBS_", "LSB_", "FLUX_", SAVED.name),
+    *("SLURM_", "PBS_", "LSB_", "FLUX_", "PET_", SAVED.name),
     *("MLFLOW_", "WANDB_RUN_ID", "COMET_EXPERIMENT_KEY"),
 )
 _OFFLINE = {

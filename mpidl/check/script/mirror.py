@@ -23,7 +23,9 @@ MAX_COPY = 1 << 20  # bytes; a larger file is linked
 MAX_COPIES = 64 << 20
 _LINKED = re.compile(r".*/(\.[^/]*|site-packages|node_modules|__pycache__)|/(proc|sys|dev)")
 # The real run's `State`, and MLflow's default database, which SQLite would write through a link
-_OMITTED = re.compile(rf"{PREFIX}.*|\.mpidl\.lock.*|step-\d{{8,}}\.h5.*|mlflow\.db(-\w+)?")
+_OMITTED = re.compile(
+    rf"{PREFIX}.*|\.mpidl\.lock.*|.*\.mpidl-run\.json|step-\d{{8,}}\.h5.*|mlflow\.db(-\w+)?"
+)
 
 
 def build_mirror(source: Path, root: Path) -> Path:

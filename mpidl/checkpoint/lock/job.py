@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from mpidl.checkpoint.lock.file import LockFile, RunLockError, acquire_lock, check_unlocked
+from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored
+from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.log import logger
@@ -77,6 +79,8 @@ class LoopLock:
 
     def __init__(self) -> None:
         self._locks: dict[Path, RunLock] = {}
+        self._checked: set[Path] = set()
+        self._has_restored = False
         self._conflict: tuple[Path, RunLockError] | None = None
         self._pending: RunLock | None = None
 
@@ -92,6 +96,7 @@ class LoopLock:
         directory = _directory_to_lock(folder, context)
         if will_save:
             confirm_shared(context, directory)
+        self._has_restored = True
         self._conflict = None
         self._pending = self._lock_of(directory) if will_save and context.is_root else None
         try:
@@ -111,12 +116,13 @@ class LoopLock:
             raise self._conflict[1].replace()
         if self._pending is not None:
             lock, self._pending = self._pending, None
+            note_resumable()
             # The other ranks cannot learn of an error here; `before_save` raises it on all.
             with suppress(RunLockError, OSError):
                 lock.acquire_locally()
 
-    def before_save(self, folder: Path, context: Context) -> None:
-        """Take or verify the lock of a folder, and create the folder. Collective.
+    def before_save(self, folder: Path, step: int, context: Context) -> None:
+        """Take or verify the lock of a folder, and prepare it for saving `step`. Collective.
 
         Raises:
             RunLockError: Another job holds the lock, or held it when this job restored its state
@@ -126,6 +132,11 @@ class LoopLock:
         if self._conflict is not None and self._conflict[0] == directory:
             raise self._conflict[1].replace()
         self._lock_of(directory).acquire(context)
+        if folder not in self._checked:
+            check_folder_identity(folder, context, will_train=True)
+            if not self._has_restored:
+                context.on_root(partial(keep_unrestored, folder, step), f"looking into {folder}")
+            self._checked.add(folder)
         context.on_root(partial(folder.mkdir, parents=True, exist_ok=True), f"creating {folder}")
 
 

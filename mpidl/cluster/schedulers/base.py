@@ -183,6 +183,19 @@ class JobState:
 
 
 @dataclass(frozen=True)
+class AllocationState:
+    """What the scheduler is doing with the job that this process belongs to.
+
+    Attributes:
+        has_ended: Whether the scheduler has ended the job, and is about to kill its processes.
+        grace: Seconds of grace time that remain if the job is being preempted; otherwise None.
+    """
+
+    has_ended: bool = False
+    grace: float | None = None
+
+
+@dataclass(frozen=True)
 class Gap:
     """A feature that old versions of a scheduler lack.
 
@@ -198,8 +211,8 @@ class Gap:
 class Scheduler(ABC):
     """Base class of batch schedulers.
 
-    `NODES`, `HOSTFILE`, `PREPARE`, `TASK`, `RESTARTED` and `SIGNAL` are Bash fragments for the job
-    script (`mpidl/cluster/train.sh`).
+    `NODES`, `HOSTFILE`, `PREPARE`, `TASK` and `SIGNAL` are Bash fragments for the job
+    script (`mpidl/cluster/job.sh`).
     """
 
     NAME: ClassVar[str]
@@ -210,7 +223,6 @@ class Scheduler(ABC):
     HOSTFILE: ClassVar[str] = ""  # expands to the host file, for MPI libraries that need one
     PREPARE: ClassVar[str] = ""  # runs first in a job
     TASK: ClassVar[str]  # expands to the array index, or to nothing
-    RESTARTED: ClassVar[str] = ""  # tests whether the job was requeued, if supported
     SIGNAL: ClassVar[str] = "signal_ranks $job || kill -USR1 $job"  # asks all ranks to save
     KEEPS_JOB_ID: ClassVar[bool] = False  # whether `again` does, so that a chain waits for it
     ARRAYS: ClassVar[bool] = True  # whether it has job arrays
@@ -250,9 +262,13 @@ class Scheduler(ABC):
     def signals(self, request: JobRequest) -> bool:
         """Return whether the scheduler sends the job a signal shortly before its time limit.
 
-        If it does not, the job script starts a timer that sends the signal.
+        If it does not, the supervisor keeps the time itself.
         """
         return False
+
+    def inspect_allocation(self, timeout: float) -> AllocationState:
+        """Return the state of the running job; the default if it is unknown after `timeout` s."""
+        return AllocationState()
 
     @abstractmethod
     def directives(self, request: JobRequest) -> list[str]:
@@ -269,7 +285,7 @@ class Scheduler(ABC):
 
     @abstractmethod
     def again(self, script: str) -> str:
-        """Return shell lines that requeue the job and exit with status 0 on success."""
+        """Return shell lines that log `$cause`, requeue the job and exit with 0 on success."""
 
     @abstractmethod
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:

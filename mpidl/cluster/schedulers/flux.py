@@ -96,7 +96,7 @@ class Flux(Scheduler):
     def again(self, script: str) -> str:
         """Return shell lines that resubmit the job to the parent Flux instance."""
         return (
-            'echo "${cause:-time limit: saved}, submitting a job that continues"\n'
+            'echo "$cause: submitting a job that continues"\n'
             f'number=$(flux --parent batch --env=MPIDL_TASK="$task" {script}) &&\n'
             f'    echo "$number $task" >>{script}.jobs && exit 0\n'
             f'echo "Flux refuses: on a login node, flux batch {script}" >&2'

@@ -86,7 +86,7 @@ class Lsf(Scheduler):
 
     def again(self, script: str) -> str:
         """Return a shell line that only logs: LSF itself requeues on exit status 75 (`-Q`)."""
-        return 'echo "${cause:-time limit: saved}; LSF runs this job again (exit status 75)"'
+        return 'echo "$cause: LSF runs this job again (exit status 75)"'
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
         array = ["-J", f"mpidl[{','.join(str(task + 1) for task in tasks)}]"] if tasks else []

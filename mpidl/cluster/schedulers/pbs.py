@@ -101,7 +101,7 @@ class Pbs(Scheduler):
     def again(self, script: str) -> str:
         """Return shell lines that submit a new job, since only PBS operators can requeue a job."""
         return (
-            'echo "${cause:-time limit: saved}, submitting a job that continues"\n'
+            'echo "$cause: submitting a job that continues"\n'
             f'number=$(qsub -v MPIDL_TASK="$task" {script}) &&\n'
             f'    echo "$number $task" >>{script}.jobs && exit 0\n'
             f'echo "PBS refuses: on a login node, qsub -v MPIDL_TASK=$task {script}" >&2'

@@ -5,6 +5,8 @@ from __future__ import annotations
 import getpass
 import os
 import re
+import subprocess
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -12,6 +14,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from mpidl.cluster.schedulers.base import (
+    AllocationState,
     Gap,
     JobRequest,
     JobState,
@@ -68,7 +71,6 @@ class Slurm(Scheduler):
         ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"'
     )
     TASK = "${SLURM_ARRAY_TASK_ID:-}"
-    RESTARTED = '[ "${SLURM_RESTART_COUNT:-0}" -gt 0 ]'
     KEEPS_JOB_ID = True
     VERSION = ("sinfo", "--version")
     GAPS = (
@@ -98,6 +100,23 @@ class Slurm(Scheduler):
         The result is False for short jobs, because SLURM may send the signal up to a minute early.
         """
         return request.seconds >= SHORT
+
+    def inspect_allocation(self, timeout: float) -> AllocationState:
+        """Read the job's state and the times of a preemption from scontrol."""
+        job = os.environ.get("SLURM_JOB_ID", "")
+        with suppress(OSError, subprocess.TimeoutExpired):
+            done = subprocess.run(
+                ["scontrol", "--oneliner", "show", "job", job],
+                env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
+                capture_output=True,
+                timeout=max(timeout, 2),
+                check=False,
+            )
+            # The ID of one task of an array also names the whole array.
+            for line in done.stdout.decode(errors="replace").splitlines():
+                if line.startswith(f"JobId={job} "):
+                    return parse_allocation(line, time.time())
+        return AllocationState()
 
     def directives(self, request: JobRequest) -> list[str]:
         options = [
@@ -134,7 +153,7 @@ class Slurm(Scheduler):
         return (
             "name=$SLURM_JOB_ID\n"
             '[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task\n'
-            'echo "${cause:-time limit}: asking SLURM to run job $name again"\n'
+            'echo "$cause: asking SLURM to run job $name again"\n'
             'scontrol requeue "$name" && exit 0\n'
             'echo "SLURM refuses: submit this script again, it continues from there" >&2'
         )
@@ -188,6 +207,21 @@ class Slurm(Scheduler):
         for name in (name for name, kind in vendors.items() if len(kind) == 1):
             partitions[name] = replace(partitions[name], gpu_vendor=vendors[name].pop())
         return {name: limits.with_nodes(kinds[name]) for name, limits in partitions.items()}
+
+
+def parse_allocation(line: str, now: float) -> AllocationState:
+    """Parse a job of `scontrol show job`, with times in seconds since 1970.
+
+    When SLURM selects a job for preemption, it sets PreemptTime, and moves EndTime to the end of
+    the grace time. It sets PreemptTime again when it then cancels the job, which scancel does not.
+    """
+    fields = defaultdict(str, reversed(re.findall(r"(\w+)=(\S*)", line)))
+    preempted = parse_count(fields["PreemptTime"])
+    end = parse_count(fields["EndTime"])
+    if fields["JobState"] in ("", "RUNNING", "CONFIGURING", "RESIZING", "SIGNALING", "SUSPENDED"):
+        return AllocationState(grace=max(end - now, 1) if preempted else None)
+    is_preempted = fields["JobState"] == "PREEMPTED" or 0 < end <= preempted
+    return AllocationState(has_ended=True, grace=0 if is_preempted else None)
 
 
 def read_reserved_cores() -> dict[tuple[str, int], int]:

@@ -36,6 +36,7 @@ from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
 from mpidl.inference.results.output import ABOUT, publish_result
 from mpidl.inference.results.parts import PartFiles
+from mpidl.launch.supervisor.notes import note_chunk
 from mpidl.log import logger
 
 Columns = Mapping[str, NDArray[Any]]
@@ -328,6 +329,7 @@ class PredictionFile:
         self._writer.sync()
         journal.append_entry(self._journal, entry)
         self._synced = time.monotonic()
+        note_chunk()
 
     def close(self) -> None:
         """Sync this rank's chunks, record them as done, and close the file."""

@@ -23,10 +23,12 @@ import torch.distributed as c10d
 from mpidl import launch, sharedfs
 from mpidl.accelerator.checksums import HostChecksums
 from mpidl.comm.signals import StopRequest
-from mpidl.errors import STOPPED, CheckpointError, ConfigError
+from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
 from mpidl.files import write_file
+from mpidl.launch.identity import check_identity, record_checkpoint
 from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
+from mpidl.patches.workers import shield_workers
 from mpidl.torch.resume.interval import CommitInterval
 from mpidl.torch.resume.verification import LoopVerification, NanWatch
 from mpidl.torch.trainers.damage import is_library_file_damaged, is_rank_file_damaged
@@ -76,9 +78,22 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         is_distributed = c10d.is_available() and c10d.is_initialized()
         self.rank: int = c10d.get_rank() if is_distributed else 0
         self.size: int = c10d.get_world_size() if is_distributed else 1
+        self._check_identity()
+        shield_workers()
         self._signals = self.enter_context(StopRequest.installed())
         # The folder itself may get a model's config.json, as from `Trainer.save_model`.
         launch.observe(folder / "mpidl-run", self.rank, self.size, share=self._broadcast)
+
+    def _check_identity(self) -> None:
+        """Raise ConfigError on all ranks if the folder belongs to another task of a sweep."""
+        problem = ""
+        if self.rank == 0:
+            try:
+                check_identity(self.folder, will_train=True)
+            except MpidlError as error:
+                problem = str(error)
+        if problem := self._broadcast(problem):
+            raise ConfigError(problem, agreed=True)
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Route one object's method through `wrapper(original, ...)` until the run ends."""
@@ -204,6 +219,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
         self._any_rank(False)  # a rank that exits may make the launcher end those that still write
         self._interval.restart(step)
         if self.rank == 0:
+            record_checkpoint(self.path_of(step), step)
             launch.note_checkpoint(self.path_of(step))
         self._exit_if_stopping(step)
 

@@ -116,6 +116,10 @@ class Restorer:
             )
             note = partial(ckpt.note_restart, self.folder / ckpt.name_in_memory(step))
             self.context.on_root(note, f"writing into {self.folder}")
+            if self.context.is_root:
+                from mpidl.launch.supervisor.notes import note_progress
+
+                note_progress(ckpt.name_in_memory(step))
         return snapshots
 
     def fill(

@@ -16,6 +16,7 @@ from mpidl.checkpoint.retention import checkpoint_path
 from mpidl.cli.main import main
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, set_arguments
+from mpidl.launch.supervisor.rule import MOST_IDLE
 from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.jobs.helpers import finish
 from tests.jobs.helpers import start as start_ranks
@@ -53,7 +54,7 @@ def job(folder: Path, text: str, name: str = "slurm", options: str = "", **more:
     executable(folder / "mpirun", LAUNCHER)
     path = folder / "job.sh"
     arguments = set_arguments(["mine.py", "--name", "a 'b\" $HOME", "%a"])
-    made = Script(str(path), [], [], [f"launch_options=({options})", *arguments], body="program.sh")
+    made = Script(str(path), [], [], [f"launch_options=({options})", *arguments], kind="program")
     request = JobRequest("mine", **more)  # type: ignore[arg-type]
     executable(path, render(SCHEDULERS[name](), request, made))
     return path
@@ -87,9 +88,9 @@ def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: P
     [
         # knows nothing of the signal, and runs on
         ("import os, time; os.kill(os.getppid(), 10); time.sleep(0.5)", 0, ""),
-        ("import sys; sys.exit(75)", 1, "no further"),
-        ("import os; os.kill(os.getpid(), 9)", 137, "later checkpoint"),
-        ("import os; os._exit(0)", 76, "its end"),
+        ("import sys; sys.exit(75)", 1, "known checkpoint"),
+        ("import os; os.kill(os.getpid(), 9)", 137, "known checkpoint"),
+        ("import os; os._exit(0)", 76, "was lost"),
         ("import nothing_like_it", 1, "ModuleNotFoundError"),
     ],
 )
@@ -133,6 +134,7 @@ def test_a_training_that_was_stopped_is_not_done(stand_ins: Path) -> None:
     assert done.returncode == 0 and "requeue" in (stand_ins / "calls").read_text(), done.stderr
 
 
+@pytest.mark.full
 def test_a_crash_starts_again_while_checkpoints_get_later(stand_ins: Path) -> None:
     crash = (
         "import os\nopen('started', 'a').write('x')\ncount = len(open('started').read())\n"
@@ -141,11 +143,11 @@ def test_a_crash_starts_again_while_checkpoints_get_later(stand_ins: Path) -> No
     )
     job(stand_ins, crash)
     done = start(stand_ins)
-    assert done.returncode == 139 and len((stand_ins / "started").read_text()) == 4
-    assert done.stderr.count("starting again") == 3
+    assert done.returncode == 139 and len((stand_ins / "started").read_text()) == 3 + MOST_IDLE
+    assert done.stderr.count("starting again") == 2 + MOST_IDLE
 
 
-OWN_FILES = "'--checkpoints=out %a/*.pt' '--restart-args=--from {checkpoint}' --job-notice=1"
+OWN_FILES = "'--checkpoints=out %a/*.pt' '--restart-args=--from {checkpoint}' --overwrite"
 # Knows neither mpidl nor the signal. Each attempt saves, and ends as the next word says.
 UNCHANGED = """
 import os, sys, time
@@ -161,7 +163,7 @@ if end.endswith("kill"):
 if end.endswith("limit"):
     os.kill(os.getppid(), 10)
 if end != "done":
-    time.sleep(600 if count or end == "hang" else 3)
+    time.sleep(600)
 """
 
 
@@ -169,10 +171,10 @@ if end != "done":
 @pytest.mark.parametrize(
     ("ends", "status", "requeues"),
     [
-        ("kill kill unsaved-kill", 137, 0),
+        ("kill unsaved-kill done", 0, 0),
         ("hang limit done", 0, 1),
         ("kill unsaved-limit done", 0, 1),
-        ("unsaved-limit", 0, 0),
+        ("unsaved-limit done", 0, 1),
     ],
     ids=["crashes", "finishes", "late restart", "too slow"],
 )
@@ -182,7 +184,7 @@ def test_a_script_with_its_own_files_restarts_while_they_change(
     (stand_ins / "out 1").mkdir()
     (stand_ins / "out 1" / "earlier.pt").write_text("99")
     timeout = " --hang-timeout=4" * ("hang" in ends)
-    job(stand_ins, UNCHANGED.format(ends), options=OWN_FILES + timeout)
+    job(stand_ins, UNCHANGED.format(ends), options=OWN_FILES + timeout, notice=1)
     jobs = [start(stand_ins) for _ in range(1 + requeues)]
     assert jobs[-1].returncode == status, jobs[-1].stderr
     noted = stand_ins / "calls"
@@ -194,6 +196,59 @@ def test_a_script_with_its_own_files_restarts_while_they_change(
     assert not (stand_ins / f"attempt-{count + 1}").exists()
 
 
+# Saves steps 1 to 3 in place, and lists the steps from which its attempts start
+RESUMES = """
+import os, sys
+from pathlib import Path
+
+with open("starts", "a") as starts:
+    starts.write(Path(sys.argv[-1]).stem if "--from" in sys.argv else "0")
+start = int(Path(sys.argv[-1]).read_text()) if "--from" in sys.argv else 0
+Path("out 1").mkdir(exist_ok=True)
+for step in range(start + 1, 4):
+    Path(f"out 1/{step}.pt").write_text(str(step))
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("fault", "starts", "status"),
+    [
+        ("assert start", "03", 0),
+        ("assert False", "032", 1),
+        ("if not start: Path('out 1/3.pt').write_text('x'); os._exit(137)", "0332", 0),
+        ("if not start: Path('out 1/3.pt').write_text('PK\\3\\4'); os._exit(137)", "02", 0),
+    ],
+    ids=["transient", "bug", "damaged", "truncated archive"],
+)
+def test_a_repeated_exception_tries_the_previous_checkpoint(fault, starts, status, stand_ins):
+    job(stand_ins, RESUMES + fault, options=OWN_FILES)
+    done = start(stand_ins)
+    assert ((stand_ins / "starts").read_text(), done.returncode) == (starts, status), done.stderr
+    assert sorted(path.name for path in (stand_ins / "out 1").iterdir()) == ["1.pt", "2.pt", "3.pt"]
+
+
+@pytest.mark.exhaustive("equal")
+@pytest.mark.parametrize(
+    ("content", "starts"), [("step", 2), ("os.urandom(9)", 1 + MOST_IDLE)], ids=["equal", "random"]
+)
+def test_a_script_that_does_not_resume_ends_at_its_bug(content, starts, stand_ins):
+    text = RESUMES.replace("str(step)", f"str({content})")
+    job(stand_ins, f"{text}assert False", options="'--checkpoints=out 1/*'")
+    assert start(stand_ins).returncode == 1 and (stand_ins / "starts").read_text() == "0" * starts
+
+
+def test_a_module_and_scheduler_options_are_submitted(folder, capsys):
+    (folder / "predict.py").write_text("import torch\n")
+    options = "--scheduler-option --mem=64G --scheduler-option=--qos=long --notice 600 --tee 3"
+    assert main(["submit", "-m", "predict", *options.split(), "--dry-run", "--", "x"]) == 0
+    text = capsys.readouterr().out
+    assert "#SBATCH --mem=64G\n#SBATCH --qos=long\n" in text and "USR1@600" in text
+    assert "(--module --tee=3)\nset -- predict x\n" in text and "--job-notes" in text
+    assert main(["submit", "predict.py", "--notice=600", "--time=10"]) == 1
+    assert "--notice" in capsys.readouterr().err
+
+
 def test_the_options_for_restarts_reach_the_job(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -201,7 +256,7 @@ def test_the_options_for_restarts_reach_the_job(
     (folder / "sweep.toml").write_text("lr = [1, 2]")
     options = ["--checkpoints", "$(x)/*.pt", "--restart-args", "--resume", "--hang-timeout", "60"]
     assert main(["submit", "a.py", *options, "--dry-run"]) == 0
-    expected = "('--checkpoints=$(x)/*.pt' --restart-args=--resume --hang-timeout=60.0 "
+    expected = "('--checkpoints=$(x)/*.pt' --restart-args=--resume --hang-timeout=60.0)"
     assert expected in capsys.readouterr().out
     for words in ["run.toml"], ["a.py", "--array=sweep.toml"]:
         assert main(["submit", *words, *options]) == 1

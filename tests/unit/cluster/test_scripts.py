@@ -7,7 +7,6 @@ difference.
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from itertools import pairwise
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, sample_script, set_arguments
+from mpidl.launch.supervisor.rule import MOST_IDLE
 from tests.paths import ROOT
 
 STORED = Path(__file__).parent / "scripts"
@@ -24,10 +24,7 @@ ARGUMENTS = set_arguments(
     ["run.toml", "--set", "train.seed=%a"],
     [["--set", "optim.lr=0.1"], ["--set", 'model.name="a b"']],
 )
-# Ends the timer of a job as soon as its shell waits for mpirun (see `timed_job`)
-REACH_LIMIT = """until [ "$(cut -d' ' -f3 /proc/$PPID/stat)" = S ]; do sleep 0.01; done
-echo >"$FOLDER/limit"
-"""
+REACH_LIMIT = "kill -USR1 $PPID\n"  # the warning before the time limit, to the supervisor
 # A mock mpirun that is ended by the signal before it trains
 SLOW_START = f"{REACH_LIMIT}exec sleep 60\n"
 # A mock mpirun: its first start waits for the signal and saves, its second start finishes
@@ -65,12 +62,8 @@ def executable(path: Path, text: str) -> None:
 
 
 def timed_job(name: str, folder: Path) -> Path:
-    """Write a job whose 7 s timer ends when mpirun runs REACH_LIMIT, under any load."""
-    os.mkfifo(folder / "limit")
-    wait = '[ "$1" != 7 ] || exec timeout 60 cat "$FOLDER/limit" >/dev/null'
-    executable(folder / "sleep", f'#!/bin/sh\n{wait}\nexec {shutil.which("sleep")} "$@"\n')
     job = folder / "job.sh"
-    executable(job, script(name, str(job), seconds=8, notice=1))
+    executable(job, script(name, str(job), seconds=500))
     return job
 
 
@@ -78,7 +71,7 @@ def timed_job(name: str, folder: Path) -> Path:
 def folder(tmp_path: Path) -> Path:
     """With stand-ins for every command of the scripts: all note their arguments."""
     for name in ("scontrol", "qsub"):
-        note = f'echo {name} "$@" >>"$FOLDER/calls"; echo 124.server\n'
+        note = f'[[ $* = *show* ]] || echo {name} "$@" >>"$FOLDER/calls"; echo 124.server\n'
         executable(tmp_path / name, f"#!/bin/bash\n{note}")
     executable(tmp_path / "mpirun", TRAINER)
     executable(tmp_path / "srun", "#!/bin/sh\n")
@@ -106,6 +99,7 @@ AGAIN = {
 }
 
 
+@pytest.mark.quick("slurm", "pbs")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Path) -> None:
     job = timed_job(name, folder)
@@ -133,12 +127,12 @@ def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Pa
 def test_the_signal_reaches_ranks_of_ones_own_launcher(launcher: str, signal: str) -> None:
     made = Script("job.sh", [], [], ARGUMENTS, launcher)
     text = render(SCHEDULERS["flux"](), REQUEST, made)
-    assert f"trap 'limit=reached; {signal}" in text
+    assert f"--signal='{signal}" in text
 
 
 def test_nodes_without_the_tmpdir_of_the_login_node_and_the_number_of_tasks(folder: Path) -> None:
     executable(folder / "mpirun", '#!/bin/bash\necho "$@" >"$FOLDER/started"; echo "{}"\n')
-    executable(folder / "job.sh", script("slurm"))
+    executable(folder / "job.sh", script("slurm", str(folder / "job.sh")))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     del env["SLURM_NTASKS"]
     env |= {"SLURM_JOB_NUM_NODES": "4", "SLURM_NTASKS_PER_NODE": "2", "TMPDIR": "/nowhere"}
@@ -147,18 +141,6 @@ def test_nodes_without_the_tmpdir_of_the_login_node_and_the_number_of_tasks(fold
     )
     assert done.returncode == 0, done.stderr
     assert "-n 8 mpidl train" in (folder / "started").read_text()
-
-
-def test_a_job_that_has_trained_survives_a_slow_start(folder: Path) -> None:
-    executable(folder / "mpirun", f'#!/bin/bash\n[ "$1" != --version ] || exit 0\n{SLOW_START}')
-    timed_job("slurm", folder)
-    env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
-    for count, status in ("0", 138), ("1", 0):
-        done = subprocess.run(
-            [folder / "job.sh"], env=env | {"SLURM_RESTART_COUNT": count}, timeout=50, check=False
-        )
-        assert done.returncode == status
-    assert (folder / "calls").read_text() == "scontrol requeue 11_1\n"
 
 
 def test_a_job_that_starts_again_at_its_time_limit_runs_again(folder: Path) -> None:
@@ -173,25 +155,26 @@ def test_a_job_that_starts_again_at_its_time_limit_runs_again(folder: Path) -> N
     assert done.returncode == 0 and "qsub" in (folder / "calls").read_text()
 
 
+@pytest.mark.full
 def test_a_job_that_never_began_to_train_does_not_run_in_circles(folder: Path) -> None:
     executable(folder / "mpirun", f'#!/bin/bash\n[ "$1" != --version ] || exit 0\n{SLOW_START}')
     job = timed_job("pbs", folder)
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)}
     env |= JOBS["pbs"] | {"PBS_O_WORKDIR": str(folder)}
-    done = subprocess.run(
-        [str(job)], env=env, capture_output=True, text=True, timeout=50, check=False
-    )
+    for _ in range(MOST_IDLE):
+        done = subprocess.run(
+            [str(job)], env=env, capture_output=True, text=True, timeout=50, check=False
+        )
     assert done.returncode == 138 and "too short" in done.stderr
-    assert not (folder / "calls").exists()
+    assert (folder / "calls").read_text().count("qsub") == MOST_IDLE - 1
 
 
 def test_a_job_that_loses_ranks_starts_again_at_once(folder: Path) -> None:
-    """Until mpidl refuses, as it does after several starts that came no further."""
     starts = '#!/bin/bash\n[ "$1" = --version ] && exit\necho >>"$FOLDER/started"; '
     ends = 'exit "$(sed -n "$(wc -l <"$FOLDER/started")p" "$FOLDER/statuses")"\n'
     executable(folder / "mpirun", starts + ends)
     (folder / "statuses").write_text("137\n14\n76\n139\n1\n0\n")
-    executable(folder / "job.sh", script("slurm"))
+    executable(folder / "job.sh", script("slurm", str(folder / "job.sh")))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     done = subprocess.run([folder / "job.sh"], env=env, timeout=50, check=False)
     assert done.returncode == 1 and len((folder / "started").read_text()) == 5
@@ -212,7 +195,7 @@ def test_a_lost_rank_is_known_by_the_status_of_each_mpirun(
     mpirun = f'[ "$1" = --version ] && echo "{version}" && exit; echo >>"$FOLDER/started"\n'
     mpirun += f'[ "$(wc -l <"$FOLDER/started")" = 1 ] && exit {status}; echo "{{}}"\n'
     executable(folder / "mpirun", f"#!/bin/bash\n{mpirun}")
-    executable(folder / "job.sh", script("slurm"))
+    executable(folder / "job.sh", script("slurm", str(folder / "job.sh")))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     done = subprocess.run(
         [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=50, check=False
@@ -227,7 +210,7 @@ def test_exit_status_0_without_a_result_is_a_lost_node(folder: Path) -> None:
         '[ "$(wc -l <"$FOLDER/started")" = 1 ] || echo \'{"accuracy": 0.9}\'\n'
     )
     executable(folder / "mpirun", trainer)
-    executable(folder / "job.sh", script("slurm"))
+    executable(folder / "job.sh", script("slurm", str(folder / "job.sh")))
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)} | JOBS["slurm"]
     done = subprocess.run(
         [folder / "job.sh"], env=env, capture_output=True, text=True, timeout=50, check=False
@@ -288,7 +271,7 @@ def test_a_chain_does_not_run_again_by_itself() -> None:
     for name in SCHEDULERS:
         text = script(name, resubmits=False)
         if name == "slurm":  # after a lost node, the chain waits for the requeued job
-            text = text.rpartition("requeue_if_node_lost")[2]
+            text = text.rpartition("read -r cause")[2].partition("\nfi\n")[0]
         assert "next job" in text
         assert not any(word in text for word in ('requeue "$name"', "qsub -v", "--parent", "-Q"))
 

@@ -107,6 +107,7 @@ import os, signal, sys, time
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 stop = []
 signal.signal(signal.SIGTERM, lambda *_: stop.append(1))
+os.kill(os.getppid(), signal.SIGTERM)  # a batch system signals mpirun too
 open("ready" + os.environ["RANK"], "w").close()
 while not stop:
     time.sleep(0.01)

@@ -1,0 +1,411 @@
+"""Supervises a submitted job within one allocation. The batch script (job.sh) runs this module.
+
+Batch scripts are stored and may be requeued after an upgrade, so its options must keep working.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+import msgspec
+from msgspec.structs import replace
+
+from mpidl.cluster.schedulers import SCHEDULERS
+from mpidl.cluster.work import SavedWork
+from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
+from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
+from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult, decide_restart
+from mpidl.log import logger
+
+POLL_SECONDS = 0.5
+QUERY_SECONDS = 30.0  # between questions about a preemption that mpirun would not pass on
+PROBE_SECONDS = 60.0  # in which a process must start on each node
+CANCEL_SECONDS = 30.0  # that the ranks of a canceled job get to save, at most
+SUSPENDED_SECONDS = 20.0  # a longer gap between two polls means that the job was suspended
+CAUSE_DESCRIPTOR = 3
+_LOST_STATUSES = (14, 16, 17, LOST)  # the first three: MPI has lost a rank on another node
+_INTERRUPTED = 128 + signal.SIGINT
+
+
+class AllocationOptions(msgspec.Struct, frozen=True):
+    """What the batch script passes to the supervisor.
+
+    Attributes:
+        launcher: The type of the program that starts the ranks, from launcher.sh.
+        notes: The prefix of the job's `JobNotes`.
+        notice: Seconds from the warning to the time limit.
+        signal: Shell code that sends SIGUSR1 to the ranks of the launcher process `$job`.
+        command: Starts the ranks.
+        seconds: The time limit from now, if the batch system sends no warning.
+        probes: Shell commands that start a process on all nodes, and on this node.
+        run: The run directory, if the job is a script.
+        option: The script's options of `mpidl launch`.
+    """
+
+    scheduler: str
+    launcher: str
+    notes: str
+    notice: float
+    signal: str
+    command: list[str]
+    seconds: float = math.inf
+    probes: list[str] = []
+    run: str = ""
+    option: list[str] = []
+
+
+class SupervisorState(msgspec.Struct, frozen=True):
+    """What the next allocation of a job needs to know.
+
+    Attributes:
+        running_from: The progress at the start of an attempt that `history` does not include.
+        set_aside: See `SavedWork`.
+    """
+
+    history: AttemptHistory = AttemptHistory()
+    running_from: str | None = None
+    set_aside: str = ""
+
+
+def read_supervisor_state(notes: JobNotes) -> SupervisorState | None:
+    """Return the state that an earlier allocation has left, if any."""
+    with suppress(*UNDECODABLE):
+        return msgspec.json.decode(notes.read("attempts") or "", type=SupervisorState)
+    return None
+
+
+def reserve_seconds(notice: float) -> float:
+    """Return the last part of a notice, in which the ranks are killed and the job is requeued."""
+    return min(max(notice / 10, 4.0), 10.0, notice / 2)
+
+
+def normalize_status(status: int, launcher: str) -> int:
+    """Return the exit status of a launcher as 128 + N if signal N has killed a rank."""
+    if launcher == "hydra" and status in (6, 7, 9, 10, 11, 15):
+        return 128 + status
+    # Intel MPI returns 255 for any lost rank. srun returns the highest status, which is that of the
+    # other ranks, which it ends with SIGTERM.
+    return 137 if (launcher, status) in (("intel", 255), ("srun", 143)) else status
+
+
+class AllocationClock:
+    """Follows what ends an allocation: its time limit, a preemption or a cancellation.
+
+    Attributes:
+        now: Seconds for which the job has run here, without those in which it was suspended.
+        deadline: The value of `now` at which the ranks must end; infinite before any notice.
+        reserve: Seconds that remain after the deadline.
+    """
+
+    def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
+        self.now = 0.0
+        self.deadline = math.inf
+        self.reserve = reserve_seconds(options.notice)
+        self.is_preempted = False
+        self.is_canceled = False
+        self._options = options
+        self._signals = signals
+        self._scheduler = SCHEDULERS[options.scheduler]()
+        self._notes = JobNotes(options.notes)
+        self._ticked = time.monotonic()
+        self._queried = 0.0
+
+    @property
+    def has_notice(self) -> bool:
+        """Whether the allocation is about to end."""
+        return self.deadline < math.inf
+
+    def tick(self) -> None:
+        """Advance the time, and act on the signals and notes that have arrived."""
+        options = self._options
+        self._advance()
+        if not self.has_notice and self.now >= options.seconds - options.notice:
+            self._give_notice(options.seconds - self.now)
+        while self._signals:
+            if self._signals.popleft() == signal.SIGUSR1:
+                self._give_notice(options.notice)
+                self.query()  # some sites announce a preemption with this signal
+            else:
+                self.query(is_terminated=True)
+        is_due = options.launcher != "srun" and self.now > self._queried + QUERY_SECONDS
+        if is_due or (options.run and self._notes.read("sigterm") is not None):
+            self._notes.remove("sigterm")
+            self.query()
+
+    def _advance(self) -> None:
+        before = self._ticked
+        self._ticked = time.monotonic()
+        self.now += min(self._ticked - before, SUSPENDED_SECONDS)
+
+    def query(self, *, is_terminated: bool = False) -> None:
+        """Ask the batch system whether it is ending the job, and why."""
+        if self.is_canceled:
+            return
+        state = self._scheduler.inspect_allocation(self.reserve / 3 if self.has_notice else 10)
+        self._advance()
+        self._queried = self.now
+        # SIGTERM within the grace time of a preemption is from the user.
+        is_over = is_terminated or state.has_ended
+        if state.grace is not None and not (is_over and state.grace > 0):
+            self.is_preempted = True
+            self._give_notice(state.grace)
+        elif is_over:
+            self.is_canceled = True
+            self.deadline = self.now + CANCEL_SECONDS
+
+    def _give_notice(self, seconds: float) -> None:
+        seconds = max(seconds, 1.0)
+        if self.now + seconds < self.deadline + self.reserve - 1:
+            self.reserve = reserve_seconds(seconds)
+            self.deadline = min(self.deadline, self.now + seconds - self.reserve)
+            self._notes.write("limit", f"{seconds:.0f}")
+
+
+class SubmittedJob:
+    """The attempts of a job in this allocation."""
+
+    def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
+        self._options = options
+        self._notes = JobNotes(options.notes)
+        run = Path(options.run) if options.run else None
+        self._work = SavedWork(self._notes, run, options.option)
+        self._clock = AllocationClock(options, signals)
+        self._before = ""  # the progress at the start of the attempt
+        self._printed = 0  # bytes of the attempt's output
+
+    def run(self) -> tuple[int, str]:
+        """Run the job. Return its exit status, and the cause if it must be requeued."""
+        notes = self._notes
+        with suppress(OSError):
+            notes.path("").parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        notes.remove("limit", "status")
+        state = read_supervisor_state(notes)
+        if state is None:
+            state = SupervisorState()
+            self._work.begin()
+        self._work.set_aside = state.set_aside
+        history = state.history
+        if state.running_from is not None:  # the previous supervisor has died with its node
+            self._before = state.running_from
+            self._work.catch_up()
+            result = self._complete(AttemptResult("evicted", LOST, "a node was lost"))
+            decision = decide_restart(history, result)
+            if decision.action == "end":
+                return self._end(result, decision.reason), ""
+            history = decision.history
+        result, decision = supervise(self, history)
+        if result.outcome == "canceled":  # SLURM also ends a job in this way to requeue it
+            self._work.undo_fallback()
+            self._store(decision.history)
+            return result.status, ""
+        if decision.action == "requeue":
+            self._store(decision.history)
+            return STOPPED, result.cause
+        return self._end(result, decision.reason), ""
+
+    def _store(self, history: AttemptHistory, running_from: str | None = None) -> None:
+        state = SupervisorState(history, running_from, self._work.set_aside)
+        self._notes.write("attempts", msgspec.json.encode(state).decode())
+
+    def _end(self, result: AttemptResult, reason: str) -> int:
+        status = 1 if result.status == STOPPED else result.status  # LSF requeues after 75
+        if reason:
+            self._work.undo_fallback()
+            # The error of a rank stays the last error of the log, which `mpidl jobs` shows.
+            if result.outcome == "exception":
+                logger.notice(f"the job is not started again: {reason}")
+            else:
+                logger.error(f"{result.cause}; the job is not started again: {reason}")
+        self._notes.remove("attempts", "end", "ending", "limit", "progress", "resumes", "sigterm")
+        if not self._options.run:
+            self._notes.remove("saved")
+        self._notes.write("status", f"{status}\n")
+        return status
+
+    def fall_back(self) -> None:
+        """Make the next attempt skip the newest checkpoint."""
+        self._work.fall_back()
+
+    def run_attempt(self, history: AttemptHistory) -> AttemptResult:
+        """Start the ranks, and wait until they have ended or the deadline has come."""
+        self._notes.remove("end", "ending", "sigterm")
+        self._before = self._work.read_progress()
+        files = self._work.identify_files()
+        self._printed = 0
+        self._store(history, self._before)
+        with tempfile.TemporaryFile("a+b") as output:
+            stdout = None if self._options.run else output
+            process = subprocess.Popen(self._options.command, stdout=stdout)
+            status = self._wait(process, output, history)
+            self._print(output)
+        self._work.catch_up()
+        result = self._complete(self._classify(status))
+        if self._work.is_repetition(files, has_raised=result.outcome == "exception"):
+            result = replace(result, has_progressed=False)
+        if result.has_progressed:
+            self._work.set_aside = ""
+        return result
+
+    def _print(self, output: IO[bytes]) -> None:
+        while block := os.pread(output.fileno(), 1 << 16, self._printed):
+            self._printed += len(block)
+            with suppress(OSError):
+                sys.stdout.buffer.write(block)
+                sys.stdout.buffer.flush()
+
+    def _wait(
+        self, process: subprocess.Popen[bytes], output: IO[bytes], history: AttemptHistory
+    ) -> int:
+        """Return the launcher's exit status, or `STOPPED` after ending it at the deadline."""
+        clock = self._clock
+        is_warned = False
+        while not _has_exited(process, POLL_SECONDS):
+            self._print(output)
+            clock.tick()
+            if clock.has_notice and not is_warned:
+                is_warned = True
+                self._warn_ranks(process)
+            if clock.now < clock.deadline:
+                continue
+            # A job that would not be requeued may still finish.
+            stopped = self._complete(AttemptResult("evicted" if clock.is_preempted else "stopped"))
+            if clock.is_canceled or decide_restart(history, stopped).action == "requeue":
+                logger.notice("the ranks have not stopped in time, and are killed")
+                _terminate(process, clock.reserve / 3)
+                return STOPPED
+        return normalize_status(shell_status(process.returncode), self._options.launcher)
+
+    def _warn_ranks(self, process: subprocess.Popen[bytes]) -> None:
+        if self._clock.is_canceled:  # after SIGUSR1, Lightning would requeue the job
+            if self._options.launcher != "srun":  # srun would kill the ranks while they save
+                process.terminate()
+            return
+        functions = Path(__file__).with_name("launcher.sh")
+        code = f'source "$0"; job={process.pid}; {self._options.signal}'
+        with suppress(subprocess.TimeoutExpired):
+            subprocess.run(["bash", "-c", code, functions], timeout=10, check=False)
+
+    def _classify(self, status: int) -> AttemptResult:
+        """Return the outcome of an attempt whose launcher has exited with `status`."""
+        clock = self._clock
+        reported, error = self._notes.read_ending()
+        # Open MPI 5 may exit with status 0 when a node is lost, so a result is required too.
+        has_result = self._printed > 0
+        if self._options.run:
+            has_result = not self._options.probes or self._notes.read("end") is not None
+        if not status and has_result:
+            return AttemptResult("finished")
+        status = reported or status or LOST
+        is_lost = status in _LOST_STATUSES or (128 < status <= 128 + signal.NSIG and not reported)
+        clock.tick()
+        clock.query()
+        # Without srun, a launcher that never reaches the other nodes looks like a lost node.
+        may_be_node = status != STOPPED and (is_lost or self._options.scheduler == "slurm")
+        has_lost_node = may_be_node and self._has_lost_node()
+        if clock.is_canceled or status == _INTERRUPTED:
+            return AttemptResult("canceled", 128 + signal.SIGTERM if clock.is_canceled else status)
+        if clock.is_preempted:
+            return AttemptResult("evicted", status, "preemption")
+        if has_lost_node:
+            return AttemptResult("evicted", status, f"a node was lost (exit status {status})")
+        if status == STOPPED:
+            cause = "time limit" if clock.has_notice else "the ranks have stopped"
+            # A script whose checkpoints are unknown is trusted if it stops after the warning.
+            is_trusted = bool(reported) and clock.has_notice and not self._work.is_visible
+            return AttemptResult("stopped", status, cause, has_progressed=is_trusted)
+        if status == 128 + signal.SIGUSR1:
+            return AttemptResult("stopped", status, "the time limit is too short for the start-up")
+        if is_lost:
+            return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
+        return AttemptResult("exception", status, error or f"exit status {status}")
+
+    def _complete(self, result: AttemptResult) -> AttemptResult:
+        """Add what the saved work and the clock show to the result of an attempt."""
+        work = self._work
+        has_progressed = result.has_progressed or work.read_progress() != self._before
+        return replace(
+            result,
+            has_progressed=has_progressed,
+            is_out_of_time=self._clock.has_notice,
+            can_resume=has_progressed or work.can_resume,
+            can_fall_back=result.outcome == "exception"
+            and not has_progressed
+            and work.can_fall_back(),
+        )
+
+    def _has_lost_node(self) -> bool:
+        """Probe the nodes, since the launcher may fail before the batch system notices a loss."""
+        probes = self._options.probes
+        return bool(probes) and not self._can_start(probes[0]) and self._can_start(probes[1])
+
+    def _can_start(self, command: str) -> bool:
+        """Return whether a probe succeeds; False once the allocation is about to end."""
+        clock = self._clock
+        if clock.has_notice:
+            return False
+        null = subprocess.DEVNULL
+        probe = subprocess.Popen(["bash", "-c", command], stdin=null, stdout=null, stderr=null)
+        end = clock.now + PROBE_SECONDS
+        while not _has_exited(probe, POLL_SECONDS):
+            clock.tick()
+            if clock.has_notice or clock.now > end:
+                _terminate(probe, POLL_SECONDS)
+                return False
+        clock.tick()
+        return probe.returncode == 0
+
+
+def _has_exited(process: subprocess.Popen[bytes], seconds: float) -> bool:
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(seconds)
+    return process.returncode is not None
+
+
+def _terminate(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """End a launcher, without waiting for more than `seconds` for it to end its ranks."""
+    process.terminate()
+    if not _has_exited(process, seconds):
+        process.kill()
+        _has_exited(process, POLL_SECONDS)
+
+
+def _parse_options(words: Sequence[str]) -> AllocationOptions:
+    parser = argparse.ArgumentParser(description=__doc__, argument_default=argparse.SUPPRESS)
+    for name in ("scheduler", "launcher", "notes", "signal"):
+        parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("--notice", type=float, required=True)
+    parser.add_argument("--seconds", type=float)
+    parser.add_argument("--probes", nargs=2)
+    parser.add_argument("--run")
+    parser.add_argument("--option", action="append")
+    end = words.index("--") if "--" in words else len(words)
+    return AllocationOptions(**vars(parser.parse_args(words[:end])), command=list(words[end + 1 :]))
+
+
+def _main() -> int:
+    with collect_signals() as signals:
+        try:
+            status, cause = SubmittedJob(_parse_options(sys.argv[1:]), signals).run()
+        except (MpidlError, OSError) as error:
+            logger.error(str(error))
+            return 1
+        if cause:
+            os.write(CAUSE_DESCRIPTOR, f"{cause}\n".encode())
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(_main())

@@ -1,0 +1,149 @@
+"""What the supervisor of a submitted job knows about the job's checkpoints and progress."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+from mpidl import sharedfs
+from mpidl.launch.checkpoints import PLACEHOLDER, CheckpointTracker
+from mpidl.launch.identity import NAME, read_run_record
+from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.rule import MOST_IDLE
+from mpidl.log import logger
+
+COMPARED = 16  # newest files whose contents `identify_files` reads
+TAIL = 1 << 20
+
+
+def _hash_tail(path: Path) -> bytes:
+    """Return a checksum of a small file or of the CRCs that end an archive; else nothing."""
+    with suppress(OSError), path.open("rb") as file:
+        is_archive = file.read(2) == b"PK"
+        start = file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL))
+        if is_archive or not start:
+            return hashlib.sha256(file.read()).digest()
+    return b""
+
+
+class SavedWork:
+    """The saved work of a run, of batch inference, or of a script.
+
+    Args:
+        run: The run directory of a script; None for other jobs, which can always resume.
+        options: The script's options of `mpidl launch`, each as one word.
+
+    Attributes:
+        set_aside: The new path of a checkpoint that `fall_back` has renamed, or "".
+    """
+
+    def __init__(self, notes: JobNotes, run: Path | None, options: list[str]) -> None:
+        self.set_aside = ""
+        self._notes = notes
+        self._run = run
+        self._rewrites = 0
+        given = dict(option.partition("=")[::2] for option in options)
+        self._has_patterns = "--checkpoints" in given
+        self._restart_args = given.get("--restart-args", "")
+
+    def begin(self) -> None:
+        """Prepare the first attempt, also after the job was submitted again."""
+        if self._run is not None:
+            self._notes.write("run", f"{self._run}\n")
+            CheckpointTracker(self._run).forget_failures()
+
+    def catch_up(self) -> None:
+        """Find the last checkpoint of a script whose ranks have ended."""
+        if self._run is not None:
+            CheckpointTracker(self._run).catch_up()
+
+    def read_progress(self) -> str:
+        """Return a text that changes with each newer checkpoint or finished chunk."""
+        marks = [self._notes.read("saved"), self._notes.read("progress")]
+        if self._run is not None:
+            marks.append(CheckpointTracker(self._run).latest.progress)
+        return " ".join(filter(None, marks))
+
+    def is_repetition(self, before: dict[str, object], *, has_raised: bool) -> bool:
+        """Return whether an attempt has only rewritten the checkpoints of `identify_files`.
+
+        A script that does not really resume must not seem to make progress forever. If it is not
+        seeded its files differ, so the exceptions in a row without a new file are limited too.
+        """
+        files = self.identify_files()
+        has_same_names = bool(files) and files.keys() == before.keys()
+        self._rewrites = self._rewrites + 1 if has_raised and has_same_names else 0
+        return has_same_names and (files == before or self._rewrites >= MOST_IDLE)
+
+    def identify_files(self) -> dict[str, object]:
+        """Return a checksum, or else the time and size, of a script's newest own checkpoints."""
+        if self._run is None or not self._has_patterns or self._notes.read("saved"):
+            return {}
+        files = CheckpointTracker(self._run).latest.files
+        newest = sorted(files.items(), key=lambda item: item[1])[-COMPARED:]
+        return {name: _hash_tail(Path(name)) or stamp for name, stamp in newest}
+
+    @property
+    def is_visible(self) -> bool:
+        """Whether `read_progress` would show the job's checkpoints."""
+        if self._run is None or self._has_patterns:
+            return True
+        return self._notes.read("resumes") is not None or bool(self.read_progress())
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether another attempt is known to continue the work."""
+        return self.is_visible or bool(self._restart_args)
+
+    def _find_tracker(self) -> CheckpointTracker | None:
+        """Return the tracker of a script that is told which checkpoint to load."""
+        is_told = PLACEHOLDER in self._restart_args
+        return CheckpointTracker(self._run) if self._run is not None and is_told else None
+
+    def _list_own(self) -> list[Path]:
+        """Return the checkpoints that mpidl has written, newest first."""
+        if self._notes.read("saved") is None:  # a trainer's callback, or nothing is saved yet
+            folder = self._notes.read("resumes")
+            history = read_run_record(Path(folder, NAME)).checkpoints if folder else ()
+            return [Path(saved.path) for saved in reversed(history)]
+        from mpidl.checkpoint.restarts import read_saved  # imports NumPy and h5py
+        from mpidl.checkpoint.retention import list_checkpoints
+
+        with suppress(OSError):
+            if saved := read_saved(self._notes.path("saved")):
+                return list_checkpoints(saved.place)
+        return []
+
+    def can_fall_back(self) -> bool:
+        """Return whether there is a checkpoint before the newest."""
+        tracker = self._find_tracker()
+        return len(self._list_own()) > 1 if tracker is None else tracker.has_previous()
+
+    def fall_back(self) -> None:
+        """Make the next attempt skip the newest checkpoint, without deleting it."""
+        if (tracker := self._find_tracker()) is not None:
+            tracker.reject_newest()
+            return
+        from mpidl.checkpoint.retention import rename_checkpoint
+
+        for newest in self._list_own()[:1]:
+            names = (Path(f"{newest}.bad{number or ''}") for number in count())
+            bad = next(name for name in names if not name.exists())
+            with suppress(OSError):
+                rename_checkpoint(newest, bad)
+                self.set_aside = str(bad)
+                logger.warning(f"trying the checkpoint before {newest}, which is now {bad.name}")
+
+    def undo_fallback(self) -> None:
+        """Give a checkpoint its name back, after the one before it has not helped."""
+        if self.set_aside:
+            from mpidl.checkpoint.retention import rename_checkpoint
+
+            bad = Path(self.set_aside)
+            with suppress(OSError):
+                if not sharedfs.exists(bad.with_suffix("")):
+                    rename_checkpoint(bad, bad.with_suffix(""))
+            self.set_aside = ""

@@ -1,0 +1,204 @@
+"""The identity of a run: a record beside its checkpoints, of the command that has written them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import msgspec
+
+from mpidl.comm import launcher
+from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
+from mpidl.files import write_atomically
+from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.log import logger
+from mpidl.observe.versions import add_version, read_versioned
+from mpidl.usercode.execution import find_module
+from mpidl.usercode.imports import find_imports
+
+NAME = ".mpidl-run.json"
+KEPT = 100  # entries of the checkpoint history
+_command: RunCommand | None = None  # of this process
+
+
+class RunCommand(msgspec.Struct, frozen=True):
+    """What a job runs.
+
+    Attributes:
+        words: The script or module, and its arguments without those for restarts.
+        task: The index in a job array, or "".
+        code: The checksum of the script, and of each of the user's files that it imports.
+    """
+
+    words: tuple[str, ...] = ()
+    task: str = ""
+    code: dict[str, str] = {}
+
+
+class SavedFile(msgspec.Struct, frozen=True):
+    """A checkpoint of a run.
+
+    Attributes:
+        step: Number of optimizer steps before it, if known.
+        number: One more than the number of the checkpoint that the training has continued from.
+    """
+
+    path: str
+    step: int = 0
+    number: int = 0
+
+
+class RunRecord(msgspec.Struct, frozen=True):
+    """The command that has last written to a run, and the run's checkpoints, oldest first."""
+
+    command: RunCommand = RunCommand()
+    checkpoints: tuple[SavedFile, ...] = ()
+
+
+def read_run_record(path: Path) -> RunRecord:
+    """Return a record with the absolute paths of its remaining checkpoints; empty without any."""
+    with suppress(OSError, ValueError, *UNDECODABLE):
+        record = msgspec.json.decode(read_versioned(path), type=RunRecord)
+        existing = tuple(
+            msgspec.structs.replace(saved, path=os.path.normpath(file))
+            for saved in record.checkpoints
+            if (file := path.absolute().parent / saved.path).exists()
+        )
+        if existing:
+            return RunRecord(record.command, existing)
+    return RunRecord()
+
+
+def write_run_record(path: Path, command: RunCommand, checkpoints: Sequence[SavedFile]) -> None:
+    """Store a record with relative paths, so that it can be moved along with the checkpoints."""
+    relative = tuple(
+        msgspec.structs.replace(saved, path=as_unicode(os.path.relpath(saved.path, path.parent)))
+        for saved in checkpoints[-KEPT:]
+    )
+    with suppress(OSError), write_atomically(path, durable=False) as partial:
+        partial.write_bytes(msgspec.json.encode(add_version(RunRecord(command, relative))))
+
+
+def find_script_code(script: str, *, is_module: bool) -> tuple[str, ...]:
+    """Return the paths of a script and its local imports, relative if they are below here."""
+    module = script if is_module else ""
+    entry: Path | None = Path(script)
+    here = Path.cwd()
+    if is_module:
+        sys.path.insert(0, str(here))
+        try:
+            module += ".__main__" * bool(find_module(f"{module}.__main__", False))
+            entry = find_module(module, False)
+        finally:
+            sys.path.remove(str(here))
+    if entry is None or not entry.is_file():
+        return ()
+    imports = (file.path.absolute() for file in find_imports(entry.read_bytes(), entry, module))
+    paths = (entry.absolute(), *imports)
+    return tuple(str(p.relative_to(here) if p.is_relative_to(here) else p) for p in paths)
+
+
+def _hash_code(code: Sequence[str]) -> dict[str, str]:
+    checksums = {}
+    for path in code:
+        with suppress(OSError):
+            checksums[as_unicode(path)] = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16]
+    return checksums
+
+
+def identify_process(words: Sequence[str], code: Sequence[str]) -> RunCommand:
+    """Set and return the command of this process, given the paths of its code."""
+    global _command
+    _command = RunCommand(tuple(map(as_unicode, words)), launcher.array_task(), _hash_code(code))
+    return _command
+
+
+def note_submitted_code(notes: JobNotes, code: Sequence[str]) -> None:
+    """Store the checksums of a script's code, for all tasks of the job that is submitted."""
+    notes.write("code", msgspec.json.encode(_hash_code(code)).decode())
+
+
+def report_queued_edits(notes: JobNotes, now: RunCommand) -> None:
+    """Warn if the code was edited while its job waited in the queue."""
+    text = JobNotes(notes.prefix.removesuffix(f".{now.task}")).read("code")
+    with suppress(*UNDECODABLE):
+        if edited := _list_edits(msgspec.json.decode(text or "", type=dict[str, str]), now.code):
+            logger.warning(f"the job runs code that was edited after its submission: {edited}")
+
+
+def _list_edits(before: dict[str, str], now: dict[str, str]) -> str:
+    return ", ".join(path for path in now if before.get(path, now[path]) != now[path])
+
+
+def _current_command() -> RunCommand:
+    if _command is not None:
+        return _command
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    if script is None:  # a notebook, whose arguments differ each time
+        return identify_process((), ())
+    return identify_process(sys.argv, find_script_code(script, is_module=False))
+
+
+def report_changes(before: RunCommand, now: RunCommand) -> None:
+    """Warn if a run continues with another command, in another array task, or with edited code."""
+    if not (before.words and now.words):
+        return
+    if _normalize(before) != _normalize(now):
+        _warn_of(f"the command was '{shlex.join(before.words)}', and is '{shlex.join(now.words)}'")
+    if before.task and now.task and before.task != now.task:
+        _warn_of(f"it was task {before.task} of a job array, and is task {now.task}")
+    if edited := _list_edits(before.code, now.code):
+        _warn_of(f"edited code in {edited}")
+
+
+def _normalize(command: RunCommand) -> list[str]:
+    return [*(Path(script).stem for script in command.words[:1]), *command.words[1:]]
+
+
+@cache
+def _warn_of(change: str) -> None:
+    logger.warning(f"the run continues with a change: {change}")
+
+
+def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
+    """Raise ConfigError if a task of a sweep would train on the checkpoints of another task.
+
+    In a user's own job array, tasks with equal arguments may be meant to continue each other.
+    """
+    is_sweep = _normalize(before) != _normalize(now) or bool(JobNotes.of_this_job().prefix)
+    if is_sweep and before.task and now.task and before.task != now.task:
+        raise ConfigError(
+            f"task {now.task} of this job array cannot use the checkpoints of task {before.task} "
+            f"({shlex.join(before.words)})",
+            file=place,
+            remedy="give each task its own folder: mpidl submit replaces %a in the script's "
+            "arguments by the task's index",
+        )
+
+
+def check_identity(folder: Path, *, will_train: bool) -> None:
+    """Compare this process with the record of a checkpoint folder. Call it on one rank.
+
+    Raises:
+        ConfigError: The process will train, and the folder belongs to another task of a sweep.
+    """
+    before = read_run_record(folder / NAME).command
+    if will_train:
+        require_same_task(before, _current_command(), folder)
+        JobNotes.of_this_job().write("resumes", str(folder.absolute()))
+    report_changes(before, _current_command())
+
+
+def record_checkpoint(path: Path, step: int) -> None:
+    """Add a complete checkpoint to the record of its folder. Call it on one rank."""
+    record = path.with_name(NAME)
+    name = os.path.normpath(path.absolute())
+    history = [saved for saved in read_run_record(record).checkpoints if saved.path != name]
+    history.append(SavedFile(name, step, history[-1].number + 1 if history else 1))
+    write_run_record(record, _current_command(), history)

@@ -1,0 +1,113 @@
+"""Ties the ranks on a machine to their launcher, even if mpirun stands between them.
+
+Each rank connects to the launcher's socket, and receives the launcher's standard streams and the
+read end of a pipe. When the launcher closes that pipe or dies, the kernel kills the rank's process
+group. That needs no thread, so it also works for a rank that hangs or is stopped.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+from contextlib import suppress
+
+# Blocked in mpirun, which would kill the ranks if a batch system signals all processes of the job
+BLOCKED = (signal.SIGTERM, signal.SIGUSR1)
+_CREDENTIALS = struct.Struct("iII")  # process, user and group
+
+
+class Lifelines:
+    """The launcher's ends of the connections.
+
+    Attributes:
+        address: The name of the socket, in Linux's abstract namespace.
+    """
+
+    def __init__(self) -> None:
+        self.address = f"mpidl-{os.urandom(16).hex()}"
+        self._streams = [_copy_stream(number) for number in range(3)]
+        self._server = socket.socket(socket.AF_UNIX)
+        self._server.bind(f"\0{self.address}")
+        self._server.listen(socket.SOMAXCONN)
+        self._pipes: dict[int, int] = {}  # the write end for each process
+
+    @property
+    def count(self) -> int:
+        """The number of ranks that have connected."""
+        return len(self._pipes)
+
+    def accept(self, seconds: float) -> None:
+        """Wait up to `seconds` for a rank, and send it its descriptors."""
+        self._server.settimeout(seconds)
+        with suppress(TimeoutError, ConnectionError), self._server.accept()[0] as connection:
+            peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            process, user, _ = _CREDENTIALS.unpack(peer)
+            if user != os.geteuid():
+                return
+            reader, self._pipes[process] = os.pipe()
+            try:
+                socket.send_fds(connection, [b"."], [*self._streams, reader])
+            finally:
+                os.close(reader)
+
+    def send(self, number: int) -> None:
+        """Signal the ranks. SIGINT, as from a terminal, and SIGKILL reach their children too."""
+        kill = os.killpg if number in (signal.SIGINT, signal.SIGKILL) else os.kill
+        for process, pipe in self._pipes.items():
+            if not _is_broken(pipe):  # otherwise the id may belong to another process by now
+                with suppress(ProcessLookupError):
+                    kill(process, number)
+
+    def close(self) -> None:
+        """Close all connections, which kills the remaining ranks."""
+        self._server.close()
+        for descriptor in (*self._pipes.values(), *self._streams):
+            os.close(descriptor)
+
+
+def _copy_stream(number: int) -> int:
+    try:
+        return fcntl.fcntl(number, fcntl.F_DUPFD_CLOEXEC, 3)
+    except OSError:  # the stream is closed
+        return os.open(os.devnull, os.O_RDWR)
+
+
+def _is_broken(pipe: int) -> bool:
+    """Return whether the other end of a pipe is closed."""
+    events = select.poll()
+    events.register(pipe, 0)
+    return bool(events.poll(0))
+
+
+def attach_to_launcher(address: str) -> None:
+    """Use the launcher's standard streams, and die with it. Exit if it has already ended."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
+    if os.getpgrp() != os.getpid():
+        os.setpgid(0, 0)
+    descriptors: list[int] = []
+    with suppress(ConnectionError), socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(f"\0{address}")
+        descriptors = socket.recv_fds(connection, 1, 4)[1]
+    if not descriptors:
+        sys.exit(1)
+    *streams, pipe = descriptors
+    fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+    fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+    if _is_broken(pipe):
+        sys.exit(1)
+    for number, stream in enumerate(streams):
+        # MPICH's mpirun takes a closed stream for the end of the rank.
+        os.set_inheritable(_copy_stream(number), True)
+        os.dup2(stream, number)
+        os.close(stream)
+    for text in (sys.stdout, sys.stderr):
+        if isinstance(text, io.TextIOWrapper) and not text.isatty():
+            # Each line is one write, so that the lines of several ranks do not mix in a log.
+            text.reconfigure(line_buffering=True, write_through=False)

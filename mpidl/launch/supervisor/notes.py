@@ -1,0 +1,100 @@
+"""The small files through which a submitted job's ranks and its supervisor communicate.
+
+They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixes are:
+
+* `saved`: the newest checkpoint that mpidl has written (`mpidl.checkpoint.restarts`)
+* `progress`: a text that changes with other progress, such as a finished chunk
+* `resumes`: the script will resume, even if it has no checkpoint yet; from this folder, if known
+* `ending`: the exit status and the error with which a rank has ended the attempt
+* `code`: the checksums of a script's code at its submission
+* `end`: the script has finished
+* `sigterm`: rank 0 has received SIGTERM, which may announce a preemption
+* `limit`: the allocation ends within this many seconds (from the supervisor)
+* `attempts`: the supervisor's own state, which a requeued job reads
+* `run`, `status`: the run directory and the final exit status, for `mpidl jobs`
+"""
+
+from __future__ import annotations
+
+import os
+import traceback
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+from mpidl import sharedfs
+from mpidl.environment import SAVED
+from mpidl.errors import LOST, RankLostError
+
+
+@dataclass(frozen=True)
+class JobNotes:
+    """The notes of one job or array task. No job fails because a note cannot be written.
+
+    Attributes:
+        prefix: The path without a suffix. If it is empty, there are no notes.
+    """
+
+    prefix: str
+
+    @classmethod
+    def of_this_job(cls) -> JobNotes:
+        """Return the notes of the job that this rank belongs to."""
+        path = SAVED.value
+        return cls(path.removesuffix(".saved") if path.endswith(".saved") else "")
+
+    def path(self, kind: str) -> Path:
+        """Return the path of a note."""
+        return Path(f"{self.prefix}.{kind}")
+
+    def read(self, kind: str) -> str | None:
+        """Return the text of a note, or None if it does not exist."""
+        if self.prefix:
+            with suppress(OSError):
+                return sharedfs.read_current(self.path(kind)).decode(errors="replace")
+        return None
+
+    def write(self, kind: str, text: str = "") -> None:
+        """Replace a note atomically. Several ranks may do so at once."""
+        if self.prefix:
+            partial = self.path(f"{kind}.{os.urandom(4).hex()}")
+            with suppress(OSError):
+                partial.write_bytes(text.encode(errors="replace"))
+                partial.replace(self.path(kind))
+
+    def remove(self, *kinds: str) -> None:
+        """Delete notes."""
+        for kind in kinds if self.prefix else ():
+            with suppress(OSError):
+                sharedfs.refresh(self.path(kind))
+                self.path(kind).unlink()
+
+    def write_ending(self, status: int, text: str = "") -> None:
+        """Record why a rank ends the attempt. srun reports only the highest status of all ranks."""
+        self.write("ending", f"{status} {text}".partition("\n")[0])
+
+    def read_ending(self) -> tuple[int, str]:
+        """Return the status and the first line from `write_ending`, or (0, "")."""
+        status, _, text = (self.read("ending") or "").partition(" ")
+        return (int(status), text) if status.isdecimal() and len(status) <= 3 else (0, "")
+
+
+def note_progress(mark: str) -> None:
+    """Record progress other than a checkpoint file. Repeating the same `mark` is no progress."""
+    JobNotes.of_this_job().write("progress", mark)
+
+
+@cache
+def note_chunk() -> None:
+    """Record that a chunk of results is on disk. Only a process's first call writes the note."""
+    note_progress(os.urandom(8).hex())
+
+
+def note_failure(error: BaseException) -> None:
+    """Record the type and origin of a command's error; its message may quote encrypted data."""
+    is_lost = isinstance(error, RankLostError) or "MPI_ERR_" in str(error)
+    cause = error.__cause__ or error
+    functions = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(cause.__traceback__)]
+    text = " in ".join([type(cause).__name__, *functions[-1:]])
+    JobNotes.of_this_job().write_ending(LOST if is_lost else 1, text)

@@ -1,0 +1,113 @@
+"""The restart rule of all jobs, as a pure function."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+MOST_IDLE = 5  # attempts in a row without progress after which a job ends
+# "killed" includes crashes and hangs; "evicted" is a preemption or a lost node.
+AttemptOutcome = Literal["finished", "canceled", "stopped", "exception", "killed", "evicted"]
+_NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
+
+
+class AttemptResult(msgspec.Struct, frozen=True):
+    """How one start of a job's ranks has ended.
+
+    Attributes:
+        status: The exit status.
+        cause: The first line of the exception, or another description for the log.
+        has_progressed: Whether it has written a newer checkpoint or finished a chunk.
+        is_out_of_time: Whether the allocation is about to end.
+        can_resume: Whether another attempt would continue the work instead of repeating it.
+        can_fall_back: Whether another attempt could use the checkpoint before the newest.
+    """
+
+    outcome: AttemptOutcome
+    status: int = 0
+    cause: str = ""
+    has_progressed: bool = False
+    is_out_of_time: bool = False
+    can_resume: bool = True
+    can_fall_back: bool = False
+
+
+class AttemptHistory(msgspec.Struct, frozen=True):
+    """What the rule remembers of a job's attempts.
+
+    Attributes:
+        idle: Number of attempts in a row without progress.
+        has_progressed: Whether any attempt has made progress.
+        errors: The exceptions since the last progress, without their numbers and addresses.
+        has_fallen_back: Whether the previous checkpoint was chosen since the last progress.
+    """
+
+    attempts: int = 0
+    idle: int = 0
+    has_progressed: bool = False
+    errors: tuple[str, ...] = ()
+    has_fallen_back: bool = False
+
+
+class RestartDecision(msgspec.Struct, frozen=True):
+    """What follows an attempt.
+
+    Attributes:
+        action: "restart" uses the same allocation, and "requeue" a new one.
+        history: The history, including this attempt.
+        falls_back: Whether the next attempt must skip the newest checkpoint.
+        reason: Why an unfinished job is given up; empty if that needs no explanation.
+    """
+
+    action: Literal["end", "restart", "requeue"]
+    history: AttemptHistory
+    falls_back: bool = False
+    reason: str = ""
+
+
+def decide_restart(
+    history: AttemptHistory, result: AttemptResult, max_restarts: int | None = None
+) -> RestartDecision:
+    """Return what follows an attempt.
+
+    Args:
+        history: The history before this attempt.
+        max_restarts: For `mpidl launch`, how many failures of any kind are followed by a restart,
+            as with torchrun. None for a submitted job, which continues while it makes progress.
+    """
+    if result.has_progressed:
+        history = AttemptHistory(history.attempts + 1, has_progressed=True)
+    else:
+        idle = history.idle + (result.outcome != "canceled")
+        history = replace(history, attempts=history.attempts + 1, idle=idle)
+    if result.outcome in ("finished", "canceled"):
+        return RestartDecision("end", history)
+
+    bug = ""
+    if result.outcome == "exception":
+        error = _NUMBER.sub("N", result.cause)
+        if error in history.errors:
+            bug = "the same error has recurred without progress"
+        elif not history.has_progressed:
+            bug = "the error came before any progress"
+        history = replace(history, errors=(*history.errors, error))
+    falls_back = bool(bug) and result.can_fall_back and not history.has_fallen_back
+    continued = replace(history, has_fallen_back=history.has_fallen_back or falls_back)
+
+    if max_restarts is not None:
+        if result.outcome == "stopped" or history.attempts > max_restarts:
+            return RestartDecision("end", history)
+        return RestartDecision("restart", continued, falls_back)
+    if bug and not falls_back:
+        return RestartDecision("end", history, reason=bug)
+    if not result.can_resume and result.outcome != "evicted":
+        reason = "it has no known checkpoint (use State or --checkpoints)"
+        return RestartDecision("end", history, reason=reason)
+    if history.idle >= MOST_IDLE:
+        reason = f"{history.idle} attempts in a row have made no progress"
+        return RestartDecision("end", history, reason=reason)
+    needs_allocation = result.is_out_of_time or result.outcome in ("stopped", "evicted")
+    return RestartDecision("requeue" if needs_allocation else "restart", continued, falls_back)

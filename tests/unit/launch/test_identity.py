@@ -1,0 +1,128 @@
+"""A run's record: the same command resumes, changes are reported, and nothing is overwritten."""
+
+import os
+import shutil
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from mpidl.errors import ConfigError
+from mpidl.launch import identity
+from mpidl.launch.checkpoints import CheckpointTracker
+from mpidl.launch.settings import ScriptLaunch
+from mpidl.launch.supervisor.notes import JobNotes
+from tests.raising import raises
+
+TIMES = count(1)
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    (tmp_path / "a [b]").mkdir()
+    monkeypatch.chdir(tmp_path / "a [b]")
+    monkeypatch.setattr(identity, "_command", None)
+    identity._warn_of.cache_clear()
+    Path("train.py").write_text("import objective")
+    Path("objective.py").write_text("WEIGHT = 1")
+
+
+def identify(*arguments):
+    code = identity.find_script_code("train.py", is_module=False)
+    return identity.identify_process(("train.py", *arguments), code)
+
+
+def begin(*arguments, **options):
+    """Start a job, by default in a new run directory."""
+    restart = {"checkpoints": ("out/*",), "restart_args": "{checkpoint}"}
+    settings = ScriptLaunch("train.py", arguments, **restart, **options)
+    tracker = CheckpointTracker(settings.create_run_dir())
+    tracker.prepare_job(settings, identify(*arguments))
+    return tracker
+
+
+def save(tracker, *steps):
+    Path("out").mkdir(exist_ok=True)
+    for step in steps:
+        Path(f"out/{step}").write_text("weights")
+        os.utime(f"out/{step}", (0, next(TIMES)))
+        if tracker is not None:
+            tracker.poll(step)
+
+
+def source(tracker):
+    return Path(tracker.latest.path).name
+
+
+def test_a_new_run_continues_the_checkpoints_of_its_command(capsys, monkeypatch):
+    save(begin("--lr=1"), 10, 20)
+    monkeypatch.chdir(Path.cwd().rename(Path.cwd().with_name("moved")))
+    again = begin("--lr=1")
+    assert (source(again), again.latest.step, again.latest.progress) == ("20", 20, "")
+    assert not capsys.readouterr().err and len(list(Path("out").iterdir())) == 2
+    Path("objective.py").write_text("WEIGHT = 2")
+    save(None, 30)  # without mpidl
+    assert source(begin("--lr=2")) == "30"
+    warnings = capsys.readouterr().err
+    assert all(term in warnings for term in ("--lr=1", "--lr=2", "objective.py"))
+    assert source(begin("--lr=1", overwrite=True)) == ""
+    shutil.rmtree("out")
+    assert source(begin("--lr=3")) == "" and not capsys.readouterr().err
+
+
+def test_checkpoints_of_an_unknown_run_need_a_decision():
+    save(None, 10, 20)
+    with raises(ConfigError, option="--checkpoints", match="--overwrite"):
+        begin()
+    assert source(begin(resume=True)) == "20"
+    assert source(begin(notice=120)) == ""  # a batch script of 0.5.0
+    chosen = begin("--init=out/10")
+    assert source(chosen) == ""
+    save(chosen, 11)
+    assert source(begin("--init=out/10")) == "11"
+
+
+def test_a_checkpoint_that_is_written_again_is_no_progress():
+    tracker = begin(run_dir="run")
+    save(tracker, 10, 20, 30)
+    progress = tracker.latest.progress
+    Path("out/30").unlink()
+    tracker.reject_newest()
+    tracker = begin(run_dir="run")
+    assert source(tracker) == "10" and Path("out/20").exists() and not tracker.has_previous()
+    save(tracker, 20, 30)
+    assert tracker.latest.progress == progress and source(begin(run_dir="run")) == "30"
+    save(tracker, 40)
+    assert tracker.latest.progress != progress
+
+
+def test_tasks_of_a_sweep_do_not_share_a_folder(monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    save(begin("--lr=1"), 1)
+    identity.record_checkpoint(Path("out/1"), 1)
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
+    with raises(ConfigError, match="task 0"):
+        begin("--lr=2")
+    with raises(ConfigError, match="task 0"):
+        identity.check_identity(Path("out"), will_train=True)
+    identity.check_identity(Path("out"), will_train=False)
+    identify("--lr=1")  # an array whose tasks continue each other
+    identity.check_identity(Path("out"), will_train=True)
+    assert "task 0" in capsys.readouterr().err
+
+
+def test_an_edit_while_the_job_waits_is_reported(monkeypatch, capsys):
+    identity.note_submitted_code(JobNotes("job.sh"), list(identify().code))
+    Path("objective.py").write_text("WEIGHT = 2")
+    monkeypatch.setenv("PBS_ARRAY_INDEX", "3")
+    identity.report_queued_edits(JobNotes("job.sh.3"), identify())
+    assert capsys.readouterr().err.endswith(": objective.py\n")
+
+
+def test_a_commit_without_a_restore_overwrites_nothing():
+    pytest.importorskip("torch")
+    from mpidl.torch import State
+
+    content = State("out", value=1).commit().read_bytes()
+    State("out", value=2).commit()
+    assert [path.read_bytes() for path in Path("out").glob("*.superseded")] == [content]

@@ -1,0 +1,152 @@
+"""What users of torchrun expect: its options, one launcher per node, the terminal and signals."""
+
+import os
+import signal
+import socket
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from mpidl.cli.main import main, parse
+from tests.jobs.helpers import LIMIT, environment, require, wait_until
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@contextmanager
+def launched(options, prefix=(), **streams):
+    command = [*prefix, "mpidl", "launch", *options.split(), "train.py"]
+    with subprocess.Popen(command, env=environment(), **streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_variables_and_abbreviations_are_options(monkeypatch):
+    monkeypatch.setenv("PET_NPROC_PER_NODE", "3")
+    monkeypatch.setenv("PET_STANDALONE", "1")
+    monkeypatch.setenv("PET_MODULE", "0")
+    command = parse(["launch", "-t", "3", "train.py"])[1]
+    assert (command.nproc_per_node, command.standalone, command.module) == (3, True, False)
+    assert parse(["launch", "--nproc", "2", "train.py"])[1].nproc_per_node == 2
+    assert parse(["check", "--rdzv_id", "7", "train.py"])[1].script.nproc_per_node == 3
+
+
+def test_a_command_on_path_with_logs_per_rank(tmp_path, monkeypatch, capfd):
+    Path("bin").mkdir()
+    Path("bin/fit").write_text(
+        "#!/usr/bin/env python\nimport os, signal, sys\n"
+        "assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL\n"
+        "signal.raise_signal(signal.SIGUSR1)\n"
+        "assert os.environ['MASTER_PORT'] != '1' and os.environ['TORCHELASTIC_ERROR_FILE']\n"
+        "print(os.environ['TORCHELASTIC_RUN_ID'], os.environ['RANK'])\n"
+        "print('hidden', file=sys.stderr)\n"
+    )
+    Path("bin/fit").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    monkeypatch.setenv("MASTER_PORT", "1")
+    options = "--standalone --nproc 2 --rdzv-id id --log-dir logs -t 1 -r 1:2"
+    assert main(["launch", *options.split(), "--local-ranks-filter=1", "fit"]) == 0
+    assert capfd.readouterr().out == "[default1]:id 1\n"
+    (attempt,) = Path("logs").glob("id_*/attempt_0")
+    logs = {str(path.relative_to(attempt)): path.read_text() for path in attempt.glob("*/*")}
+    assert logs == {"0/stdout.log": "id 0\n", "1/stdout.log": "id 1\n", "1/stderr.log": "hidden\n"}
+
+
+@pytest.mark.full
+def test_another_language_needs_no_python(capfd):
+    assert main(["launch", "sh"]) == 1
+    assert main(["launch", "--no-python", "sh", "-c", "echo $WORLD_SIZE; exit 3"]) == 3
+    assert capfd.readouterr().out == "1\n"
+
+
+NODES = """
+import os, time
+line = "{RANK} {WORLD_SIZE} {GROUP_RANK} {LOCAL_RANK}".format(**os.environ)
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    assert os.environ["RANK"] != "3"
+    time.sleep(600)
+open(f"rank {line}", "w").close()
+"""
+
+
+@pytest.mark.exhaustive("static")
+@pytest.mark.parametrize("backend", ["static", "c10d"])
+def test_launchers_of_two_nodes_restart_together(backend):
+    require("torch")
+    Path("train.py").write_text(NODES)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        options = f"--rdzv-backend {backend} --rdzv-endpoint 127.0.0.1:{server.getsockname()[1]}"
+    options += " --nnodes 2 --nproc-per-node 2 --max-restarts 1 --node-rank"
+    with launched(f"{options} 0") as first, launched(f"{options} 1") as second:
+        assert (first.wait(LIMIT), second.wait(LIMIT)) == (0, 0)
+    expected = [f"rank {rank} 4 {rank // 2} {rank % 2}" for rank in range(4)]
+    assert sorted(map(str, Path().glob("rank *"))) == expected
+
+
+@pytest.mark.full
+def test_a_breakpoint_on_rank_1_has_the_launchers_streams():
+    code = "from mpi4py import MPI\nif MPI.COMM_WORLD.rank: breakpoint()\nMPI.COMM_WORLD.barrier()"
+    Path("train.py").write_text(code)
+    with launched("--nproc 2", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        text = b""
+        while not text.endswith(b"(Pdb) "):
+            text += os.read(process.stdout.fileno(), 4096)
+            assert process.poll() is None
+        assert process.communicate(b"6 * 7\nc\n", LIMIT)[0].startswith(b"42")
+        assert process.returncode == 0
+
+
+STUBBORN = """
+import os, signal, time
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+os.fork()
+open(f"ready-{os.getpid()}", "w").close()
+time.sleep(600)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("number", "status"), [(9, -9), (15, 143), (2, 130)])
+def test_no_process_outlives_the_launcher(number, status):
+    Path("train.py").write_text(STUBBORN)
+    options = "--nproc 2 --shutdown-timeout 0.2 --max-restarts 1"
+    with launched(options, ["nohup"], stdout=subprocess.PIPE) as process:
+        wait_until(lambda: len(list(Path().glob("ready-*"))) == 4, process.poll)
+        process.send_signal(signal.SIGHUP)
+        process.send_signal(number)
+        process.communicate(timeout=LIMIT)  # until no process has the pipe
+        assert process.returncode == status and len(list(Path().glob("ready-*"))) == 4
+
+
+@pytest.mark.full
+def test_a_thread_does_not_keep_a_failed_rank_alive():
+    Path("train.py").write_text("import threading\nthreading.Timer(600, int).start()\n1 / 0")
+    assert main(["launch", "--hang-timeout=1", "train.py"]) == 1
+
+
+WORKERS = """
+import multiprocessing, os, torch
+if __name__ == "__main__":
+    loader = torch.utils.data.DataLoader(range(99), num_workers=1, multiprocessing_context="{}")
+    batches = iter(loader)
+    next(batches)
+    for number in 15, 2, 10:
+        os.kill(multiprocessing.active_children()[0].pid, number)
+    assert [next(batches) for _ in range(9)][-1] == 9 and loader.worker_init_fn is None
+"""
+
+
+@pytest.mark.exhaustive("fork")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_workers_survive_stop_signals_and_end_with_their_rank(method, capfd):
+    require("torch")
+    Path("train.py").write_text(WORKERS.format(method))
+    assert main(["launch", "train.py"]) == 0
+    assert "Traceback" not in capfd.readouterr().err
