@@ -205,7 +205,8 @@ def _compare_pair(
 
     may_move = history.moves_weights and new.weights != history.initial_weights
     may_restart = history.repeats_rates or history.renews_optimizer
-    is_same_state = (old.state, old.counts) == (new.state, new.counts)
+    # ZeroRedundancyOptimizer has no state of its own, except for an unused copy after loading.
+    is_same_state = (old.state, old.counts) in ((new.state, new.counts), ("", ""))
     is_behind = new.schedule is not None and new.schedule < (old.schedule or 0)
     return {
         WEIGHTS: judge(old.weights == new.weights, may_move),
