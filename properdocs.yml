@@ -84,6 +84,7 @@ nav:
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md
       - Inference: reference/inference.md
+      - Records and templates: reference/records.md
       - The server: reference/server.md
       - What mpidl changes in a process: reference/process.md
       - Compatibility: reference/compatibility.md
@@ -114,6 +115,7 @@ nav:
   - Measurements:
       - Performance: evidence/performance.md
       - Asynchronous strategies: evidence/strategies.md
+      - Distributed inference: evidence/inference.md
       - Checkpoints of scripts: evidence/checkpoints.md
       - Accuracy of mpidl plan: evidence/cost-model.md
       - Reliability: evidence/reliability.md

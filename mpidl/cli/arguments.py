@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self, get_origin
 
 from msgspec.structs import FieldInfo
 
@@ -254,17 +254,12 @@ class ReadingOptions(OptionGroup, frozen=True):
     @classmethod
     def add_arguments(cls, parser: Any) -> None:
         super().add_arguments(parser)
-        for name, (kind, text) in _format_options().items():
-            field = FieldInfo(name, name, kind, default=None)
-            names, options = describe_argument(field, kind | None, text)
-            # `ModelFlags` has added --tokenizer, if the command has both groups.
-            if name != "tokenizer" or "--tokenizer" not in parser._option_string_actions:
-                parser.add_argument(*names, **options)
+        _add_format_options(parser, _format_options())
 
     @classmethod
     def take(cls, given: Mapping[str, Any]) -> Self:
         values = {name: given[name] for name in _format_options()}
-        formats = {name: value for name, value in values.items() if value is not None}
+        formats = {name: value for name, value in values.items() if value not in (None, [])}
         formats |= {"tokenizer": str(formats["tokenizer"])} if "tokenizer" in formats else {}
         return super().take({**given, "formats": formats})
 
@@ -284,6 +279,52 @@ class ReadingOptions(OptionGroup, frozen=True):
             "plan": plan if plan != OPEN else None,
         }
         return {name: value for name, value in given.items() if value} | self.formats
+
+
+class RecordFlags(OptionGroup, frozen=True):
+    """The options of `ReadingOptions` that apply to records.
+
+    Attributes:
+        words: Make a field an id of the output, as in "doc=id", or ignore it: "doc_id=drop".
+        formats: The options of CSV and JSON files that were given.
+    """
+
+    HIDDEN = ("formats",)
+
+    words: Annotated[tuple[str, ...], Flag("--read", metavar="NAME=TYPE")] = ()
+    formats: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
+
+    @classmethod
+    def add_arguments(cls, parser: Any) -> None:
+        super().add_arguments(parser)
+        _add_format_options(parser, _record_options())
+
+    @classmethod
+    def take(cls, given: Mapping[str, Any]) -> Self:
+        formats = {name: given[name] for name in _record_options() if given[name] not in (None, [])}
+        return super().take({**given, "formats": formats})
+
+    def for_source(self) -> dict[str, Any]:
+        """Return the options of `RecordFiles`."""
+        return ReadingOptions(words=self.words, formats=self.formats).for_source()
+
+
+def _record_options() -> dict[str, tuple[Any, str]]:
+    from mpidl.data.formats import IMPORTERS
+
+    section = IMPORTERS.options("csv")
+    return {key: (kind, documented(section)[key]) for key, kind in section.keys().items()}
+
+
+def _add_format_options(parser: Any, described: Mapping[str, tuple[Any, str]]) -> None:
+    for name, (kind, text) in described.items():
+        optional = kind if get_origin(kind) is tuple else kind | None
+        names, options = describe_argument(
+            FieldInfo(name, name, kind, default=None), optional, text
+        )
+        # `ModelFlags` has added --tokenizer, if the command has both groups.
+        if name != "tokenizer" or "--tokenizer" not in parser._option_string_actions:
+            parser.add_argument(*names, **options)
 
 
 def _format_options() -> dict[str, tuple[Any, str]]:

@@ -63,7 +63,7 @@ def use_model(
     )
     with opening as opened:
         if opened is not None:
-            args.audit.add_file("model.loaded", opened[0].path)
+            args.audit.add_model(opened[0].loaded.files)
             result = function(*opened)
     # Model-parallel followers have no result, but must exit with the same status.
     return result | {"status": context.bcast_object(result.get("status", 0), int)}
@@ -115,13 +115,16 @@ def run_job(
         Its result, and the fields for --json that all batch jobs have.
     """
     from mpidl.comm.signals import StopRequest
+    from mpidl.inference.jobs.monitor import JobMonitor
 
     is_root, errors = job.context.is_root, job.settings.errors
     for path in paths:
         args.audit.add_data(path)
     progress = DeferredProgress(label, quiet=not is_root or args.out is None)
-    with StopRequest.installed() as stop:
+    monitor = JobMonitor(args.out, job.context)
+    with StopRequest.installed() as stop, monitor.running():
         result = job.run(paths, args.out, stop, restart=args.restart, begin=progress.begin)
+        monitor.is_complete = result.complete
     progress.close()
     summary: dict[str, Any] = {} if args.out is None else {"out": str(args.out)}
     if not result.complete:
@@ -136,6 +139,10 @@ def run_job(
     if is_root and result.bad:
         logger.warning(f"{result.bad:,} bad record(s) were skipped; see {errors}")
     summary |= {} if errors is None else {"errors": result.bad}
+    if (tokens := result.counts) is not None:
+        summary |= {"truncated": tokens.truncated, "unknown_tokens": tokens.unknown}
+        if is_root:
+            logger.notice(str(tokens))
     about = job.predictor.about
     return result, summary | ({"model": about} if "code" in about else {})
 

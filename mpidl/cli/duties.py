@@ -115,14 +115,16 @@ def _check_permissions(duty: Duty, command: Command) -> None:
     access = current_operation().access
     if not access.asks:
         return
-    from mpidl.checkpoint import find
     from mpidl.data.custom.names import names_dataset
+    from mpidl.inference.source import ModelOptions, locate_model
 
     needed = not duty.given or bool(_option_values(command, duty.given))
     if duty.right and needed and not (duty.absent and getattr(command, duty.absent)):
         access.require(duty.right)
     if duty.model:
-        access.require_model(find(getattr(command, duty.model)))
+        options = getattr(command, "model", None)
+        options = options if isinstance(options, ModelOptions) else None
+        access.require_model(locate_model(getattr(command, duty.model), options).path)
     for path in _option_values(command, duty.data):
         # The files that a custom dataset opens are unknown, so its source file stands for them
         access.require_data(path.rpartition(":")[0] if names_dataset(path) else path)

@@ -75,7 +75,7 @@ class ExportCommand(Command, frozen=True):
         def export() -> tuple[str, int]:
             ema = not self.raw_weights
             with exporter.open(self.checkpoint, context.alone(), ema=ema) as predictor:
-                self.audit.add_file("model.loaded", predictor.path)
+                self.audit.add_model(predictor.loaded.files)
                 written = exporter.write(predictor)
                 return written, exporter.parameters or predictor.model.parameters.count
 

@@ -20,6 +20,7 @@ from mpidl.cli.arguments import (
     ModelRanks,
     Plaintext,
     Recipients,
+    RecordFlags,
 )
 from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_job, use_model
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
@@ -31,7 +32,8 @@ from mpidl.inference.results.output import SUFFIXES
 from mpidl.options import Positive
 
 if TYPE_CHECKING:
-    from mpidl.data.formats.records import RecordFiles
+    from mpidl.data.records.files import RecordFiles
+    from mpidl.inference.inputs.records import RecordMapping
     from mpidl.inference.jobs.job import PredictionJob
     from mpidl.inference.jobs.prompts import GenerationWork
     from mpidl.inference.predict import Predictor
@@ -42,8 +44,8 @@ class GenerateCommand(Command, frozen=True):
 
     Attributes:
         prompt: Text to continue; may be given several times.
-        prompts: A file with one prompt per line, or JSONL, CSV or Parquet records with the field
-            "prompt" or "messages".
+        prompts: A file with one prompt per line, or a file or folder of JSON, CSV or Parquet
+            records with the field "prompt" or "messages"; may be given several times.
         max_tokens: Maximum number of tokens to generate.
         temperature: Sampling temperature; 0 selects greedy decoding.
         top_k: Sample from the k most likely tokens; 0 disables the limit.
@@ -57,8 +59,6 @@ class GenerateCommand(Command, frozen=True):
         chat: Pass prompts through the chat template (default: if the model has one, unless it is
             a run that was trained without it).
         out: Write the completions to this file instead of printing them.
-        text: The field of the records that holds the prompts.
-        encoding: The encoding of the file of prompts (default: UTF-8).
     """
 
     ACCESS = Duty(("checkpoint",), model="checkpoint", data=("prompts",), ranks=True)
@@ -66,7 +66,7 @@ class GenerateCommand(Command, frozen=True):
 
     checkpoint: ModelName
     prompt: tuple[str, ...] = ()
-    prompts: Annotated[Path | None, Flag(metavar="FILE")] = None
+    prompts: Annotated[tuple[Path, ...], Flag(metavar="FILE")] = ()
     max_tokens: int = 200
     temperature: float = 1.0
     top_k: int = 0
@@ -84,8 +84,7 @@ class GenerateCommand(Command, frozen=True):
     overwrite: Overwrite = False
     restart: Restart = False
     errors: ErrorFile = None
-    text: Annotated[str, Flag(metavar="NAME")] = ""
-    encoding: str = ""
+    reading: RecordFlags = RecordFlags()
     seal_for: Recipients = ()
     plaintext: Plaintext = False
     model: ModelFlags = ModelFlags()
@@ -109,41 +108,50 @@ class _Generation:
 
     def _open_prompts(
         self, paths: Sequence[Path], resources: ExitStack
-    ) -> tuple[RecordFiles, dict[str, str]]:
+    ) -> tuple[RecordFiles, RecordMapping]:
         """Return the records, and the field of each input. Collective."""
+        from mpidl.data.records.binary import HeldRecords
+        from mpidl.data.records.files import RecordFiles
         from mpidl.inference.inputs.prompt_lines import read_prompt_lines
-        from mpidl.inference.inputs.records import choose_fields, open_record_files
-        from mpidl.inference.jobs.prompts import GivenPrompts
+        from mpidl.inference.inputs.records import RecordMapping, choose_fields, open_record_files
 
         args = self._args
         context = self._context
+        predictor = self._predictor
+        with context.fail_together("reading the command line"):
+            options = args.reading.for_source()
 
         def read_lines() -> list[str]:
-            read = partial(read_prompt_lines, paths[0], args.encoding)
-            return [] if args.text else context.on_root(read, f"reading {paths[0]}", list[str])
+            if paths[1:] or options.keys() - {"encoding"}:
+                return []
+            read = partial(read_prompt_lines, paths[0], options.get("encoding", ""))
+            return list(context.on_root(read, f"reading {paths[0]}", list[str]))
 
         prompts = read_lines() if paths and COMPAT.value else args.prompt
         if paths and not prompts:
-            options = {"text": args.text, "encoding": args.encoding}
             try:
-                files = resources.enter_context(open_record_files(paths, options, context))
-                return files, choose_fields(
-                    files, "prompt", options, context, self._predictor.fields
+                files = resources.enter_context(
+                    open_record_files(paths, options, context, predictor)
                 )
+                return files, choose_fields(files, "prompt", options, context, predictor)
             except DataError as error:
                 if not (prompts := read_lines()):
                     if error.option == "--text":
                         remedy = f"{error.remedy}. For one prompt per line, end the name in .txt"
                         raise error.replace(remedy=remedy) from None
                     raise
-        return GivenPrompts(prompts), {"prompt": "prompt"}
+        files = RecordFiles(HeldRecords.of_prompts(prompts))
+        if options.get("template"):
+            return files, choose_fields(files, "prompt", options, context, predictor)
+        return files, RecordMapping({"prompt": "prompt"})
 
     def _open(self, paths: Sequence[Path], resources: ExitStack) -> GenerationWork:
         from mpidl.generation import Sampling
-        from mpidl.inference.jobs.prompts import GenerationSettings, GenerationWork
+        from mpidl.inference.jobs.prompts import PROMPT_BYTES, GenerationSettings, GenerationWork
 
         args, predictor, context = self._args, self._predictor, self._context
-        files, names = self._open_prompts(paths, resources)
+        files, mapping = self._open_prompts(paths, resources)
+        mapping.scan(files, context, PROMPT_BYTES * max(args.max_tokens, 1))
         with context.fail_together("reading the prompts"):
             sampling = Sampling(
                 args.temperature, args.top_k, args.top_p, args.seed, args.repetition_penalty
@@ -158,7 +166,7 @@ class _Generation:
                 args.cache,
             )
             ranks = 0 if args.out else context.size
-            self._work = work = GenerationWork(predictor, files, names, settings, ranks)
+            self._work = work = GenerationWork(predictor, files, mapping, settings, ranks)
         if work.layout.samples == 1 and not (args.json or args.out):
             work.on_text = partial(print, end="", flush=True)
         self._start = time.perf_counter()
@@ -168,9 +176,7 @@ class _Generation:
         """Generate, and return the result for --json. Collective."""
         args, context = self._args, self._context
         try:
-            result, summary = run_job(
-                args, self._job, [*filter(None, [args.prompts])], "generating"
-            )
+            result, summary = run_job(args, self._job, args.prompts, "generating")
         except MpidlError as error:
             if error.agreed and self._job.memory is not None:
                 self._print(self._job)
@@ -196,10 +202,10 @@ class _Generation:
         """Print the finished completions of all ranks, and return them. Collective."""
         assert job.memory is not None
         job.memory.verify()
-        rows, work, key = list(job.memory.rows()), self._work, job.memory.layout.key
+        rows, work, keys = list(job.memory.rows()), self._work, job.memory.layout.keys
         for row in () if self._args.json else rows:
             heading = f"--- seed {row['seed']}\n" if work.layout.samples > 1 else ""
             prompt = row["prompt"] if work.is_continued() else ""
             print("" if work.on_text else f"{heading}{prompt}{row['text']}")
-        names = [name for name in (key, "prompt", "text", "seed") if rows and name in rows[0]]
+        names = [name for name in (*keys, "prompt", "text", "seed") if rows and name in rows[0]]
         return [{name: row[name] for name in names} for row in rows]

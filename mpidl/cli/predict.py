@@ -162,6 +162,7 @@ def _check(args: PredictCommand) -> None:
 def _watch(args: PredictCommand, folder: Path, job: PredictionJob) -> dict[str, Any]:
     """Score files as they arrive. Collective."""
     from mpidl.comm.signals import StopRequest
+    from mpidl.inference.jobs.monitor import JobMonitor
     from mpidl.inference.jobs.watch import Inbox, Watch
 
     context, out = job.context, args.out or folder
@@ -172,7 +173,8 @@ def _watch(args: PredictCommand, folder: Path, job: PredictionJob) -> dict[str, 
     watch = Watch(job, inbox, out, args.suffix)
     with StopRequest.installed(signal.SIGINT) as stop, print_messages(enabled=context.is_root):
         logger.status(f"watching {folder}; end with SIGTERM or a file {folder / 'STOP'}")
-        unfinished = watch.run(stop)
+        with JobMonitor(None, context).running():
+            unfinished = watch.run(stop)
     args.audit.add("predict.watched", object=folder, files=watch.done, failed=watch.failed)
     if context.is_root and not args.json:
         print(f"{watch.done:,} file(s) scored, {watch.failed:,} could not be")

@@ -65,7 +65,7 @@ class QuantizeCommand(Command, frozen=True):
         context.on_root(lambda: _check(self), "checking the options")
         before = Predictor(self.checkpoint, context, backend=self.backend)
         source = Predictor(self.checkpoint, context, backend="numpy")
-        self.audit.add_file("model.loaded", before.path)
+        self.audit.add_model(before.loaded.files)
         with context.fail_together("choosing the data"):
             source.reject_custom("quantize")
             folder = _choose_data(self, source)

@@ -29,7 +29,8 @@ class WhyCommand(Command, frozen=True):
     """Options of `mpidl why`.
 
     Attributes:
-        folder: Folder of the run (train.output, or --run-dir), its TOML file, or its job ID.
+        folder: Folder of the run (train.output, or --run-dir), its TOML file, or its job ID; or the
+            --out of an unfinished batch job.
         job: Diagnose the run's Nth job before the latest one.
     """
 
@@ -74,7 +75,10 @@ def find_run(named: Path) -> Path:
     from mpidl.cli.jobs import is_meant, is_task
     from mpidl.cluster.jobs import find_statuses
     from mpidl.cluster.records import load_records
+    from mpidl.fault.flight import batch_folder
 
+    if batch_folder(named).is_dir():
+        return batch_folder(named)
     word = str(named)
     if named.suffix == ".toml" and named.is_file():
         return Path(read_toml(named).get("train", {}).get("output", named))

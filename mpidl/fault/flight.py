@@ -504,6 +504,11 @@ def end_record(time: float, how: str, reason: str, causes: Sequence[int]) -> byt
     return END.pack(time, *named, how.encode(), reason.encode()[:959])
 
 
+def batch_folder(out: Path) -> Path:
+    """Return the folder that replaces a run folder for the batch job that writes `out`."""
+    return Path(f"{out}.job")
+
+
 def jobs(run: Path) -> Sequence[Path]:
     """Return the flight record folders of a run's jobs, oldest first."""
     return sorted(path for path in (run / FOLDER).glob("*") if path.is_dir())

@@ -104,15 +104,17 @@ def load(path: Path) -> dict[str, float]:
     return {part: seen for part, seen in durations.items() if math.isfinite(seen) and seen >= 0}
 
 
-def learn(run: Path, context: Context) -> Callable[[], float]:
+def learn(run: Path | None, context: Context) -> Callable[[], float]:
     """Start measuring a run's phase durations, for adaptive watchdog timeouts. Collective.
 
     Returns:
         A function that returns the timeout in seconds for the latest run of this process.
     """
     global _current
-    path = run / FOLDER / NAME
-    longest = context.on_root(lambda: load(path), f"reading {path}", dict[str, float])
+    path = None if run is None else run / FOLDER / NAME
+    longest = context.on_root(
+        lambda: load(path) if path else {}, f"reading {path}", dict[str, float]
+    )
     if _current is not None:
         phases.forget(_current.entered)
     _current = Limits(path if context.is_root else None, longest)
@@ -129,7 +131,7 @@ def least() -> float:
     return _current.least() if _current is not None else 0.0
 
 
-def start_watchdog(limit: float | Literal["auto"], run: Path, context: Context) -> None:
+def start_watchdog(limit: float | Literal["auto"], run: Path | None, context: Context) -> None:
     """Start the watchdog, which reports ranks that do not reach a collective in time. Collective.
 
     Call this before reading any data, because an unresponsive file system blocks a rank forever. A
@@ -137,5 +139,6 @@ def start_watchdog(limit: float | Literal["auto"], run: Path, context: Context) 
 
     Args:
         limit: Timeout in seconds, or "auto" to derive it from the run's earlier durations.
+        run: The folder that keeps these durations for later jobs, if there is one.
     """
     watchdog.start(context.comm, None if limit == "auto" else limit, learn(run, context), least)

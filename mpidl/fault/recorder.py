@@ -24,6 +24,8 @@ from typing import Any
 
 from mpidl import sharedfs
 from mpidl.comm import journal, phases
+from mpidl.comm.context import Context
+from mpidl.errors import MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import (
     AT_ALIVE,
@@ -35,6 +37,8 @@ from mpidl.fault.flight import (
     NodeSlot,
     Stacks,
 )
+from mpidl.log import logger
+from mpidl.storage import current_operation
 
 _enter: Any = None
 try:
@@ -206,7 +210,11 @@ class Recorder:
         if self._over.is_set():
             return
         if error is not None:
-            self.end("error", f"{type(error).__name__}: {error}", self._causes(error))
+            self.end(
+                "error",
+                f"{type(error).__name__}: {current_operation().redact_error(error)}",
+                self._causes(error),
+            )
         self._over.set()
         self._thread.join()
         self._add_time(monotonic())
@@ -221,6 +229,25 @@ class Recorder:
         if signal.getsignal(signal.SIGTERM) is _terminate:
             signal.signal(signal.SIGTERM, self._handler)
         os.close(self._signals)
+
+
+def open_recorder(run: Path, context: Context) -> Recorder | None:
+    """Start recording a new job of a run; log a note and return None on failure. Collective."""
+    recorder = None
+    try:
+        folder = context.on_root(lambda: str(flight.create_job(run)), "the flight recorder", str)
+        wall = context.bcast_object(time.time(), float)  # the ranks have just synchronized
+        with context.fail_together("the flight recorder"):
+            slot = NodeSlot(context.node, context.local_rank, context.local_size)
+            ranks = context.rank, context.size
+            recorder = Recorder(Path(folder), *ranks, wall=wall, nodes=context.nodes, slot=slot)
+    except MpidlError as error:  # a job works without a recorder
+        if recorder is not None:
+            recorder.close(error)
+        if context.is_root:
+            logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
+        return None
+    return recorder
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:

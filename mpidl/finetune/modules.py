@@ -5,7 +5,7 @@ Checkpoints refer to these classes and to their arguments by name.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -13,18 +13,20 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from mpidl import step
+from mpidl.data.records.template import INPUTS, show_content
 from mpidl.data.sources.image_decoding import ImageOptions
 from mpidl.errors import ConfigError, DataError, MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.options import NotNegative
-from mpidl.pretrained.folder import ModelFolder, loading, open_folder
+from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
+from mpidl.pretrained.preview import describe_classes, describe_example, match_classes
 from mpidl.pretrained.processor import (
     IGNORED,
     EncodedRecord,
     ModelKind,
     Processor,
-    unsupported_model,
 )
+from mpidl.storage import current_operation
 
 torch = load_extra("torch", "fine-tuning a Hugging Face model")
 
@@ -32,6 +34,7 @@ from mpidl.pretrained.model import PretrainedModule, load_model  # noqa: E402
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 Labels = Annotated[list[str], Meta(min_length=2)]
+Fields = dict[str, str | list[str]]
 Terms = dict[str, tuple[Any, Any]]
 LABEL = "label"
 EXCERPT = 60  # characters of a record in an error message
@@ -69,10 +72,59 @@ def encode_sample(
     try:
         return processor.encode_record(record)
     except MpidlError as error:
+        if current_operation().encrypted_inputs:
+            raise error.replace(where=where) from None
         where += f", id {sample['id']}" if "id" in sample else ""
         strings = [value for value in sample.values() if isinstance(value, str)]
         excerpt = f", which ends in {max(strings, key=len)[-EXCERPT:]!r}" if strings else ""
         raise error.replace(where=where + excerpt) from None
+
+
+def describe_sample(
+    processor: Processor,
+    sample: Mapping[str, Any],
+    fields: Mapping[str, str],
+    classes: Sequence[str],
+    base_classes: Sequence[str],
+) -> str:
+    """Describe the fields and tokens of a sample, and the classes of a trained head."""
+    usual = {
+        name: name for name in (*INPUTS, "image") if name in sample and name not in fields.values()
+    }
+    inputs = usual | dict(fields)
+    used = ", ".join(f"{role}={{{name}}}" for role, name in inputs.items())
+    ignored = ", ".join(name for name in sample if name not in ("id", *inputs.values()))
+    lines = [f"fields used: {used}; ignored: {ignored or 'none'}"]
+    if processor.takes == "text":
+        encoded = encode_sample(processor, sample, fields, "the first sample")
+        lines.append(
+            describe_example(
+                processor, encoded["input_ids"], encoded.get("labels", ()), show_content
+            )
+        )
+    if base_classes:
+        lines.append(describe_classes(classes, base_classes, show_content))
+    return "\n  ".join(lines)
+
+
+def read_head_classes(folder: ModelFolder, labels: Sequence[str]) -> list[str]:
+    """Return the classes of a model's trained head, if it is kept for `labels`; else []."""
+    names = folder.config.get("id2label") or {"0": "LABEL_0", "1": "LABEL_1"}
+    has_head = "Classification" in str(folder.config.get("architectures"))
+    if not has_head or len(names) != len(labels):
+        return []
+    return [str(names.get(str(index))) for index in range(len(names))]
+
+
+def _reorder_head(model: Any, order: list[int]) -> None:
+    """Permute the rows of a classifier's output layers."""
+    if order == sorted(order):
+        return
+    for child in model.children():
+        layers = [part for part in child.modules() if isinstance(part, torch.nn.Linear)]
+        if child is not model.base_model and layers and layers[-1].out_features == len(order):
+            for name, tensor in list(layers[-1].named_parameters()):
+                setattr(layers[-1], name, torch.nn.Parameter(tensor.detach()[order]))
 
 
 class FineTunedModule(PretrainedModule):
@@ -86,6 +138,7 @@ class FineTunedModule(PretrainedModule):
         max_length: The maximum number of tokens of a record. 0 means the model's limit.
         truncate: Truncate longer records instead of rejecting them.
         fields: The dataset field of each input, if its name differs, as in {text = "review"}.
+            The key "template" lists the --template of the dataset, which batch jobs apply.
         labels: The class names of a classifier, in the order of the dataset's class indices.
     """
 
@@ -100,7 +153,7 @@ class FineTunedModule(PretrainedModule):
         dtype: Dtype = "auto",
         max_length: NotNegative = 0,
         truncate: bool = False,
-        fields: dict[str, str] | None = None,
+        fields: Fields | None = None,
         labels: Labels | None = None,
     ) -> None:
         if (labels is None) != (self.KIND == "causal"):
@@ -113,11 +166,19 @@ class FineTunedModule(PretrainedModule):
             model.name_or_path = model.config.name_or_path = name
             _choose_padding(model)
             processor = Processor.for_model(model, self.KIND, folder, max_length, truncate=truncate)
+            known = read_head_classes(folder, labels or [])
+            if order := match_classes(labels or [], known):
+                _reorder_head(model, order)
         if lora_rank:
             with loading("LoRA adapters for the model", base):
                 model = _add_adapters(model, self.KIND, lora_rank, lora_alpha, revision)
         super().__init__(model, processor)
-        self.pretrained_name, self.fields = base, fields or {}
+        self.pretrained_name = base
+        self.fields = {role: name for role, name in (fields or {}).items() if isinstance(name, str)}
+        self.template = tuple((fields or {}).get("template", ()))
+        self.base_classes = tuple(known)
+        configured = folder.config.get("text_config") or folder.config
+        self.has_router_loss = bool(configured.get("output_router_logits"))
         if not self.supports_padding:
             raise unsupported_model(base, "training a classifier that cannot take padded sequences")
 
@@ -133,6 +194,13 @@ class FineTunedModule(PretrainedModule):
         inputs = self.processor.collate(records)
         return {name: self._send(values) for name, values in inputs.items()}
 
+    def describe_inputs(self, batch: Mapping[str, Any]) -> str:
+        """Describe how the first sample of a batch reaches the model."""
+        sample = {name: values[0] for name, values in batch.items()}
+        return describe_sample(
+            self.processor, sample, self.fields, self.class_names, self.base_classes
+        )
+
     def _send(self, tensor: Any) -> Any:
         """Copy a tensor to the model's device without waiting for that device."""
         device = self.model.device
@@ -144,17 +212,43 @@ class FineTunedModule(PretrainedModule):
 class CausalLM(FineTunedModule):
     """Fine-tunes a causal language model on chats, or on prompts and completions.
 
-    The loss is the mean cross-entropy over the answer tokens of the global batch.
+    The loss is the mean cross-entropy over the answer tokens of the global batch. A router loss,
+    if the model configures one, is computed for each micro-batch.
+
+    Args:
+        legacy_loss: Train as mpidl 0.5.0 did: no end token after plain text, and no router loss.
+            New runs set it to false. `FineTunedModule` describes the other arguments.
     """
 
     KIND = "causal"
+
+    def __init__(
+        self,
+        base: str,
+        lora_rank: NotNegative = 0,
+        lora_alpha: NotNegative = 0,
+        dtype: Dtype = "auto",
+        max_length: NotNegative = 0,
+        truncate: bool = False,
+        fields: Fields | None = None,
+        legacy_loss: bool = True,
+    ) -> None:
+        super().__init__(base, lora_rank, lora_alpha, dtype, max_length, truncate, fields)
+        self.processor = self.processor.with_settings(marks_text=not legacy_loss)
+        weight = getattr(self.model.config.get_text_config(), "router_aux_loss_coef", 0.0)
+        self.router_weight = weight if self.has_router_loss and not legacy_loss else 0.0
 
     def training_step(self, batch: Mapping[str, Any]) -> tuple[Any, Any]:
         """Return the summed loss and the number of the tokens that it covers."""
         inputs = self.encode_batch(batch)
         targets = torch.nn.functional.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORED)
-        logits = self.run_model(inputs, use_cache=False).logits
-        return _sum_loss(logits.flatten(0, 1), targets.flatten()), (targets != IGNORED).sum()
+        routing = {"output_router_logits": True} if self.router_weight else {}
+        outputs = self.run_model(inputs, use_cache=False, **routing)
+        count = (targets != IGNORED).sum()
+        loss = _sum_loss(outputs.logits.flatten(0, 1), targets.flatten())
+        if self.router_weight:
+            loss = loss + self.router_weight * outputs.aux_loss * count
+        return loss, count
 
 
 class Classifier(FineTunedModule):
@@ -189,7 +283,7 @@ class ImageClassifier(Classifier):
         lora_rank: NotNegative = 0,
         lora_alpha: NotNegative = 0,
         dtype: Dtype = "auto",
-        fields: dict[str, str] | None = None,
+        fields: Fields | None = None,
         image_size: str = "",
         colors: Literal["gray", "rgb"] = "rgb",
     ) -> None:

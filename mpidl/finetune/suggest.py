@@ -16,10 +16,17 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
-from mpidl.finetune.modules import LABEL, encode_sample, opened_base
+from mpidl.finetune.modules import (
+    LABEL,
+    describe_sample,
+    encode_sample,
+    opened_base,
+    read_head_classes,
+)
 from mpidl.log import logger
 from mpidl.pretrained.folder import ModelFolder, loading
-from mpidl.pretrained.model import find_auto_class
+from mpidl.pretrained.model import check_model_support, find_auto_class
+from mpidl.pretrained.preview import TokenCounts
 from mpidl.pretrained.processor import ModelKind, Processor
 from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 
@@ -82,18 +89,22 @@ def suggest_fine_tuning(
     kind: ModelKind = "classification" if labels else "causal"
     with opened_base(request.base) as folder:
         model = _build_empty(folder, kind)
-        processor = Processor.for_model(model, kind, folder, truncate=request.truncate)
+        processor = Processor.for_model(
+            model, kind, folder, truncate=request.truncate, marks_text=True
+        )
     if (processor.takes == "image") != ("image" in fields):
         what = f"the model takes {processor.takes}s, but the dataset has {', '.join(fields)}"
         raise DataError(what, file=first, remedy="choose another --model")
-    held_out = [folder for split, folder in request.data.items() if split != "train"]
-    for dataset in (*request.training_sets, *held_out):
-        _check_dataset(dataset, processor, fields, stored)
+    _check_data(request, processor, fields, labels, read_head_classes(folder, labels))
     parameters = model.num_parameters()
     base = f"{request.base.partition('@')[0]}@{folder.revision}"
     base = base if folder.revision else str(Path(request.base).absolute())
     # "text_pair" is always stored, so that inference requires it
-    renamed = {role: name for role, name in fields.items() if name != role or role == "text_pair"}
+    renamed: dict[str, Any] = {
+        role: name for role, name in fields.items() if name != role or role == "text_pair"
+    }
+    if (plan := load_manifest(first).plan) and plan.template:
+        renamed["template"] = list(plan.template)
     module = IMAGE_CLASSIFIER if "image" in fields else CLASSIFIER if labels else CAUSAL_LM
     settings = [
         Setting("name", module, "see docs/how-to/fine-tuning.md"),
@@ -109,6 +120,26 @@ def suggest_fine_tuning(
     inputs = " and ".join(repr(field) for role, field in fields.items() if role != LABEL)
     task = f"a classifier with {len(labels)} classes" if labels else "a language model"
     return blocks, parameters, f"{task}, on {inputs}"
+
+
+def _check_data(
+    request: FineTuningRequest,
+    processor: Processor,
+    fields: Mapping[str, str],
+    labels: Sequence[str],
+    base_classes: Sequence[str],
+) -> None:
+    """Encode the datasets, and log the first example and the counts of their tokens."""
+    first = request.training_sets[0]
+    stored = load_manifest(first).fields
+    held_out = [folder for split, folder in request.data.items() if split != "train"]
+    datasets = (*request.training_sets, *held_out)
+    counts = {name: _check_dataset(name, processor, fields, stored) for name in datasets}
+    with Reader(first, verify=False) as reader:
+        _, sample = next(_read_samples(reader, 1))
+    logger.notice(describe_sample(processor, sample, fields, labels, base_classes))
+    for name in datasets if processor.takes == "text" else ():
+        logger.notice(f"{name}: {counts[name]}")
 
 
 def _choose_fields(
@@ -164,6 +195,7 @@ def _build_empty(folder: ModelFolder, kind: ModelKind) -> Any:
         what = "the dataset has no class labels, but the model is not a causal language model"
         remedy = "choose a decoder-only model, or shard the data with --label for a classifier"
         raise ConfigError(what, file=folder.name, remedy=remedy)
+    check_model_support(folder, kind)
     with loading("the model", folder.name), torch.device("meta"):
         config = transformers.AutoConfig.from_pretrained(folder.path, trust_remote_code=False)
         auto = getattr(transformers, find_auto_class(folder, kind))
@@ -172,7 +204,7 @@ def _build_empty(folder: ModelFolder, kind: ModelKind) -> Any:
 
 def _check_dataset(
     dataset: str, processor: Processor, fields: Mapping[str, str], expected: Mapping[str, Field]
-) -> None:
+) -> TokenCounts:
     """Encode the longest records, so that a bad record is found before the job is queued."""
     with Reader(dataset, verify=False) as reader:
         if (label := fields.get(LABEL)) is not None:
@@ -184,10 +216,14 @@ def _check_dataset(
         reader.select([name for name in reader.fields if name in ("id", *fields.values())])
         count = 1 if processor.takes == "image" else len(reader)  # images have the same shape
         longest = heapq.nlargest(MOST_CHECKED, _read_samples(reader, count), key=_count_characters)
+    counts = TokenCounts()
     for number, sample in sorted(longest, key=lambda item: item[0]):
-        encode_sample(processor, sample, fields, f"sample {number} of {dataset}")
+        encoded = encode_sample(processor, sample, fields, f"sample {number} of {dataset}")
+        if processor.takes == "text":
+            counts += TokenCounts.of(processor, encoded["input_ids"], encoded.is_truncated)
     if count > MOST_CHECKED:
         logger.notice(f"{dataset}: checked the longest {MOST_CHECKED:,} of {count:,} records")
+    return counts
 
 
 def _read_samples(reader: Reader, count: int) -> Iterator[tuple[int, dict[str, Any]]]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Protocol
 
+from mpidl.comm import phases
 from mpidl.environment import COMPAT
 from mpidl.generation.engine import Finished, Reason, Request
 from mpidl.generation.sampling import Sampling
@@ -158,6 +159,7 @@ class TextGenerator:
                 indices[engine.submit(replace(request, stop=request.stop | stop_tokens))] = index
             while engine.busy:
                 written, ended = engine.step()
+                phases.note_progress()
                 reasons |= {indices[finished.number]: finished.reason for finished in ended}
                 for number, token in written:
                     index = indices[number]

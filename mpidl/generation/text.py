@@ -13,6 +13,7 @@ from mpidl.errors import ConfigError
 from mpidl.hub import find_file, read_json_config
 from mpidl.log import logger
 from mpidl.models.weights.formats import parse_token_ids
+from mpidl.pretrained.limits import check_characters
 from mpidl.pretrained.processor import Messages, Processor, missing_template
 
 if TYPE_CHECKING:
@@ -152,6 +153,7 @@ class Coder:
             self.eos = tokenizer_eos_tokens(tokenizer, self._tokenizer)
 
     def encode(self, text: str) -> list[int]:
+        check_characters(text)
         if self._tokenizer is None:
             return list(text.encode())
         # `encode` would hold Python's interpreter lock

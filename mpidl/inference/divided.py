@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -13,27 +12,47 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.backend import Array, create_ops
+from mpidl.backend import Array, Ops, create_ops
 from mpidl.checkpoint.file.format import AVERAGE
-from mpidl.checkpoint.settings import compare_model_files, read_stored_config
 from mpidl.checkpoint.snapshot.run_arrays import load_part
 from mpidl.collectives import broadcast, recv, send
-from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
+from mpidl.config import Config
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.decoder import Cache, CacheKind, rows_on
 from mpidl.generation.divided import DividedDecoder
-from mpidl.inference.predict import Predictor, read_trained_spec
+from mpidl.inference.loaded import LoadedRun, Replicated
+from mpidl.inference.predict import Predictor
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.model_parallel import DividedForward, find_local_rows
-from mpidl.models.custom import as_stored, is_in_pytorch
+from mpidl.nn import Model
 from mpidl.parallel.ranks import Division
+from mpidl.task import Task
+from mpidl.usercode.construction import constructing
 
 PARAMETERS = ("parameters", "state", AVERAGE)  # the checkpoint buffers that inference needs
 Fields = Mapping[str, tuple[tuple[int, ...], str]]  # shape and dtype of arrays
+
+
+class _ModelParallel(Replicated):
+    """Places one shard of the layers on each rank."""
+
+    def __init__(self, division: Division) -> None:
+        self._division = division
+
+    def build_model(self, config: Config, task: Task, ops: Ops) -> Model:
+        if not task.divisible:
+            what = f"the task {task.spec.task!r} does not support model parallelism"
+            raise ConfigError(what, option="--parallel", remedy="omit --parallel")
+        with constructing(external=False):
+            return build_for_data(config.model, task, ops, part=self._division.divide)
+
+    def digest(self, model: Model, meta: ckpt.Meta) -> str:
+        """Return a digest of the checkpoint's metadata, since no rank has all parameters."""
+        return hashlib.sha256(msgspec.json.encode(meta.parts)).hexdigest()
 
 
 class DividedPredictor(Predictor):
@@ -57,38 +76,16 @@ class DividedPredictor(Predictor):
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
         file = context.on_root(lambda: ckpt.find(path), f"looking for {path}", Path)
         snapshot = ckpt.load_snapshot(file, context, DataAccess.of_site().file, PARAMETERS)
-        pytorch = is_in_pytorch(snapshot.meta.parameters)
-        self.ops = create_ops_together(backend, context, pytorch=pytorch)
-        announce_gpus(self.ops, context)
+        super().__init__(LoadedRun(file, snapshot.meta, context, backend, _ModelParallel(division)))
         with context.fail_together(f"building the model of {file}"):
-            self.config = read_stored_config(snapshot.meta, file)
-            self.spec = read_trained_spec(snapshot.meta, file)
-            self.task = self.config.task.create(self.spec)
-            if not self.task.divisible:
-                raise ConfigError(
-                    f"the task {self.spec.task!r} does not support model parallelism",
-                    option="--parallel",
-                    remedy="omit --parallel",
-                )
             # Score on the host: the gathered outputs may not fit on one device.
             self.scoring_ops = create_ops("numpy", context.local_rank, context.threads)
-            part = division.divide
-            with as_stored(snapshot.meta.parameters):
-                self.model = build_for_data(self.config.model, self.task, self.ops, part=part)
-            compare_model_files(self.config, snapshot.meta, context)
-            self.inputs = Inputs(self.task, self.model)
             self.through = DividedForward(self.model, division)
             rows = find_local_rows(self.task, self.through.samples)
             self.through.apart = rows is not None
             self.own_inputs = Inputs(self.task, self.model, rows)
         load_part(self.model, division, snapshot, context)
         self.through.tied_copies.renew()
-        self.path, self.meta = file, snapshot.meta
-
-    @cached_property
-    def digest(self) -> str:
-        """Return a digest of the checkpoint's metadata, since no rank has all parameters."""
-        return hashlib.sha256(msgspec.json.encode(self.meta.parts)).hexdigest()
 
     def outputs(
         self, arrays: Arrays, out: NDArray[np.float32] | None = None

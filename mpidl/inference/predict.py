@@ -1,69 +1,51 @@
-"""Loads a model for inference: a run, a PyTorch module, or a Hugging Face model."""
+"""The interface to any model for inference: a run, a PyTorch module, or a Hugging Face model."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Ops
-from mpidl.checkpoint.file.format import compute_digest
-from mpidl.checkpoint.settings import compare_model_files
-from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context, init
-from mpidl.data.admission import DataAccess
+from mpidl.config import Config
 from mpidl.data.custom.dataset import Collate, collate_samples
 from mpidl.data.custom.dropping import unmarked
 from mpidl.data.schema.field import Arrays
-from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.image_decoding import ImageOptions, ImageReader
 from mpidl.errors import ConfigError
-from mpidl.extras import load_extra
 from mpidl.generation.completion import TextGenerator, find_language_model
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import Engine, MakeDecoder
 from mpidl.generation.text import Coder, model_eos_tokens
-from mpidl.inference.code_choice import check_trained_layout, choose_config, untrained_config
-from mpidl.inference.quantization import quantized
-from mpidl.inference.source import ModelOptions, SourceKind, locate_model
-from mpidl.log import logger
-from mpidl.modeling.build import build_for_data, build_loss, check_same_parameters
-from mpidl.modeling.chat_template import was_trained_with_template
-from mpidl.modeling.custom.build import build_step_model, step_layer
+from mpidl.inference.loaded import LoadedModel, Replicated, open_loaded_model
+from mpidl.inference.source import ModelOptions
+from mpidl.modeling.build import build_loss
 from mpidl.modeling.datasets import open_collate
-from mpidl.modeling.frozen import as_saved
 from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.python_state import load_python_state, python_state_of
-from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Forward, Loss, Model
-from mpidl.optim import RunState
-from mpidl.pretrained.folder import digest_files
 from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
-from mpidl.storage import current_operation
-from mpidl.task import InputSpec, Task, regrid
-from mpidl.task.custom import SPEC
+from mpidl.task import InputSpec, Task
 from mpidl.task.spec import CUSTOM
-from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.stored_models import using_stored
 
 if TYPE_CHECKING:
-    from mpidl.inference.runner import ModuleRunner, OutputColumn
-    from mpidl.nn.torch.device import TorchDevice
-    from mpidl.pretrained.model import PretrainedModule
+    from mpidl.inference.runner import OutputColumn
 
-BATCH, TEXT_BATCH = 32, 256  # records of a forward pass, if there is no run to take them from
+T = TypeVar("T")
+MAX_TEXTS = 256  # of a forward pass
 # Tokens of a forward pass, with padding. On CPUs, larger batches only add padding and cache misses.
-CPU_TOKENS, GPU_TOKENS = 512, 8192
+CPU_TOKENS, GPU_TOKENS = 1024, 8192
+PASS_COST = 1 / 24  # of starting a forward pass, relative to computing that many tokens
+PACKED_PADDING = 32  # tokens of padding that cost as much as one token, after packing
 
 
 @dataclass(frozen=True)
@@ -76,6 +58,19 @@ class PreparedRecord:
 
     inputs: dict[str, Any]
     length: int = 0
+
+
+class _Loaded(Generic[T]):
+    """An attribute of a `Predictor` that its loaded model holds."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, predictor: Predictor | None, owner: type | None = None) -> T:
+        return cast(T, self if predictor is None else getattr(predictor.loaded, self._name))
+
+    def __set__(self, predictor: Predictor, value: T) -> None:
+        setattr(predictor.loaded, self._name, value)
 
 
 class Predictor:
@@ -117,106 +112,44 @@ class Predictor:
         [1, 0]
     """
 
-    ops: Ops
-    task: Task
+    ops = _Loaded[Ops]()
+    scoring_ops = _Loaded[Ops]()
+    path = _Loaded[Path]()
+    config = _Loaded[Config]()
+    spec = _Loaded[InputSpec]()
+    task = _Loaded[Task]()
+    options = _Loaded[ModelOptions]()
+    has_run = _Loaded[bool]()
+    meta = _Loaded[ckpt.Meta]()
+    model = _Loaded[Model]()
+    inputs = _Loaded[Inputs]()
+    own_inputs = _Loaded[Inputs]()
+    through = _Loaded[Forward]()
     make_decoder: MakeDecoder | None = None
-    options = ModelOptions()
-    has_run = True
-    _saved_state: RunState | None = None
-    _code = ""  # replaces the code of a run
-    _module: Any = None  # of a model without a run
-    _position = StepContext(split="validation")
 
     def __init__(
         self,
-        path: Path | str,
+        path: Path | str | LoadedModel,
         context: Context | None = None,
         *,
         backend: str = "auto",
         ema: bool = True,
         options: ModelOptions | None = None,
     ) -> None:
-        context, self.options = context or init(), options or ModelOptions()
-        self._position = replace(self._position, rank=context.rank, ranks=context.size)
-
-        def find() -> tuple[SourceKind, Path, str]:
-            source = locate_model(path, options)  # only this rank downloads
-            current_operation().authorize_model(source.path)
-            return source.kind, source.path, source.code
-
-        kind, file, self._code = context.on_root(
-            find, f"loading {path}", tuple[SourceKind, Path, str]
-        )
-        if kind != "checkpoint":
-            self._open_untrained(path, context, backend)
-            return
-        with ckpt.open_weights(file, context, _verify_signature, ema=ema) as saved:
-            self._build(saved, backend)
-            quantized.load(saved, self.model)
-
-    def _open_untrained(self, name: Path | str, context: Context, backend: str) -> None:
-        """Load a module or a Hugging Face model. Collective."""
-        with context.fail_together(f"loading {name}"):
-            load_extra("torch", f"the model {name}")
-        self.ops = self.scoring_ops = create_ops_together(backend, context, pytorch=True)
-        announce_gpus(self.ops, context)
-        with context.fail_together(f"loading {name} for inference"), ExitStack() as verified:
-            source = self._source = locate_model(name, self.options)
-            for file in source.files if context.is_root else ():
-                verified.enter_context(_verify_signature(file))
-            self.has_run, self.path, self.spec = False, source.path, SPEC
-            self.config = untrained_config(source.code, self.options.model_arg)
-            self.task = self.config.task.create(self.spec)
-            with _sparing_memory(bool(self.options.dtype)):
-                self._module = self._open_module()
-        if context.is_root and "pooling" in self.about and not self.options.pooling:
-            logger.notice(f"embeddings of {name}: {self.about['pooling']} (see --pooling)")
-        if context.is_root and source.code and not source.weights:
-            logger.notice(f"{name} has the weights that its constructor sets (see --weights)")
-
-    def _open_module(self) -> Any:
-        from mpidl.inference.loading import open_module
-
-        return open_module(self._source, self.options, self.config.model, self._device)
-
-    def _build(self, saved: ckpt.StoredWeights, backend: str) -> None:
-        """Build the model of a checkpoint, without loading its weights. Collective."""
-        context = saved.context
-        pytorch = is_in_pytorch(saved.meta.parameters)
-        self.ops = create_ops_together(backend, context, pytorch=pytorch)
-        announce_gpus(self.ops, context)
-        activity = f"building the model of {saved.path} for inference"
-        with context.fail_together(activity), using_stored(saved.meta.pretrained):
-            self.config = choose_config(
-                saved.meta, saved.path, self._code, announce=context.is_root
+        if not isinstance(path, LoadedModel):
+            path = open_loaded_model(
+                path, context or init(), backend, options, Replicated(), ema=ema
             )
-            self.spec = read_trained_spec(saved.meta, saved.path)
-            self.task = self.config.task.create(self.spec)
-            self.scoring_ops = self.ops
-            with as_saved(saved.meta), _sparing_memory(bool(saved.meta.pretrained)):
-                self.model: Model = self._build_model()
-            if self._code:
-                check_trained_layout(saved.meta, self.model, saved.path)
-            compare_model_files(self.config, saved.meta, context)
-            self.inputs = self.own_inputs = Inputs(self.task, self.model)
-            self.through: Forward = self.task.through_samples(self.model)
-        self.path, self.meta = saved.path, saved.meta
-        self._saved_state = saved.state if is_code(self.config.loss.name) else None
+        self.loaded = path
 
     def build_loss(self, ops: Ops) -> Loss:
         """Return the loss of the run, with the state that it had in the checkpoint."""
-        return build_loss(self.config.loss, self.task, ops, self._saved_state)
+        return build_loss(self.config.loss, self.task, ops, self.loaded.loss_state)
 
     @property
     def is_custom(self) -> bool:
         """Whether the model takes batches of any form: it has a custom step, or has no run."""
         return self.spec.task == CUSTOM
-
-    def _build_model(self) -> Model:
-        config = self.config
-        if self.is_custom:
-            return build_step_model(config.model, self.ops, config.train.precision)
-        return build_for_data(config.model, self.task, self.ops)
 
     def reject_custom(self, action: str) -> None:
         """Raise an error if the model defines its own `training_step`.
@@ -243,40 +176,17 @@ class Predictor:
         Raises:
             ShapeError: The model's parameters depend on the sample size.
         """
-        task = regrid(self.task, shapes)
-        if task is self.task or self.meta.quantized is not None:
-            return
-        with as_saved(self.meta):
-            model, trained = (
-                build_for_data(self.config.model, task, self.ops),
-                self.model.parameters,
-            )
-        check_same_parameters(self.model, model)
-        model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
-        for name in filter(trained.is_external, trained.state_slots):
-            model.parameters.assign(name, trained.value(name))
-        model.parameters.untouched = False
-        load_python_state(model, python_state_of(self.model))
-        self.task, self.spec, self.model = task, task.spec, model
-        self.inputs = self.own_inputs = Inputs(task, model)
-        self.through = task.through_samples(model)
+        self.loaded.follow(shapes)
 
     @cached_property
     def digest(self) -> str:
         """Return a fingerprint of the parameters, the layer state and the quantization settings."""
-        if not self.has_run:
-            return digest_files(self._source.files)
-        buffers = (self.model.parameters.values, self.model.parameters.state)
-        quantization = msgspec.json.encode(self.meta.quantized)
-        parts = [compute_digest(np.asarray(self.ops.to_host(array))) for array in buffers]
-        parts += [self.meta.external.digest] if self.meta.external else []
-        return "".join([*parts, hashlib.sha256(quantization).hexdigest()])
+        return self.loaded.compute_digest()
 
     @property
     def trained_by_0_2(self) -> bool:
         """Whether mpidl 0.2.0 started the run, even if a later release resumed or quantized it."""
-        origins = self.meta.origins  # 0.1.0 recorded none, and 0.2.0 reported itself as "0.1.0"
-        return bool(origins) and origins[0].environment.get("mpidl") == "0.1.0"
+        return self.loaded.first_version == "0.1.0"  # as 0.2.0 reported itself
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -319,46 +229,14 @@ class Predictor:
 
     # --- PyTorch modules ---
     @property
-    def _device(self) -> TorchDevice:
-        from mpidl.nn.torch.device import device_of
-
-        return device_of(self.ops)
-
-    @property
     def title(self) -> str:
         """The name of the model in messages."""
-        folder = None if self.has_run else self._source.folder
-        return self.config.model.name if folder is None else folder.name
+        return self.loaded.title
 
-    @cached_property
-    def _runner(self) -> ModuleRunner:
-        from mpidl.inference.runner import ModuleRunner
-
-        if not self.has_run:
-            return ModuleRunner(self._module, self._device, self.title)
-        layer = step_layer(self.model)
-        return ModuleRunner(layer.module, self._device, self.title, layer)
-
-    @cached_property
-    def _pretrained(self) -> PretrainedModule | None:
-        """The module, if it is one of mpidl's own for a Hugging Face model."""
-        if not self.is_custom:
-            return None
-        from mpidl.pretrained.model import PretrainedModule
-
-        module = self._runner.module
-        return module if isinstance(module, PretrainedModule) else None
-
-    @cached_property
+    @property
     def processor(self) -> Processor | None:
         """The processor of a Hugging Face model, also after fine-tuning; None for other models."""
-        if self._pretrained is None:
-            return None
-        if self.has_run and self.options.tokenizer:
-            what = "a fine-tuned model always uses the tokenizer that it was trained with"
-            raise ConfigError(what, option="--tokenizer", remedy="omit the option")
-        processor = self._pretrained.processor
-        return processor.with_settings(truncate=True) if self.options.truncate else processor
+        return self.loaded.processor
 
     def step_model(self) -> Model:
         """Return the model for `validation_step`. Without a run, it is built on each call.
@@ -366,39 +244,18 @@ class Predictor:
         Raises:
             ConfigError: The module has neither `validation_step` nor `training_step`.
         """
-        if self.has_run:
-            return self.model
-        if self.processor is not None:
-            what = "a Hugging Face model without a run cannot be evaluated on a stored dataset"
-            remedy = "give the file of records, or the folder of images"
-            raise ConfigError(what, where=self.title, remedy=remedy)
-        from mpidl.inference.loading import wrap_for_evaluation
-
-        return wrap_for_evaluation(self._module, self._open_module, self.config.model, self.ops)
+        return self.loaded.step_model()
 
     @property
     def position(self) -> StepContext:
         """The result of `step.current()`, as in the validation at the checkpoint's step."""
-        if not self.has_run:
-            return self._position
-        meta, epochs = self.meta, self.config.train.epochs
-        steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
-        epoch = max(meta.epoch - (meta.epoch_step == 0), 0)
-        totals: dict[str, Any] = {"epoch_steps": steps, "total_steps": epochs * steps}
-        return replace(self._position, step=meta.step, epoch=epoch, epochs=epochs, **totals)
+        return self.loaded.position
 
     # --- records ---
     @cached_property
     def about(self) -> dict[str, str]:
         """The model, the code that runs, and the options that affect the outputs."""
-        about = {"model": str(self.path) if self.has_run else self.title}
-        if (code := self.config.model.found()) is not None:
-            checksum = "" if code.name in SHIPPED else f" (SHA-256 {code.sha256[:16]})"
-            about["code"] = code.name + checksum
-        if not self.has_run and (folder := self._source.folder) is not None:
-            about["code"] = f"{type(self._module.model).__name__} of transformers"
-            about |= {"revision": folder.revision} if folder.revision else {}
-            about |= {"pooling": self._module.head.describe()} if self._module.head else {}
+        about = self.loaded.describe()
         for key in ("weights", "model_arg", "tokenizer", "modality", "dtype", "truncate"):
             about |= {key: str(value)} if (value := getattr(self.options, key)) else {}
         return about
@@ -406,36 +263,46 @@ class Predictor:
     @property
     def fields(self) -> Mapping[str, str]:
         """For a fine-tuned model, the training data's name of each input, such as "text"."""
-        return getattr(self._pretrained, "fields", {})
+        return getattr(self.loaded.pretrained, "fields", {})
+
+    @property
+    def template(self) -> Sequence[str]:
+        """For a fine-tuned model, the --template with which its training data were read."""
+        return getattr(self.loaded.pretrained, "template", ())
 
     @property
     def image_options(self) -> ImageOptions:
         """The size and colors to which the images of a fine-tuned model's data were converted."""
-        return getattr(self._pretrained, "image_options", ImageOptions(colors="rgb"))
+        return getattr(self.loaded.pretrained, "image_options", ImageOptions(colors="rgb"))
 
     @cached_property
     def sole_argument(self) -> str:
         """For a module without a run or a `predict_step`, the only input of `forward`, or ""."""
-        return "" if self.has_run or self.processor else self._runner.sole_argument
+        return self.loaded.sole_argument
 
     @property
     def class_names(self) -> Sequence[str]:
         """The names of the classes; empty if the model has none."""
-        if self._pretrained is not None:
-            return self._pretrained.class_names
+        if self.loaded.pretrained is not None:
+            return self.loaded.pretrained.class_names
         return self.spec.target.class_names or ()
 
     @cached_property
     def batch_size(self) -> int:
         """The maximum number of records in a forward pass."""
-        if self._pretrained is not None and not self._pretrained.supports_padding:
+        if self.loaded.pretrained is not None and not self.loaded.pretrained.supports_padding:
             return 1
         if self.options.batch_size:
             return self.options.batch_size
         if self.processor is not None and self.processor.takes == "text":
-            return TEXT_BATCH
-        train = self.config.train
-        return max(train.global_batch // train.micro_batches, 1) if self.has_run else BATCH
+            return MAX_TEXTS
+        return self.loaded.batch_size
+
+    @property
+    def batch_tokens(self) -> int:
+        """The maximum number of tokens in a forward pass of several texts, with padding."""
+        has_logits = self.processor is not None and self.processor.kind == "causal"
+        return CPU_TOKENS // (2 if has_logits else 1) if self.ops.xp is np else GPU_TOKENS
 
     def prepare(self, record: Mapping[str, Any]) -> PreparedRecord:
         """Validate one record, and tokenize or preprocess it.
@@ -451,7 +318,7 @@ class Predictor:
             fields = {role: name for role, name in self.fields.items() if role != "label"}
             if all(name in record for name in fields.values()):
                 record = {**record, **{role: record[name] for role, name in fields.items()}}
-            if self.has_run and isinstance(image := record.get("image"), bytes):
+            if self.loaded.decodes_images and isinstance(image := record.get("image"), bytes):
                 record = {**record, "image": ImageReader(self.image_options).decode(image)}
             inputs = self.processor.encode_record(record)
             return PreparedRecord(inputs, len(inputs.get("input_ids", ())))
@@ -466,17 +333,13 @@ class Predictor:
 
     def batches(self, records: Sequence[PreparedRecord]) -> list[list[int]]:
         """Group the indices of records into batches of similar lengths, the longest first."""
-        budget = GPU_TOKENS if self.ops.xp is not np else CPU_TOKENS
-        batches: list[list[int]] = []
-        room = 0
-        for index in sorted(range(len(records)), key=lambda index: -records[index].length):
-            if not room:
-                length = 0 if self.options.batch_size else records[index].length
-                room = min(self.batch_size, max(budget // length, 1)) if length else self.batch_size
-                batches.append([])
-            batches[-1].append(index)
-            room -= 1
-        return batches
+        order = sorted(range(len(records)), key=lambda index: -records[index].length)
+        lengths = [records[index].length for index in order]
+        bounds = [*range(0, len(order), self.batch_size), len(order)]
+        if all(lengths) and not self.options.batch_size:
+            is_packed = getattr(self.loaded.pretrained, "packs_texts", False)
+            bounds = _cut_batches(lengths, self.batch_size, self.batch_tokens, is_packed)
+        return [order[start:stop] for start, stop in pairwise(bounds)]
 
     def collate(self, records: Sequence[PreparedRecord], samples: Sequence[int] = ()) -> Any:
         """Return the batch of a model with `is_custom`, using the run's `data.collate` if set."""
@@ -510,14 +373,16 @@ class Predictor:
             return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
         samples = range(len(records)) if samples is None else samples
         batch, position = self.collate(records, samples), self._position_of(samples)
-        if self._pretrained is not None:
-            return self._runner.run(self._pretrained.predict_inputs, batch, position)
-        return self._runner.split_rows(self._runner.predict(batch, position), len(records))
+        if self.loaded.pretrained is not None:
+            return self.loaded.runner.run(self.loaded.pretrained.predict_inputs, batch, position)
+        return self.loaded.runner.split_rows(
+            self.loaded.runner.predict(batch, position), len(records)
+        )
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
         """Return the outputs of a model with `is_custom` for a collated batch of a dataset."""
         if self.processor is None:
-            return self._runner.predict(batch, self._position_of(samples))
+            return self.loaded.runner.predict(batch, self._position_of(samples))
         from mpidl.inference.runner import split_fields
 
         return self.predict_records(list(map(self.prepare, split_fields(batch))), samples)
@@ -538,21 +403,21 @@ class Predictor:
         Raises:
             ConfigError: The model is not a language model, or its tokenizer is missing.
         """
-        tokenizer, holder = self.options.tokenizer, self.model if self.has_run else self._module
+        tokenizer = self.options.tokenizer
+        holder = self.loaded.network
         if (language_model := find_language_model(holder)) is not None:
             from mpidl.generation.transformers_engine import TransformersEngine, find_processor
 
             if cache != "float":
                 what = "a transformers model does not support an int8 KV cache"
                 raise ConfigError(what, option="--cache", remedy="omit the option")
-            with using_stored(self.meta.pretrained if self.has_run else {}):
+            with using_stored(self.loaded.stored_models):
                 processor = find_processor(holder, language_model, self.processor, tokenizer)
             sizes = processor.max_length, self.options.batch_size
-            engine = partial(TransformersEngine, language_model.eval(), self._device, *sizes)
-            is_chat = not self.has_run or was_trained_with_template(self.meta, self.config)
-            return TextGenerator(processor, engine, is_chat=is_chat)
+            engine = partial(TransformersEngine, language_model.eval(), self.loaded.device, *sizes)
+            return TextGenerator(processor, engine, is_chat=self.loaded.is_chat())
         if not self.task.gives_tokens:
-            what = f"the task {self.spec.task!r}" if self.has_run else "this model"
+            what = "this model" if self.is_custom else f"the task {self.spec.task!r}"
             remedy = "name a language model, or use 'mpidl predict'"
             raise ConfigError(f"{what} cannot generate text", file=self.path, remedy=remedy)
         known, eos = self.spec.features[0].reference, model_eos_tokens(self.config.model)
@@ -561,28 +426,24 @@ class Predictor:
         return TextGenerator(coder, partial(Engine, self.model, cache=cache, **options))
 
 
-def _sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
-    """Return a context in which `from_pretrained` converts weights without keeping both copies."""
-    if not is_pretrained:
-        return nullcontext()
-    from mpidl.nn.torch.mapped import releasing_mapped_pages
-
-    return releasing_mapped_pages()
-
-
-def _verify_signature(file: Path) -> AbstractContextManager[None]:
-    return DataAccess.of_site().file(file)
-
-
-def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
-    """Return the input schema (`InputSpec`) of a checkpoint, with a fix for mpidl 0.3.0.
-
-    In 0.3.0, `mpidl index` stored no reading plan (the options with which files are parsed).
-    Without a plan, readers ignore the `valid_range` attribute, although such models were trained
-    with out-of-range values replaced by the mean. These checkpoints therefore get an empty plan.
-    Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
-    """
-    spec = ckpt.read_input_spec(meta, str(path))
-    if spec.plan is None and spec.missing and "plan" in meta.inputs:
-        return msgspec.structs.replace(spec, plan=OPEN)
-    return spec
+def _cut_batches(
+    lengths: Sequence[int], max_records: int, max_tokens: int, is_packed: bool
+) -> list[int]:
+    """Return the batch boundaries for descending lengths that minimize padding and passes."""
+    count = len(lengths)
+    costs = np.zeros(count + 1)  # of the best batches from each record on
+    totals = np.cumsum([0, *lengths])
+    stops = [count] * count
+    for start in reversed(range(count)):
+        real = totals[start + 1 : start + 1 + max_records] - totals[start]
+        padding = np.arange(1, len(real) + 1) * lengths[start] - real
+        tokens = real + (padding // PACKED_PADDING if is_packed else padding)
+        room = max(int(tokens.searchsorted(max_tokens, "right")), 1)
+        choices = tokens[:room] + costs[start + 1 : start + 1 + room]
+        best = int(choices.argmin())
+        costs[start] = choices[best] + round(PASS_COST * max_tokens)
+        stops[start] = start + 1 + best
+    bounds = [0]
+    while bounds[-1] < count:
+        bounds.append(stops[bounds[-1]])
+    return bounds

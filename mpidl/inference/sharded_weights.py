@@ -7,7 +7,7 @@ they wait at the end of a `fail_together` block. Ranks may therefore run any num
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -15,11 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from mpidl import checkpoint as ckpt
+from mpidl.backend import Ops
 from mpidl.comm.context import Context
+from mpidl.config import Config, ModelConfig
 from mpidl.errors import ConfigError
+from mpidl.inference.loaded import Replicated, open_loaded_model
 from mpidl.inference.loading import load_module
 from mpidl.inference.predict import Predictor
-from mpidl.inference.source import ModelOptions
+from mpidl.inference.source import ModelOptions, ModelSource
 from mpidl.modeling.build import connect_shards
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Model
@@ -27,7 +30,7 @@ from mpidl.nn.torch.device import TorchDevice, device_of
 from mpidl.nn.torch.external import ExternalWeights
 from mpidl.nn.torch.sharded.construction import ConstructionPager
 from mpidl.nn.torch.sharded.requests import ShardingProtocol, sharding_modules
-from mpidl.task import regrid
+from mpidl.task import Task
 from mpidl.usercode.construction import constructing
 
 BUCKET_MIB = 4.0  # a rank keeps two such buckets of gathered weights, or one larger tensor
@@ -71,6 +74,54 @@ class _GatheringDevice(TorchDevice):
             yield
 
 
+class _Sharded(Replicated):
+    """Places a shard of each large parameter on each rank of a group."""
+
+    def __init__(self, pager: ConstructionPager) -> None:
+        self._pager = pager
+        self._digest = ""
+        self.weights: Any = None
+
+    def check(self, saved: ckpt.StoredWeights) -> None:
+        if not is_in_pytorch(saved.meta.parameters):
+            raise ConfigError(
+                "shard=N requires a module that runs in PyTorch, but this model has mpidl's layers",
+                option="--parallel",
+                remedy="use tensor=N or pipeline=N",
+                agreed=True,
+            )
+        self._digest = saved.digest  # no rank has all parameters
+
+    def check_rebuilding(self, action: str) -> None:
+        raise ConfigError(f"shard=N cannot {action}", option="--parallel", remedy="omit the option")
+
+    def build_model(self, config: Config, task: Task, ops: Ops) -> Model:
+        with self._pager.requests.failing_together(LOADING):
+            model = super().build_model(config, task, ops)
+        self.weights = model.parameters.external
+        return model
+
+    def open_module(
+        self, source: ModelSource, options: ModelOptions, config: ModelConfig, ops: Ops
+    ) -> Any:
+        pager = self._pager
+        device = device_of(ops)
+        with pager.requests.failing_together(LOADING), device.working():
+            module = pager.construct(partial(load_module, source, options, config))
+            initial = pager.release(module, device.kind)
+            self.weights = ExternalWeights(initial, "", device, pager.requests)
+            self.weights.take(initial, pager.read)
+            self.weights.attach(module)
+        return module.eval()
+
+    def device(self, ops: Ops) -> TorchDevice:
+        device = device_of(ops)
+        return _GatheringDevice(device, self.weights) if self.weights else device
+
+    def digest(self, model: Model, meta: ckpt.Meta) -> str:
+        return self._digest
+
+
 class ShardedPredictor(Predictor):
     """A `Predictor` that holds 1 / `ranks` of each large parameter of a module. Collective.
 
@@ -99,54 +150,9 @@ class ShardedPredictor(Predictor):
             remedy = f"start {ranks} ranks, or a multiple of that"
             raise ConfigError(what, option="--parallel", remedy=remedy, agreed=True)
         requests = connect_shards(context.select(context.rank // ranks), BUCKET_MIB)
-        self._pager = requests.pager = ConstructionPager(requests)
+        requests.pager = ConstructionPager(requests)
+        placement = _Sharded(requests.pager)
         with sharding_modules(requests), constructing(shards_all=True):
-            super().__init__(path, context, backend=backend, options=options)
-        if self.has_run:
-            self._weights = self.model.parameters.external
+            super().__init__(open_loaded_model(path, context, backend, options, placement))
         requests.keep_serving()
         self.context = ShardServingContext(**vars(context), plain=context, requests=requests)
-
-    def _open_module(self) -> Any:
-        pager, device = self._pager, device_of(self.ops)
-        load = partial(load_module, self._source, self.options, self.config.model)
-        with pager.requests.failing_together(LOADING), device.working():
-            module = pager.construct(load)
-            initial = pager.release(module, device.kind)
-            self._weights = ExternalWeights(initial, "", device, pager.requests)
-            self._weights.take(initial, pager.read)
-            self._weights.attach(module)
-        return module.eval()
-
-    def _build_model(self) -> Model:
-        with self._pager.requests.failing_together(LOADING):
-            return super()._build_model()
-
-    def _build(self, saved: ckpt.StoredWeights, backend: str) -> None:
-        if not is_in_pytorch(saved.meta.parameters):
-            raise ConfigError(
-                "shard=N requires a module that runs in PyTorch, but this model has mpidl's layers",
-                option="--parallel",
-                remedy="use tensor=N or pipeline=N",
-                agreed=True,
-            )
-        super()._build(saved, backend)
-        self.digest = saved.digest  # no rank has all parameters
-
-    @property
-    def _device(self) -> TorchDevice:
-        device = device_of(self.ops)
-        return _GatheringDevice(device, self._weights) if self._weights else device
-
-    def step_model(self) -> Model:
-        """Return the model of a run for `validation_step`; a module without a run is rejected."""
-        if not self.has_run:
-            what = "shard=N cannot run the validation_step of a module without a run"
-            raise ConfigError(what, option="--parallel", remedy="name a run, or omit the option")
-        return self.model
-
-    def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        """Reject samples of another grid size, for which the module would be constructed again."""
-        if regrid(self.task, shapes) is not self.task:
-            what = "with shard=N, the samples must have the grid size of the training data"
-            raise ConfigError(what, option="--parallel", remedy="omit the option")

@@ -33,7 +33,12 @@ def as_saved(meta: ckpt.Meta) -> Iterator[None]:
     if type(seed) is not int or meta.config.get("model", {}).get("weights"):
         seed = 0
     external = meta.external is not None
-    with as_stored(meta.parameters), constructing(seed=seed, trains=False, external=external):
+    frozen = tuple(meta.config.get("model", {}).get("frozen") or ())
+    flat = {name.partition(".")[2] for name in meta.frozen}
+    with (
+        as_stored(meta.parameters),
+        constructing(seed=seed, trains=False, external=external, frozen=frozen, flat=flat),
+    ):
         yield
 
 

@@ -9,15 +9,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from mpidl.usercode.code import CAUSAL_LM
+
 # The options that each model gained in 0.3.0 or later, with the values that match the old behavior
 ADDED: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": False},
     "gpt": {"context": 0, "eos_token_id": ()},
+    CAUSAL_LM: {"legacy_loss": True},
 }
 
 
 # Defaults for new runs. Programs that call a model function directly keep the old defaults.
-BEGUN: Mapping[str, Mapping[str, Any]] = {"fno": {"coordinates": True}}
+BEGUN: Mapping[str, Mapping[str, Any]] = {
+    "fno": {"coordinates": True},
+    CAUSAL_LM: {"legacy_loss": False},
+}
 
 
 def add_new_defaults(model: Mapping[str, Any]) -> dict[str, Any]:

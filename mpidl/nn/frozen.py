@@ -49,6 +49,11 @@ def matches(name: str, pattern: str) -> bool:
     return _matches_any(names, pattern)
 
 
+def matches_any_pattern(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether one of the patterns `matches` a name."""
+    return any(matches(name, pattern) for pattern in patterns)
+
+
 @lru_cache(maxsize=64)
 def _matches_any(names: tuple[str, ...], pattern: str) -> bool:
     return any(fnmatchcase(name, form) for name in names for form in (pattern, f"{pattern}.*"))
@@ -57,7 +62,7 @@ def _matches_any(names: tuple[str, ...], pattern: str) -> bool:
 def _select_tensors(spec: ParameterSpec, patterns: Sequence[str]) -> list[bool]:
     """Return one flag per PyTorch tensor in a parameter: whether a pattern matches the tensor."""
     if not isinstance(spec, ModuleParameter):
-        return [any(matches(spec.name, pattern) for pattern in patterns)]
+        return [matches_any_pattern(spec.name, patterns)]
     # A module may call one layer "dense1" while mpidl gives that name to another: the module wins.
     taken = () if spec.source is None else spec.source.names
     whole = any(
@@ -110,7 +115,7 @@ def check_patterns(
     Raises:
         ConfigError: A pattern matches no parameter. Raised on all ranks.
     """
-    learned = [spec for spec in specs if spec.trainable or spec.frozen]
+    learned = [spec for spec in specs if spec.trainable or spec.frozen or spec.external]
     for pattern in patterns:
         if any(any(_select_tensors(spec, [pattern])) for spec in learned):
             continue

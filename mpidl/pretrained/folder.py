@@ -193,6 +193,16 @@ def remote_code_error(name: Path | str) -> SecurityError:
     )
 
 
+def unsupported_model(name: str, what: str) -> ConfigError:
+    """Return the error for a Hugging Face model whose task mpidl does not implement."""
+    return ConfigError(
+        f"{what} is not supported; without code, a model can embed or classify text or images, "
+        "or generate text from text",
+        file=name,
+        remedy="call the model from the predict_step of a module, and name it: net.py:Net",
+    )
+
+
 @contextmanager
 def loading(what: str, name: Path | str) -> Iterator[None]:
     """Convert the errors of transformers, PEFT and tokenizers while they load files."""
@@ -203,6 +213,8 @@ def loading(what: str, name: Path | str) -> Iterator[None]:
     except Exception as error:  # tokenizers and safetensors raise the base class
         if "trust_remote_code" in str(error):
             raise remote_code_error(name) from error
+        if str(error).startswith("Unrecognized configuration class"):  # no class for this task
+            raise unsupported_model(str(name), "this use of the model") from error
         cause = str(error).strip().partition("\n")[0][:300] or type(error).__name__
         raise ConfigError(
             f"cannot load {what}: {cause}",

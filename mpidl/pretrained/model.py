@@ -16,8 +16,17 @@ from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.hub import read_json_config
 from mpidl.pretrained.embedding import EmbeddingHead
-from mpidl.pretrained.folder import ADAPTER, CONFIG, LABELS, ModelFolder, loading, remote_code_error
-from mpidl.pretrained.processor import IGNORED, IMAGE_FILES, ModelKind, Processor, unsupported_model
+from mpidl.pretrained.folder import (
+    ADAPTER,
+    CONFIG,
+    LABELS,
+    ModelFolder,
+    loading,
+    remote_code_error,
+    unsupported_model,
+)
+from mpidl.pretrained.packing import pack_texts, supports_packing
+from mpidl.pretrained.processor import IGNORED, IMAGE_FILES, ModelKind, Processor
 from mpidl.pretrained.sentence import MODULES, EmbeddingRecipe, read_recipe
 
 _CLASSIFIERS = ("ForSequenceClassification", "ForImageClassification")
@@ -67,8 +76,7 @@ def load_model(
     if folder.base is not None:
         return _load_adapted(folder, folder.base, kind, dtype)
     transformers = load_extra("transformers", "a Hugging Face model")
-    if not folder.trust_remote_code and _needs_code(folder.config, transformers):
-        raise remote_code_error(folder.name)
+    check_model_support(folder, kind)
     options = {
         "dtype": dtype if dtype == "auto" else getattr(torch, dtype),
         "trust_remote_code": folder.trust_remote_code,
@@ -111,6 +119,20 @@ def _load_adapted(folder: ModelFolder, base: ModelFolder, kind: ModelKind, dtype
     with loading("the adapter", folder.name), warnings.catch_warnings():
         warnings.filterwarnings("error", ".*missing adapter keys")  # it would have no effect
         return peft.PeftModel.from_pretrained(model, str(folder.path), torch_device="cpu")
+
+
+def check_model_support(folder: ModelFolder, kind: ModelKind) -> None:
+    """Reject a model that needs remote code without consent, or has another task or input."""
+    transformers = load_extra("transformers", "a Hugging Face model")
+    if _needs_code(folder.config, transformers):
+        if not folder.trust_remote_code:
+            raise remote_code_error(folder.name)
+        return
+    architecture = _architecture(folder.config)
+    with loading("the model", folder.name):
+        takes = getattr(getattr(transformers, architecture, None), "main_input_name", "input_ids")
+    if takes != "input_ids" and (takes != "pixel_values" or kind == "seq2seq"):
+        raise unsupported_model(folder.name, f"{architecture}, which takes {takes},")
 
 
 def _needs_code(config: Mapping[str, Any], transformers: Any) -> bool:
@@ -201,6 +223,12 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
         )
         return "attention_mask" in inspect.signature(model.forward).parameters and not reads_end
 
+    @property
+    def packs_texts(self) -> bool:
+        """Whether `predict_inputs` removes the padding of a batch."""
+        pools_tokens = self.head is not None and "pooler" not in self.head.describe()
+        return pools_tokens and supports_packing(self.model)
+
     def run_model(self, inputs: Mapping[str, Any], **options: Any) -> Any:
         """Return the outputs of the transformers model for a batch without labels."""
         inputs = dict(inputs)
@@ -219,7 +247,12 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
         if kind == "causal":
             labels = inputs.pop("labels")
             return _score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
-        outputs = self.run_model(inputs)
+        if self.packs_texts and not inputs["attention_mask"].all():
+            packed, places = pack_texts(self.model, inputs)
+            outputs = self.run_model(packed)
+            outputs.last_hidden_state = outputs.last_hidden_state.flatten(0, 1)[places]
+        else:
+            outputs = self.run_model(inputs)
         if self.head is not None:
             return {"embedding": self.head(outputs, inputs.get("attention_mask"))}
         return _classify(outputs.logits.float(), self.class_names, self.model.config.problem_type)

@@ -8,21 +8,24 @@ import re
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
 
+from mpidl.comm import launcher
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
-from mpidl.pretrained.folder import ModelFolder, loading, open_folder
+from mpidl.hub import read_json_config
+from mpidl.log import logger
+from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
+from mpidl.pretrained.limits import SHORT_TEXT, clip_text, find_nesting_problem, find_shorter
 from mpidl.usercode.stored_models import stored_folder
 
 ModelKind = Literal["embedding", "classification", "causal", "seq2seq"]
 Messages = Sequence[Mapping[str, Any]]
-EncodedRecord = dict[str, Any]  # lists of token ids and masks, or the arrays of one image
 
 IGNORED = -100  # the label of a token that does not count in the loss
 TOKENIZER_FILES = ("tokenizer_config.json", "tokenizer.json")
@@ -32,6 +35,12 @@ _SETTINGS = "mpidl_processor.json"
 _MARK = "\ue000end\ue000"  # private-use characters, to find the end of a rendered message
 _THINK_TAG = re.compile("</?think>")  # templates rewrite these, and the spaces around them
 _LONGEST_WORD = 128  # assumed maximum length of an out-of-vocabulary word
+
+
+class EncodedRecord(dict[str, Any]):
+    """Lists of token ids and masks, or the arrays of one image."""
+
+    is_truncated = False
 
 
 class ProcessorSettings(msgspec.Struct, frozen=True):
@@ -44,6 +53,7 @@ class ProcessorSettings(msgspec.Struct, frozen=True):
         truncate: Truncate a longer record instead of rejecting it.
         prefix: Precedes every text.
         lowercase: Convert text to lowercase.
+        marks_text: Give an example of plain text an end token, and never two start tokens.
     """
 
     kind: ModelKind
@@ -54,6 +64,7 @@ class ProcessorSettings(msgspec.Struct, frozen=True):
     prefix: str = ""
     lowercase: bool = False
     trust_remote_code: bool = False
+    marks_text: bool = False
 
 
 class Processor:
@@ -154,10 +165,43 @@ class Processor:
         """Whether the tokenizer has a chat template."""
         return bool(self.tokenizer.chat_template)
 
+    @cached_property
+    def start_token(self) -> int | None:
+        """The token that begins a text, if there is one."""
+        ids = self.tokenizer.bos_token_id, self.tokenizer.cls_token_id
+        return next((token for token in ids if token is not None), None)
+
+    @cached_property
+    def unknown_token(self) -> int:
+        """The token of text outside the vocabulary; -1 if no token has only that meaning."""
+        token = self.tokenizer.unk_token_id
+        return -1 if token in (None, self.start_token, self.tokenizer.eos_token_id) else int(token)
+
     def encode(self, text: str, *, special: bool = True) -> list[int]:
-        """Return the token ids of a text, with the special tokens that the tokenizer adds."""
-        _check_text(text, "text")
+        """Return the token ids of a text, with the special tokens that the tokenizer adds.
+
+        Raises:
+            DataError: The text is invalid, or far longer than the model's limit.
+        """
+        if len(self._clip(_check_text(text, "text"))) < len(text):
+            raise self._too_long(f"more than {self.max_length:,}").replace(remedy="shorten it")
+        return self._tokenize(text, special)
+
+    def _tokenize(self, text: str, special: bool = False) -> list[int]:
         return list(self.tokenizer(text, add_special_tokens=special, verbose=False)["input_ids"])
+
+    def _clip(self, text: str, tokens: int = 0, *, keeps_end: bool = False) -> str:
+        """Drop most of the text beyond the length limit, so that it is never tokenized."""
+        return clip_text(text, max(tokens, self.max_length), self._tokenize, keeps_end=keeps_end)
+
+    def _encode_start(self, text: str, *, special: bool = True) -> list[int]:
+        """Return the tokens of a training text. Those beyond the length limit may be missing."""
+        clipped = self._clip(_check_text(text, "text"), self.max_length + 1)
+        if len(clipped) < len(text) and not self.settings.truncate:
+            raise self._too_long(f"more than {self.max_length:,}")
+        tokens = self._tokenize(clipped, special)
+        is_doubled = special and self.settings.marks_text and tokens[:2] == [self.start_token] * 2
+        return tokens[1:] if is_doubled else tokens
 
     def encode_chat(self, messages: Messages | str) -> list[int]:
         """Return the token ids of a conversation, followed by the start of the next answer.
@@ -202,24 +246,41 @@ class Processor:
         texts = [_check_text(_get_field(record, name), name) for name in names]
         texts[0] = self.settings.prefix + texts[0]
         texts = [text.lower() for text in texts] if self.settings.lowercase else texts
-        limit = {"truncation": True, "max_length": self.max_length}
-        limit = limit if self.settings.truncate and self.max_length < sys.maxsize else {}
-        encoded = dict(self.tokenizer(*texts, return_attention_mask=True, verbose=False, **limit))
+        clipped = self._clip_all(texts) if max(map(len, texts)) > SHORT_TEXT else texts
+        if clipped != texts and not self.settings.truncate:
+            raise self._too_long(f"more than {self.max_length:,}")
+        tokenize = partial(self.tokenizer, *clipped, return_attention_mask=True, verbose=False)
+        encoded = EncodedRecord(tokenize())
+        if self.settings.truncate and len(encoded["input_ids"]) > self.max_length:
+            encoded = EncodedRecord(tokenize(truncation=True, max_length=self.max_length))
+            encoded.is_truncated = True
         self._check_length(len(encoded["input_ids"]))
         return encoded
+
+    def _clip_all(self, texts: list[str]) -> list[str]:
+        """Clip a text or a pair. Truncation depends on which text is longer, so that is kept."""
+        clip = partial(self._clip, keeps_end=self.tokenizer.truncation_side == "left")
+        clipped = list(map(clip, texts))
+        if len(texts) == 2 and self.settings.truncate:
+            shorter = find_shorter(texts, self._tokenize)
+            clipped[1 - shorter] = clip(texts[1 - shorter], len(self._tokenize(clipped[shorter])))
+        return clipped
 
     def _check_length(self, tokens: int) -> None:
         if not tokens:
             raise DataError("the text must have at least one token", remedy="remove the record")
         if tokens > self.max_length:
-            raise DataError(
-                f"the record is too long: it has {tokens:,} tokens, but the model takes at most "
-                f"{self.max_length:,}",
-                remedy="shorten or split it, or cut it off with --truncate (in training: "
-                "model.truncate = true)",
-                where="",
-                option="--truncate",
-            )
+            raise self._too_long(f"{tokens:,}")
+
+    def _too_long(self, tokens: str) -> DataError:
+        return DataError(
+            f"the record is too long: it has {tokens} tokens, but the model takes at most "
+            f"{self.max_length:,}",
+            remedy="shorten or split it, or cut it off with --truncate (in training: "
+            "model.truncate = true)",
+            where="",
+            option="--truncate",
+        )
 
     def _encode_image(self, image: Any) -> EncodedRecord:
         images = load_extra("PIL.Image", "reading images")
@@ -239,14 +300,16 @@ class Processor:
         except failures as error:
             remedy = "give an image file, or an array of shape (height, width, channels)"
             raise DataError(f"the image cannot be processed: {error}", remedy=remedy) from error
-        return {name: values[0] for name, values in encoded.items()}
+        return EncodedRecord({name: values[0] for name, values in encoded.items()})
 
     def _encode_example(self, record: Mapping[str, Any]) -> EncodedRecord:
         """Return the tokens of a record for a language model, with labels for its answers."""
         if record.get("messages") is not None:
             tokens, answers = self._encode_turns(read_messages(record["messages"]))
         elif record.get("prompt") is None and record.get("text") is not None:
-            tokens = self.encode(record["text"])
+            tokens = self._encode_start(record["text"])
+            if self.settings.marks_text and record["text"]:
+                self._append_end(tokens)
             answers = [range(len(tokens))]
         else:
             fields = [_check_text(_get_field(record, key), key) for key in ("prompt", "completion")]
@@ -254,7 +317,8 @@ class Processor:
         labels = [IGNORED] * len(tokens)
         for answer in answers:
             labels[answer.start : answer.stop] = tokens[answer.start : answer.stop]
-        if self.settings.truncate:
+        is_truncated = self.settings.truncate and len(tokens) > self.max_length
+        if is_truncated:
             tokens, labels = tokens[: self.max_length], labels[: self.max_length]
         self._check_length(len(tokens))
         if all(label == IGNORED for label in labels[1:]):
@@ -262,22 +326,27 @@ class Processor:
                 f"the record has no token to predict among its {len(tokens):,} token(s)",
                 remedy="give it an assistant message or a completion within the length limit",
             )
-        return {"input_ids": tokens, "attention_mask": [1] * len(tokens), "labels": labels}
+        encoded = EncodedRecord(input_ids=tokens, attention_mask=[1] * len(tokens), labels=labels)
+        encoded.is_truncated = is_truncated
+        return encoded
+
+    def _append_end(self, tokens: list[int]) -> None:
+        if self.eos and not (tokens and tokens[-1] in self.eos):
+            preferred = self.tokenizer.eos_token_id
+            tokens.append(preferred if preferred in self.eos else self.eos[0])
 
     def _encode_pair(self, prompt: str, completion: str) -> tuple[list[int], list[range]]:
         if self.has_template:
             turns = {"user": prompt, "assistant": completion}.items()
             return self._encode_turns([{"role": role, "content": text} for role, text in turns])
-        tokens = self.encode(prompt + completion)
-        if self.eos and not (tokens and tokens[-1] in self.eos):
-            preferred = self.tokenizer.eos_token_id
-            tokens.append(preferred if preferred in self.eos else self.eos[0])
-        return tokens, [range(_common_length(self.encode(prompt), tokens), len(tokens))]
+        tokens = self._encode_start(prompt + completion)
+        self._append_end(tokens)
+        return tokens, [range(_common_length(self._encode_start(prompt), tokens), len(tokens))]
 
     def _encode_turns(self, messages: Messages) -> tuple[list[int], list[range]]:
         """Return the tokens of a conversation, and the range of each assistant message."""
         whole = self._render(messages, prompt=False)
-        tokens, answers = self.encode(whole, special=False), []
+        tokens, answers = self._encode_start(whole, special=False), []
         for index, message in enumerate(messages):
             if message["role"] != "assistant" or not index or message.get("weight") == 0:
                 continue
@@ -293,8 +362,10 @@ class Processor:
                     "renders the conversation differently once later messages are added",
                     remedy="end each record with its first answer, or use another chat template",
                 )
-            prefixes = (self.encode(text, special=False) for text in (before, through))
+            prefixes = (self._encode_start(text, special=False) for text in (before, through))
             start, stop = (_common_length(prefix, tokens) for prefix in prefixes)
+            if start > self.max_length:
+                break
             answers.append(range(start, stop if is_stable else stop + 1))  # the end-of-turn token
             if index == len(messages) - 1:  # templates drop the reasoning of earlier turns
                 _check_answer_kept(message.get("content", ""), whole)
@@ -313,7 +384,7 @@ class Processor:
                 return head
         return ""
 
-    def collate(self, records: Sequence[EncodedRecord]) -> dict[str, Any]:
+    def collate(self, records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Stack encoded records into tensors. Texts are padded on the right to the longest."""
         import torch
 
@@ -355,6 +426,14 @@ def open_tokenizer(path: Path, *, trust_remote_code: bool = False) -> Any:
     # Without its files, transformers returns an empty tokenizer of the model's type.
     if len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise ConfigError("the folder has no tokenizer files", file=path, remedy=NAME_TOKENIZER)
+    config = read_json_config(path / TOKENIZER_FILES[0])
+    wanted = config.get("tokenizer_class") or "of its repository"
+    is_replaced = "Tokenizer" in str(config.get("auto_map")) and not trust_remote_code
+    if is_replaced and launcher.rank() == 0:
+        logger.warning(
+            f"{path}: the tokenizer {wanted} is remote code, so {type(tokenizer).__name__} "
+            "replaces it, and may give other tokens (see --trust-remote-code)"
+        )
     return tokenizer
 
 
@@ -371,6 +450,8 @@ def read_messages(value: Any) -> list[dict[str, Any]]:
         DataError: They are not a list of objects with a role and a text.
     """
     try:
+        if isinstance(value, str) and (problem := find_nesting_problem(value.encode())):
+            raise ValueError(f"their text {problem}")
         value = json.loads(value) if isinstance(value, str) else value
         objects = msgspec.convert(value, list[dict[str, Any]])
         messages = [{key: item for key, item in m.items() if item is not None} for m in objects]
@@ -394,20 +475,10 @@ def missing_template() -> ConfigError:
     )
 
 
-def unsupported_model(name: str, what: str) -> ConfigError:
-    """Return the error for a Hugging Face model whose task mpidl does not implement."""
-    return ConfigError(
-        f"{what} is not supported; without code, a model can embed or classify text or images, "
-        "or generate text from text",
-        file=name,
-        remedy="call the model from the predict_step of a module, and name it: net.py:Net",
-    )
-
-
 def _check_answer_kept(answer: str, rendered: str) -> None:
     """Raise `DataError` unless the words of an answer occur in the rendered text, in order."""
     position = 0
-    for word in _THINK_TAG.sub(" ", answer).split():
+    for word in (match[0] for match in re.finditer(r"\S+", _THINK_TAG.sub(" ", answer))):
         if (position := rendered.find(word, position)) < 0:
             raise DataError(
                 f"the chat template drops a part of the last answer, such as {word[:40]!r}",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,6 +12,7 @@ from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import reading
 from mpidl.storage.reading import content_sha256
+from mpidl.storage.sealed import mark_inputs, redact_error
 from mpidl.storage.settings import SecurityConfig, site_security
 
 if TYPE_CHECKING:
@@ -118,6 +119,11 @@ class AuditedCommand:
         """Record an action on a file, with the file's SHA-256."""
         self.journal.add_file(action, path, related=self.event, details=details)
 
+    def add_model(self, files: Sequence[Path], **details: Value) -> None:
+        """Record that a model was loaded, with the SHA-256 of each of its files."""
+        for file in files:
+            self.add_file("model.loaded", file, **details)
+
     def add_data(self, path: Path | str, action: str = "data.opened") -> None:
         """Record an action on a file or a dataset, with the SHA-256 of the file or manifest."""
         manifest = Path(path) / "manifest.json"
@@ -152,6 +158,7 @@ def audited(
         object: The file or folder that the command works on.
         details: Additional fields for the start record.
     """
+    mark = mark_inputs()
     security = site_security(context)
     journal = Journal.open(security, context)
     known = {"ranks": 1 if context is None else context.size} | details
@@ -166,7 +173,7 @@ def audited(
             object=object,
             decision="denied" if denied else "failed",
             related=start,
-            details={"error": str(error)[:2000] or type(error).__name__},
+            details={"error": redact_error(error, mark)[:2000] or type(error).__name__},
         )
         raise
     finally:

@@ -19,6 +19,7 @@ from mpidl.storage.sealed import (
     inputs_since,
     is_sealed,
     mark_inputs,
+    redact_error,
     refuse_plain,
     requiring,
 )
@@ -213,6 +214,10 @@ class Operation:
         """
         return inputs_since(self._mark)
 
+    def redact_error(self, error: BaseException | None) -> str:
+        """Return the message of an error for a plaintext file, without encrypted contents."""
+        return redact_error(error, self._mark)
+
     def note(self, text: str) -> None:
         """Log a note, unless this operation has already logged the same text."""
         if text not in self._notes:
@@ -247,11 +252,11 @@ class Operation:
                 self.access.require_data(path)
                 self.record("data.opened", path)
 
-    def authorize_model(self, path: Path) -> None:
+    def authorize_model(self, path: Path, files: Sequence[Path] | None = None) -> None:
         """Check the permission to use a model and audit the use, unless the caller does both."""
         if not self.managed and self.security.enforce_policy:
             self.access.require_model(path)
-        self.record("model.loaded", path)
+        self._audit(lambda command: command.add_model([path] if files is None else files))
 
     # --- writing ---
     def load_signer(self) -> Signer | None:
@@ -271,12 +276,15 @@ class Operation:
 
     def record(self, action: str, path: Path) -> None:
         """Add a file or a dataset to the audit log, unless the caller writes its own records."""
+        self._audit(lambda command: command.add_data(path, action))
+
+    def _audit(self, add: Callable[[AuditedCommand], None]) -> None:
         security = self.security
         if self.managed or not security.audit.folder:
             return
         if security not in _journals:
             _journals[security] = Journal.open(security, None)
-        AuditedCommand(_journals[security]).add_data(path, action)
+        add(AuditedCommand(_journals[security]))
         _journals[security].sign_head()
 
 

@@ -25,6 +25,11 @@ def open_encrypted(path: Path | str, descriptor: int = -1) -> SealedFile:
     return SealedFile(path, descriptor)
 
 
+def open_plaintext(path: Path) -> Any:
+    """Open a file without a buffer. An encrypted file is decrypted as it is read."""
+    return open_encrypted(path) if is_sealed(path) else open(path, "rb", buffering=0)
+
+
 def content_sha256(path: Path, after_block: Callable[[], None] = lambda: None) -> str:
     """Return the hexadecimal SHA-256 of a file's plaintext, whether or not it is encrypted.
 

@@ -12,7 +12,14 @@ from itertools import count
 from pathlib import Path
 from threading import Lock
 
-from mpidl.errors import SecurityError
+from mpidl.errors import (
+    CheckpointError,
+    CollectiveError,
+    NumericsError,
+    RankLostError,
+    SecurityError,
+    UnreadableError,
+)
 
 MAGIC = b"\x93MPIDLS1"  # first bytes of an encrypted file, see `mpidl.security.sealing.format`
 ROOM = 16 << 10  # size of its header in bytes
@@ -116,6 +123,19 @@ def inputs_since(mark: int) -> list[EncryptedInput]:
     """Return the files decrypted since the timestamp `mark`, one for each set of recipients."""
     with _lock:
         return [file for time, file in _inputs.values() if time >= mark]
+
+
+def redact_error(error: BaseException | None, mark: int = 0) -> str:
+    """Return the message of an error for a plaintext file, such as the audit log.
+
+    A message may quote a sample, so it is omitted if a file was decrypted since `mark`.
+    """
+    harmless = CheckpointError, CollectiveError, NumericsError, RankLostError, SecurityError
+    if isinstance(error, (*harmless, UnreadableError)) or not (inputs_since(mark) and str(error)):
+        return str(error)
+    places = (getattr(error, name, "") for name in ("setting", "option"))
+    kind = ", ".join(filter(None, [type(error).__name__, *map(str, places)]))
+    return f"the message is only in the job's output, because an input is encrypted ({kind})"
 
 
 def forget_inputs() -> None:

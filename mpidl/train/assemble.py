@@ -144,7 +144,7 @@ def _constructing_for_run(config: Config) -> AbstractContextManager[None]:
     is_flat = construction_options().conservative or config.parallel.divides_model
     train, external = config.train, False if is_flat else None
     is_sharded = config.sync.strategy == "zero" and getattr(config.sync.options, "stage", 0) == 2
-    choices = {"external": external, "shards_gradients": is_sharded}
+    choices = {"external": external, "shards_gradients": is_sharded, "frozen": config.model.frozen}
     return constructing(seed=train.seed, precision=train.precision, trains=True, **choices)
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -46,7 +47,7 @@ class Assembler:
         self._context = context
         self._micro_batches = config.train.micro_batches  # chosen by `assemble` if it is not set
         self._legacy_seeds = config.data.legacy_seeds
-        self._is_conservative = False
+        self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
@@ -56,7 +57,7 @@ class Assembler:
         train = replace(config.train, micro_batches=self._micro_batches)
         data = replace(config.data, legacy_seeds=self._legacy_seeds)
         config = replace(config, train=train, data=data)
-        with constructing(conservative=True) if self._is_conservative else nullcontext():
+        with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, self._saved_micro_batches)
         return with_micro_batches(config, parts.feed.micro_batches), parts
 
@@ -98,8 +99,12 @@ class Assembler:
         is_agreed = error.agreed or self._context.size == 1
         if not (is_cause and is_agreed and parts.model.parameters.external):
             return False
-        self._is_conservative = True
         self._micro_batches = parts.feed.micro_batches
+        if error.setting == "model.frozen":  # keep the layout of the checkpoint
+            names = parts.model.parameters.external.values
+            self._construction["flat"] = {name.partition(".")[2] for name in names}
+            return True
+        self._construction["conservative"] = True
         cause = error.what.partition("\n")[0]
         logger.status(
             f"warning: {cause}\n  each rank now keeps all frozen parameters in float32, which "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -19,6 +19,8 @@ class ConstructionOptions:
         trains: The initial values of the parameters will be needed.
         external: Whether frozen parameters stay outside the flat buffers. If None, they do if any
             has 16 bits, or if ZeRO stage 3 can shard them.
+        frozen: The patterns of `model.frozen` whose parameters may be external too.
+        flat: The parameters that a checkpoint stores in its flat buffers despite these patterns.
         shards_all: Treat trainable parameters as external too, for sharded inference.
         shards_gradients: Gradients will be freed during the backward pass (ZeRO stage 2).
         conservative: Convert 16-bit parameters to float32, store frozen parameters in the flat
@@ -33,6 +35,8 @@ class ConstructionOptions:
     precision: str = "float32"
     trains: bool = False
     external: bool | None = False
+    frozen: Sequence[str] = ()
+    flat: Collection[str] = ()
     shards_all: bool = False
     shards_gradients: bool = False
     conservative: bool = False

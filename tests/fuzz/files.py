@@ -147,20 +147,29 @@ def _csv(folder: Path) -> Target:
     return Target(seeds, by_file(folder / "a.csv", read_all))
 
 
-@target("records", "mpidl.data.formats.records")
+@target(
+    "records",
+    "mpidl.data.records.files",
+    "mpidl.data.records.json_text",
+    "mpidl.data.records.delimited",
+    "mpidl.data.records.template",
+)
 def _records(folder: Path) -> Target:
-    from mpidl.data.formats.records import RecordFiles
+    from mpidl.data.records.files import RecordFiles
 
     def read(path: Path) -> None:
         with RecordFiles([path]) as files:
-            list(files)
+            files.scan().read(0, len(files))
 
     def parse(content: bytes) -> None:
-        by_file(folder / ("a.jsonl" if content[:1] == b"{" else "a.csv"), read)(content)
+        by_file(folder / ("a.jsonl" if content[:1] in b"{[" else "a.csv"), read)(content)
 
     table = b'id,text\n007,"a\n""b"""\r\n8,c\n'
     lines = b'{"id": 1, "text": "a\\u00e9"}\n\n{"id": "x", "messages": [{"role": null}]}\n'
-    return Target([table, lines, table.decode().encode("utf-16"), gzip.compress(table)], parse)
+    array = b'[{"text": "a\\"]"},\n {"id": [1, {}]}]'
+    return Target(
+        [table, lines, array, table.decode().encode("utf-16"), gzip.compress(table)], parse
+    )
 
 
 @target("workbook", "mpidl.data.tables.text.content", "mpidl.data.tables.text.sheet_area")

@@ -97,6 +97,8 @@ def open_source(
         DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
         ConfigError: The format is unknown, or an option is invalid.
     """
+    from mpidl.data.records.record import expand_folders  # imports pyarrow
+
     if options.pop("real_labels", False):
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
@@ -104,6 +106,7 @@ def open_source(
     unlabeled, where = options.pop("unlabeled", False), name_files(paths)
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
+        paths = expand_folders(paths)
         importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
@@ -114,7 +117,8 @@ def open_source(
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
             importer, given = _choose_importer(paths, other, options)
-    if several := _several_formats(paths, importer, given) if not format else []:
+    is_table = not (format or options.get("text") or options.get("template"))
+    if several := _several_formats(paths, importer, given) if is_table else []:
         source = open_apart(several, paths, roles, context)
     else:
         source = _open_or_merge(importer, paths, roles, given, context)

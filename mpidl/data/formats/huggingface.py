@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +20,18 @@ import pyarrow as arrow
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
-from mpidl.data.formats.record_table import MESSAGES, RecordTable
-from mpidl.data.formats.records import RecordFiles, record_kind
+from mpidl.data.records.binary import ColumnFeature, read_column_features
+from mpidl.data.records.files import RecordFiles, split_names
+from mpidl.data.records.record import record_kind
+from mpidl.data.records.table import MESSAGES, RecordTable
+from mpidl.data.records.template import (
+    INPUTS,
+    RecordTemplate,
+    detect_preset,
+    has_field,
+    show_content,
+    split_path,
+)
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ColumnPlan, ReadingPlan
 from mpidl.data.schema.ragged import Ragged, join_samples
@@ -38,7 +48,7 @@ from mpidl.data.sources.source import (
 from mpidl.data.tables.arrays import to_numpy
 from mpidl.data.tables.arrow_file import ArrowTable
 from mpidl.data.tables.columns.kinds import is_id
-from mpidl.data.tables.stored import StoredTable, is_array, lists_to_array
+from mpidl.data.tables.stored import StoredTable, is_array, is_number_type, lists_to_array
 from mpidl.errors import DataError
 from mpidl.usercode.python_state import list_names
 
@@ -47,24 +57,6 @@ PAIR = ["prompt", "completion"]
 TEXT_COLUMN = "text"  # the usual name in Hugging Face datasets
 _WHY = "it is read by the format huggingface"  # marks the reading plans of this format
 _IMAGE = re.compile(rb"\x89PNG|\xff\xd8\xff|GIF8|BM|II[*+]\0|MM\0[*+]|RIFF....WEBP", re.DOTALL)
-
-
-class _Feature(msgspec.Struct):
-    """The description of a column in the metadata of the `datasets` library."""
-
-    kind: str = msgspec.field(name="_type", default="")
-    names: tuple[str, ...] = ()
-
-
-def _described(schema: Any) -> dict[str, _Feature]:
-    """Return the descriptions of the columns, if the schema has any."""
-    features = {}
-    with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        listed = msgspec.json.decode((schema.metadata or {})[b"huggingface"])["info"]["features"]
-        for name, entry in listed.items():
-            with suppress(msgspec.ValidationError):  # nested columns have other descriptions
-                features[name] = msgspec.convert(entry, _Feature)
-    return features
 
 
 def _is_string(kind: Any) -> bool:
@@ -84,12 +76,12 @@ def _encoded(cell: Any) -> bytes:
 
 def _image_columns(table: StoredTable, roles: Roles) -> list[str]:
     """Return the columns that are declared as images, or whose first cell is an image file."""
-    described, images = _described(table.schema), []
+    described, images = read_column_features(table.schema), []
     for column in table.schema:
         name = column.name
         if table.total and _holds_bytes(column.type) and roles.plan.column(name).kind != "drop":
             first = _encoded(table.read([name], 0, 1)[0].column(0)[0].as_py())
-            if described.get(name, _Feature()).kind == "Image" or _IMAGE.match(first):
+            if described.get(name, ColumnFeature()).kind == "Image" or _IMAGE.match(first):
                 images.append(name)
     return images
 
@@ -115,6 +107,23 @@ def _find_example_columns(table: StoredTable, roles: Roles) -> list[str]:
     return [] if any(roles.plan.column(name).kind for name in names) else names
 
 
+def _peek(paths: Sequence[Path], options: Mapping[str, Any] | None = None) -> StoredTable:
+    """Return a table that has the columns of the files, without reading all their rows."""
+    if paths[0].is_dir() or record_kind(paths[0]) in ("arrow", ""):
+        return ArrowTable(paths, peek=True)
+    with RecordFiles(paths[:1], None, options) as files:
+        return RecordTable([record for record in files.head if not record.problem][:1])
+
+
+def _find_preset(table: StoredTable, roles: Roles) -> tuple[str, ...]:
+    """Return the template of a well-known layout, unless the user has chosen the columns."""
+    preset = detect_preset({split_path(name)[0] for name in table.names})
+    paths = [path for path in RecordTemplate.parse(preset).paths if path in table.names]
+    kinds = [table.schema.field(path).type for path in paths]
+    is_table = any(map(is_number_type, kinds)) or any(roles.plan.column(p).kind for p in paths)
+    return () if is_table or roles.features or roles.labels else preset
+
+
 def choose_format(path: Path, roles: Roles) -> str | None:
     """Return "huggingface" or "text" for a columnar file with images or text; None for a table."""
     columns = roles.plan.columns
@@ -122,7 +131,9 @@ def choose_format(path: Path, roles: Roles) -> str | None:
         return "text"
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if is_record_plan(roles.plan) else None
-    table = ArrowTable([path], peek=True)
+    table = _peek([path])
+    if _find_preset(table, roles):
+        return "huggingface"
     records = [*_image_columns(table, roles), *_find_example_columns(table, roles)]
     if any(name in roles.features or not roles.features for name in records):
         return "huggingface"
@@ -139,13 +150,13 @@ def choose_format(path: Path, roles: Roles) -> str | None:
 
 def _label_columns(table: StoredTable, roles: Roles) -> list[str]:
     """Return the columns that the user names as labels, else those that look like a label."""
-    plan, described = roles.plan, _described(table.schema)
+    plan, described = roles.plan, read_column_features(table.schema)
     free = [name for name in table.names if name not in roles.features]
     labels = (
         list(roles.labels)
         or [name for name in free if plan.column(name).role == "label"]
         or [name for name in free if name.lower() in LABEL_NAMES]
-        or [name for name in free if described.get(name, _Feature()).kind == "ClassLabel"]
+        or [name for name in free if described.get(name, ColumnFeature()).kind == "ClassLabel"]
     )
     return [name for name in labels if plan.column(name).kind != "drop"]
 
@@ -154,68 +165,87 @@ def open_records(
     paths: Sequence[Path],
     roles: Roles,
     options: ImageOptions,
-    text: str | None,
+    reading: Mapping[str, Any],
     context: Context | None,
-    **dialect: str,
 ) -> Source:
     """Return the rows of files as samples of images and text. Collective.
 
     Args:
-        text: Comma-separated names of the text columns.
-        dialect: The separator and the encoding of a CSV file.
+        reading: The `RECORD_OPTIONS`.
     """
     where = name_files(paths)
+    named = {*roles.plan.columns, *roles.labels, *roles.features}
+    reading = {**reading, "label": roles.labels, "features": roles.features}
+    notes: list[str] = []
+    table: StoredTable
     with together(context, f"opening {where}"):
-        table, text = _open_table(paths, roles, text, dialect)
+        texts, template, is_columnar = _choose_texts(paths, roles, reading)
+        if is_columnar:
+            table = ArrowTable(paths, named=named)
+    if not is_columnar:
+        with RecordFiles(paths, context, reading, named) as files:
+            if record_kind(paths[0]) not in ("json", "arrow"):  # completes the detection
+                notes = files.scan().notes()
+            with together(context, f"opening {where}"):
+                template = files.check_template(template, INPUTS)
+                texts += [name for name in template.texts if name != "label"]
+                table = _collect(files, roles, texts, template)
+    with together(context, f"opening {where}"):
         table.share = (0, 1) if context is None else (context.rank, context.size)
-        records = _Records(table, roles, options, text, where)
+        records = _Records(table, roles, options, texts, where)
     sizes = {
         field: _measure_texts(table, name, where, context)[0][:, None]
         for field, name in records.columns.items()
         if name in records.text_columns
     }
     with together(context, f"opening {where}"):
-        return records.source(sizes)
+        source = records.source(sizes, template)
+        return replace(source, notes=(*notes, *source.notes))
 
 
-def _open_table(
-    paths: Sequence[Path], roles: Roles, text: str | None, dialect: dict[str, str]
-) -> tuple[StoredTable, str | None]:
-    """Open files as a table; also return the comma-separated names of its text columns.
-
-    Arrow would give all chat messages the same keys and types, so they are parsed one by one.
-    """
-    is_csv, has_messages = bool(dialect), False
-    if not is_csv:
-        head = ArrowTable(paths, peek=True)
-        has_messages = _has_messages(head)
-        if not (text or roles.features or _image_columns(head, roles)):
-            text = ",".join(_find_example_columns(head, roles))
-    texts = {name.strip() for name in (text or "").split(",")}
-    if not is_csv and (chats := [n for n in texts - {MESSAGES} if _has_messages(head, n)]):
+def _choose_texts(
+    paths: Sequence[Path], roles: Roles, reading: Mapping[str, Any]
+) -> tuple[list[str], RecordTemplate, bool]:
+    """Return the text columns, the template, and whether the stored columns can be copied."""
+    texts = split_names(reading["text"])
+    entries = reading["template"] or (() if texts else roles.plan.template)
+    if entries or "separator" in reading:
+        return texts, RecordTemplate.parse(entries), False
+    head = _peek(paths, reading)
+    if not (texts or roles.features or _image_columns(head, roles)):
+        texts = _find_example_columns(head, roles)
+        entries = () if texts or is_record_plan(roles.plan) else _find_preset(head, roles)
+    if chats := [name for name in texts if name != MESSAGES and _has_messages(head, name)]:
         what = f"the column {min(chats)!r} must hold strings, but holds lists of messages"
-        remedy = f"join the messages of each record in one column {MESSAGES!r}"
+        remedy = "name the column with all messages of a record: --template 'messages={NAME}'"
         raise DataError(what, file=paths[0], column=min(chats), remedy=remedy)
-    if not (is_csv or (has_messages and MESSAGES in {*texts, *roles.features})):
-        named = {*roles.plan.columns, *roles.labels, *roles.features}
-        try:
-            return ArrowTable(paths, named=named), text
-        except DataError:
-            if record_kind(paths[0]) == "json":  # Arrow does not report the malformed line
-                with RecordFiles(paths) as records:
-                    for record in records:
-                        record.checked()
-            raise
-    if is_csv and record_kind(paths[0]) != "csv":
-        what, remedy = "a table with --text must be named *.csv or *.tsv", "rename the file"
-        raise DataError(what, file=paths[0], option="--text", remedy=remedy)
-    with RecordFiles(paths, None, **dialect) as records:
-        plans = {name: roles.plan.column(name) for name in records.names}
-        texts |= {
-            name for name, plan in plans.items() if plan.why == _WHY and plan.role == "feature"
-        }
-        ids = {name for name, plan in plans.items() if is_id(name, plan)}
-        return RecordTable(records, texts, ids), text
+    is_chat = _has_messages(head) and MESSAGES in {*texts, *roles.features}
+    is_plain = set(texts) <= set(head.names) and not (entries or is_chat)
+    is_columnar = isinstance(head, ArrowTable) and "json" not in map(record_kind, paths)
+    return texts, RecordTemplate.parse(entries), is_plain and is_columnar
+
+
+def _collect(
+    files: RecordFiles, roles: Roles, texts: list[str], template: RecordTemplate
+) -> StoredTable:
+    """Read all records into a table."""
+    for name in texts:
+        if name not in template.texts and not has_field(files.head, name):
+            raise files.lacks(name, "--text")
+    plans = {name: roles.plan.column(name) for name in files.names}
+    trained = [name for name, plan in plans.items() if plan.why == _WHY and plan.role == "feature"]
+    required = [*texts, *(name for name in trained if name in (*files.text_names, MESSAGES))]
+    required += [MESSAGES] if MESSAGES in roles.features else []
+    ids = [name for name, plan in plans.items() if is_id(name, plan)]
+    table = RecordTable(files, required, ids, template)
+    features = {
+        name: ColumnFeature("ClassLabel", classes)
+        for name in table.names
+        for classes in files.class_names(template.source_of(name)).values()
+    }
+    metadata = {"huggingface": msgspec.json.encode({"info": {"features": features}})}
+    table.schema = table.schema.with_metadata(metadata)
+    return table
 
 
 class _Records:
@@ -227,14 +257,14 @@ class _Records:
     """
 
     def __init__(
-        self, table: StoredTable, roles: Roles, options: ImageOptions, text: str | None, where: str
+        self, table: StoredTable, roles: Roles, options: ImageOptions, texts: list[str], where: str
     ) -> None:
         self._table, self._roles, self._where = table, roles, where
         if not table.total:
             raise DataError("has no rows", file=where, remedy="check the file")
         self._images = _image_columns(table, roles)
         self.label = self._choose_label()
-        features = self._choose_features(text)
+        features = self._choose_features(texts)
         self.text_columns = [name for name in features if _is_string(table.schema.field(name).type)]
         images = [name for name in features if name in self._images]
         self.columns = {"image" if [name] == images else name: name for name in features}
@@ -265,9 +295,8 @@ class _Records:
             raise self._error(what, "choose one with --label", option="--label")
         return next(iter(labels), "")
 
-    def _choose_features(self, text: str | None) -> list[str]:
+    def _choose_features(self, strings: list[str]) -> list[str]:
         table, roles = self._table, self._roles
-        strings = [name.strip() for name in (text or "").split(",") if name.strip()]
         self._require(strings, "--text")
         self._require(roles.features, "--feature")
         self._require([] if roles.known else list(roles.plan.columns), "--read")
@@ -354,7 +383,7 @@ class _Records:
         if self.label in self._images and self._readers:
             self._masks = Masks(self._table.total, self._mask)
             return {"mask": {"role": "label"}}
-        names = _described(self._table.schema).get(self.label, _Feature()).names
+        names = read_column_features(self._table.schema).get(self.label, ColumnFeature()).names
         try:
             labels = self._values(self.label)
             is_class = bool(names) and labels.dtype.kind in "iu"
@@ -390,7 +419,22 @@ class _Records:
         cells = (piece.batch.column(0).to_pylist() for piece in table.whole().pieces([name]))
         return name, ["" if cell is None else str(cell) for part in cells for cell in part]
 
-    def source(self, sizes: dict[str, NDArray[np.int64]]) -> Source:
+    def _describe(self, used: Sequence[str], template: RecordTemplate) -> tuple[str, ...]:
+        """Return notes on the columns that are read and skipped, and on the first sample."""
+        read = {*used, *(path.partition("[")[0] for path in template.paths)}
+        unused = [name for name in self._table.names if name not in read]
+        unused = [name for name in unused if self._roles.plan.column(name).kind != "drop"]
+        skipped = f"skipped columns: {list_names(unused)} (--feature, --text or --label reads one)"
+        notes = [skipped] if unused else []
+        if self.text_columns:
+            fields = [*template.entries, *(name for name in used if name not in template.texts)]
+            lines = [f"fields used: {', '.join(fields)}"]
+            for name in self.text_columns:
+                lines.append(f"first {name}: {show_content(self._cells(name, 0, 1)[0][0].as_py())}")
+            notes.append("\n  ".join(lines))
+        return tuple(notes)
+
+    def source(self, sizes: dict[str, NDArray[np.int64]], template: RecordTemplate) -> Source:
         """Return the rows as a `Source`. `sizes` has each text field's length in bytes per row."""
         metadata = {field: FieldMetadata(role="feature") for field in self.columns}
         metadata |= {field: {"role": "feature", "encoded": "text"} for field in sizes}
@@ -404,9 +448,6 @@ class _Records:
         plans = {name: ColumnPlan(role="feature", why=_WHY) for name in self.columns.values()}
         plans |= {self.label: ColumnPlan(role="label", why=_WHY)} if self.label else {}
         plans |= {key: ColumnPlan("id", "other", why=_WHY)} if key else {}
-        unused = [n for n in self._table.names if n not in plans]
-        unused = [n for n in unused if self._roles.plan.column(n).kind != "drop"]
-        note = f"skipped columns: {list_names(unused)} (--feature, --text or --label reads one)"
 
         def read(start: int, stop: int) -> Arrays:
             return {field: self._field(field, start, stop) for field in metadata}
@@ -415,10 +456,10 @@ class _Records:
             self._table.total,
             read,
             metadata,
-            notes=(note,) if unused and not self._roles.known else (),
+            notes=() if self._roles.known else self._describe(list(plans), template),
             keys=keys,
             column=self._field,
-            plan=ReadingPlan(plans, missing=self._roles.plan.missing),
+            plan=ReadingPlan(plans, missing=self._roles.plan.missing, template=template.entries),
             values=self._groups,
             sizes=sizes,
         )
@@ -477,7 +518,7 @@ class ColumnStream:
         are_open: Whether a newline is added after each row.
     """
 
-    table: ArrowTable
+    table: StoredTable
     name: str
     offsets: NDArray[np.int64]
     are_open: NDArray[np.bool_]
@@ -493,16 +534,20 @@ class ColumnStream:
         """Open the column `text`, else that of `plan`, the only one, or "text". Collective."""
         where = name_files(paths)
         with together(context, f"opening {where}"):
-            schema = ArrowTable(paths[:1], peek=True).schema
-            strings = [column.name for column in schema if _is_string(column.type)]
+            table = _peek(paths[:1])
+            strings = [column.name for column in table.schema if _is_string(column.type)]
             planned = [name for name in strings if plan.column(name).kind == "text"] or strings
             name = text or (planned[0] if len(planned) == 1 else TEXT_COLUMN)
             if name not in strings:
                 what = f"has no column {name!r} of strings; it has {list_names(strings) or 'none'}"
                 remedy = "name one column of strings with --text"
                 raise DataError(what, file=where, column=name, option="--text", remedy=remedy)
-            share = (0, 1) if context is None else (context.rank, context.size)
-            table = ArrowTable(paths, share, text=name)
+            if isinstance(table, ArrowTable):
+                table = ArrowTable(paths)
+            else:
+                with RecordFiles(paths) as files:
+                    table = RecordTable(files, [name], only_texts=True)
+            table.share = (0, 1) if context is None else (context.rank, context.size)
         lengths, are_open = _measure_texts(table, name, where, context)
         return cls(table, name, np.concatenate([[0], np.cumsum(lengths + are_open)]), are_open)
 

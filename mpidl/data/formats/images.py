@@ -10,11 +10,13 @@ from typing import Any
 from unicodedata import normalize
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.formats.recipes import reject_recipe_format
 from mpidl.data.formats.tabular import ParquetImporter
+from mpidl.data.records.record import record_kind
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.sources.image_decoding import (
     IMAGE_SUFFIXES,
@@ -273,9 +275,13 @@ class RecordOptions(ImageOptions, frozen=True):
     Attributes:
         text: Comma-separated names of the columns that hold free text (default: "text", if there
             are no images).
+        template: Build the model's input from fields, as for CSV files.
+        encoding: Text encoding of a JSON file (default: UTF-8).
     """
 
     text: str | None = None
+    template: tuple[str, ...] = ()
+    encoding: str | None = None
 
 
 class HuggingFaceImporter(Importer):
@@ -288,7 +294,7 @@ class HuggingFaceImporter(Importer):
 
     @classmethod
     def accepts(cls, path: Path) -> bool:
-        return ParquetImporter.accepts(path)
+        return ParquetImporter.accepts(path) or record_kind(path) == "json"
 
     @classmethod
     def open(
@@ -300,4 +306,4 @@ class HuggingFaceImporter(Importer):
     ) -> Source:
         from mpidl.data.formats.huggingface import open_records  # imports pyarrow
 
-        return open_records(paths, roles, options, options.text, context)
+        return open_records(paths, roles, options, structs.asdict(options), context)

@@ -11,6 +11,10 @@ from mpidl.errors import DataError
 
 RECIPES_PAGE = "docs/reference/recipes.md"
 _EXAMINED = 100  # entries of a folder that are examined
+_SEQUENCES = (
+    ". That recipe encodes DNA as one-hot arrays; for a model with a tokenizer, such as ESM, write "
+    'each sequence as a line {"id": ..., "text": ...} of a JSONL file instead'
+)
 
 
 class FormatRecipe(NamedTuple):
@@ -69,5 +73,6 @@ def reject_recipe_format(path: Path) -> None:
                 file=file,
                 remedy=f"pip install {recipe.package}, copy the recipe of about ten lines from "
                 f"{RECIPES_PAGE}#{recipe.name.lower()} into data.py, and name it as the input: "
-                "mpidl shard data.py:NAME --arg path=PATH",
+                "mpidl shard data.py:NAME --arg path=PATH"
+                + (_SEQUENCES if recipe.name == "FASTA" else ""),
             )

@@ -14,6 +14,7 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import DIALECT
 from mpidl.data.schema.plan import ColumnPlan, LinePlan, ReadingPlan
 from mpidl.data.sources.hdf5_discovery import list_variables
+from mpidl.data.sources.image_decoding import ImageOptions
 from mpidl.data.sources.source import Roles, Source, together
 from mpidl.data.storage.hdf5 import SIGNATURE
 from mpidl.data.tables.folders import (
@@ -26,7 +27,7 @@ from mpidl.data.tables.folders import (
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
 from mpidl.data.tables.text.content import WORKBOOKS, is_workbook
-from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS
+from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS, parse_separator
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
 from mpidl.registry import NoOptions
@@ -63,8 +64,9 @@ class CsvImporter(TableImporter):
             comment: Prefix of comment lines, or "none" (default: detected).
             sheet: Name or number of a workbook's sheet (default: the first visible sheet with the
                 named columns).
-            text: Comma-separated names of the columns that hold free text. The first line must be
-                the header, and no line is skipped.
+            text: Comma-separated names of the columns that hold free text.
+            template: Build the model's input from fields, as in "prompt={title}: {turns[0]}"; or
+                alpaca, sharegpt or openai. May be given once for each input.
         """
 
         header: bool | None = None
@@ -76,6 +78,7 @@ class CsvImporter(TableImporter):
         comment: Annotated[str, Meta(min_length=1, max_length=20)] | None = None
         sheet: Annotated[str, Meta(min_length=1, max_length=1000)] | None = None
         text: str | None = None
+        template: tuple[str, ...] = ()
 
         def check(self, place: Place) -> None:
             if self.separator is not None and not DELIMITER.fullmatch(
@@ -116,11 +119,11 @@ class CsvImporter(TableImporter):
             if options.sheet and not any(map(is_workbook, paths)):
                 what, remedy = "is not a workbook, so it has no sheets", "omit --sheet"
                 raise DataError(what, file=paths[0], option="--sheet", remedy=remedy)
-        if options.text or roles.plan.columns:
-            from mpidl.data.formats.huggingface import is_record_plan
+        if options.text or options.template or roles.plan.columns:
+            from mpidl.data.formats.huggingface import is_record_plan, open_records
 
-            if options.text or is_record_plan(roles.plan):
-                return _open_texts(paths, roles, options, context)
+            if options.text or options.template or is_record_plan(roles.plan):
+                return open_records(paths, roles, ImageOptions(), structs.asdict(options), context)
         source = super().open(paths, roles, options, context)
         given = {key: getattr(options, key) for key in DIALECT}
         dialect = _trained_dialect(roles) | {k: str(v) for k, v in given.items() if v is not None}
@@ -157,25 +160,6 @@ class CsvImporter(TableImporter):
         return replace(table, notes=(note, *table.notes))
 
 
-def _open_texts(
-    paths: Sequence[Path], roles: Roles, options: Any, context: Context | None
-) -> Source:
-    """Return the rows of CSV files with free text. No line is skipped. Collective."""
-    from mpidl.data.formats.huggingface import open_records
-    from mpidl.data.sources.image_decoding import ImageOptions
-
-    with together(context, "opening a table"):
-        for key, value in structs.asdict(options).items():
-            if value is not None and key not in ("text", "separator", "encoding"):
-                option, remedy = f"--{key.replace('_', '-')}", "begin the file with its header"
-                raise DataError("cannot be combined with --text", option=option, remedy=remedy)
-    dialect = {
-        "separator": parse_separator(options.separator or ""),
-        "encoding": options.encoding or "",
-    }
-    return open_records(paths, roles, ImageOptions(), options.text, context, **dialect)
-
-
 def _trained_dialect(roles: Roles) -> dict[str, str]:
     """Return the options in `DIALECT` that were given for a model's training data."""
     reference = next(iter(roles.known.values()), {})
@@ -210,12 +194,6 @@ def _has_columns(path: Path, hints: TextHints, roles: Roles, context: Context | 
         names = header.names if header.named else ("column1",)
         return not set(names).isdisjoint([*roles.plan.columns, *roles.plan.names])
     return False
-
-
-def parse_separator(value: str) -> str:
-    """Return the character for a --separator value."""
-    characters = {name: character for character, name in SEPARATORS.items()}
-    return characters.get(value, value.replace("\\t", "\t"))
 
 
 class ParquetImporter(TableImporter):

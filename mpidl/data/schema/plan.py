@@ -109,6 +109,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         labels: Default interpretation of integer labels; None if undecided.
         names: Column renames, from the name in a file to the name in `columns`.
         lines: The user's choice of lines in text tables and workbooks; None if all is detected.
+        template: How the text fields were built from records, as values of --template.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -119,6 +120,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     labels: Literal["number", "class"] | None = None
     names: Mapping[Text, Text] = {}
     lines: LinePlan | None = None
+    template: tuple[str, ...] = ()
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -147,6 +149,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             said.labels or self.labels,
             {**self.names, **said.names},
             _either(self.lines, said.lines),
+            said.template or self.template,
         )
 
 

@@ -20,6 +20,9 @@ from mpidl.data.tables.folders import JSON_SUFFIXES, list_table_files, partition
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import ROWS, StoredTable, unique_names
 from mpidl.errors import DataError
+from mpidl.pretrained.limits import find_nesting_problem
+from mpidl.storage import is_sealed
+from mpidl.storage.reading import open_plaintext
 
 _REMEDY = "copy the file again; Parquet, Feather 2, and Arrow files and streams can be read"
 _JSON_REMEDY = (
@@ -53,8 +56,11 @@ class ArrowTable(StoredTable):
         paths: Files, or folders of Parquet or Arrow files.
         share: This rank and the number of ranks that split the rows.
         named: Columns that the user or a trained model names; see `partition_columns`.
-        peek: Open only the first file, and only the first line of a JSONL file.
-        text: Parse only this string column of JSONL files.
+        peek: Open only the first file.
+        batch_bytes: The approximate size of the Parquet rows that are decoded at a time.
+
+    Attributes:
+        edges: The first row of each row group, and the number of rows.
 
     Raises:
         DataError: A file is unreadable, or its schema differs from the first file's.
@@ -67,11 +73,11 @@ class ArrowTable(StoredTable):
         named: Collection[str] = (),
         *,
         peek: bool = False,
-        text: str = "",
+        batch_bytes: int = BATCH_BYTES,
     ) -> None:
         files, constants = list_table_files(paths), partition_columns(paths, named)
         self._parts = [
-            _with_constants(_open(path, peek, text), {k: v[index] for k, v in constants.items()})
+            _with_constants(_open(path, batch_bytes), {k: v[index] for k, v in constants.items()})
             for index, path in enumerate(files[:1] if peek else files)
         ]
         self.paths, self.share = files, share
@@ -81,17 +87,22 @@ class ArrowTable(StoredTable):
             _check_schema(part, self._parts[0])
         groups = [(p, group, rows) for p in self._parts for group, rows in enumerate(p.rows)]
         self._groups = [(part, group) for part, group, rows in groups if rows]
-        self._edges = [0, *accumulate(rows for *_, rows in groups if rows)]
-        self.total, self.lengths = self._edges[-1], [sum(part.rows) for part in self._parts]
+        self.edges = [0, *accumulate(rows for *_, rows in groups if rows)]
+        self.total, self.lengths = self.edges[-1], [sum(part.rows) for part in self._parts]
         self._open: _Cursor | None = None
 
     def _read(self, names: Sequence[str], start: int, stop: int) -> Sequence[Any]:
         names = list(names)
         if start >= stop:
             return [self._read(names, 0, 1)[0].slice(0, 0)]
-        if self._open is None or self._open.names != names or start < self._open.low:
-            group = bisect_right(self._edges, start) - 1
-            self._open = _Cursor(names, self._batches(names, group), self._edges[group])
+        group = bisect_right(self.edges, start) - 1
+        if (
+            self._open is None
+            or self._open.names != names
+            or start < self._open.low
+            or self.edges[group] > self._open.high
+        ):
+            self._open = _Cursor(names, self._batches(names, group), self.edges[group])
         batches = self._open.take(start, stop)
         if sum(batch.num_rows for batch in batches) != stop - start:
             what = "has fewer rows than its metadata state"
@@ -134,41 +145,38 @@ class _Cursor:
         return [self._buffered[n][low:high] for n, low, high in overlaps(edges, start, stop)]
 
 
-def _open(path: Path, peek: bool, text: str) -> ArrowFile:
+def _open(path: Path, batch_bytes: int) -> ArrowFile:
     is_json = path.name.lower().endswith(JSON_SUFFIXES)
     try:
-        with path.open("rb") as raw:
+        with open_plaintext(path) as raw:
             signature = raw.read(4)
+        decrypted = arrow.PythonFile(open_plaintext(path), "r") if is_sealed(path) else None
         if signature == b"PAR1":
-            return _open_parquet(path)
+            return _open_parquet(path, decrypted or path, batch_bytes)
         if signature == b"ARRO":
-            file = ipc.open_file(arrow.memory_map(str(path)))
+            file = ipc.open_file(decrypted or arrow.memory_map(str(path)))
             return _of_batches(path, file.schema, file.get_batch, file.num_record_batches)
         if is_json:
-            table = _read_json(path, peek, text)
+            table = _read_json(path)
         else:
-            table = ipc.open_stream(arrow.memory_map(str(path))).read_all()
+            table = ipc.open_stream(decrypted or arrow.memory_map(str(path))).read_all()
         batches = table.to_batches()
         return _of_batches(path, table.schema, batches.__getitem__, len(batches))
     except DAMAGED as error:
         raise unusable(error, path, _JSON_REMEDY if is_json else _REMEDY) from error
 
 
-def _read_json(path: Path, peek: bool, text: str) -> Any:
-    """Parse a JSONL file. Nested keys become columns such as "meta.site"."""
+def _read_json(path: Path) -> Any:
+    """Parse a JSONL table. Nested keys become columns such as "meta.site"."""
 
     def parse(fields: Sequence[Any], others: str = "infer") -> Any:
         stream = arrow.input_stream(str(path))  # decompresses by the suffix
-        if peek:
-            lines = io.BufferedReader(stream)
-            stream = arrow.BufferReader(next(filter(bytes.strip, lines), b""))
         options = json.ParseOptions(arrow.schema(fields), unexpected_field_behavior=others)
         return json.read_json(stream, json.ReadOptions(False, LINE_BYTES), options)
 
-    if text:
-        return parse([(text, arrow.string())], "ignore")
+    _check_lines(path)
     table = parse([])
-    if path.suffix.lower() == ".json" and table.num_rows == 1 and not peek:
+    if path.suffix.lower() == ".json" and table.num_rows == 1:
         raise ValueError("it holds a single JSON object")
     # Arrow converts date strings to UTC timestamps, and integers beyond int64 to floats.
     fields = [_keep_strings(field) for field in table.schema]
@@ -181,6 +189,14 @@ def _read_json(path: Path, peek: bool, text: str) -> Any:
     while any(map(arrow.types.is_struct, table.schema.types)):
         table = table.flatten()
     return table
+
+
+def _check_lines(path: Path) -> None:
+    """Reject lines that would overflow the stack or the buffer of Arrow's parser."""
+    with io.BufferedReader(arrow.input_stream(str(path))) as file:
+        for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES), b""), 1):
+            if problem := "is too long" if len(line) == LINE_BYTES else find_nesting_problem(line):
+                raise DataError(f"line {number} {problem}", file=path, remedy="correct that line")
 
 
 def _keep_strings(field: Any) -> Any:
@@ -204,17 +220,16 @@ def _with_constants(part: ArrowFile, constants: Mapping[str, str | None]) -> Arr
     return part._replace(schema=schema, batches=batches) if constants else part
 
 
-def _open_parquet(path: Path) -> ArrowFile:
-    columns = parquet.read_metadata(path).num_columns
-    size = max(1 << 12, min(1 << 18, BUFFERS // max(1, columns)))
-    stored = parquet.ParquetFile(path, pre_buffer=False, buffer_size=size)
-    about = stored.metadata
+def _open_parquet(path: Path, source: Any, batch_bytes: int) -> ArrowFile:
+    about = parquet.read_metadata(source)
+    size = max(1 << 12, min(1 << 18, BUFFERS // max(1, about.num_columns)))
+    stored = parquet.ParquetFile(source, metadata=about, pre_buffer=False, buffer_size=size)
     rows = [about.row_group(group).num_rows for group in range(about.num_row_groups)]
 
     def batches(group: int, names: list[str]) -> Iterator[Any]:
         # Rows with images are large, so the batches of a large row group get fewer rows.
         count = min(
-            ROWS, 1 + rows[group] * BATCH_BYTES // (1 + about.row_group(group).total_byte_size)
+            ROWS, 1 + rows[group] * batch_bytes // (1 + about.row_group(group).total_byte_size)
         )
         return stored.iter_batches(count, [group], names, use_threads=False)  # type: ignore[no-any-return]
 

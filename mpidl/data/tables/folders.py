@@ -34,6 +34,11 @@ def list_table_files(paths: Sequence[Path]) -> list[Path]:
 
 def _files_in(folder: Path) -> list[Path]:
     files = [file for file in walk_files(folder) if file.suffix.lower() in ARROW_SUFFIXES]
+    return order_table_files(folder, files)
+
+
+def order_table_files(folder: Path, files: Sequence[Path]) -> list[Path]:
+    """Sort the files of a folder without the auxiliary ones, and check that they are one split."""
     files = [file for file in files if not _SKIPPED.search(str(file.relative_to(folder)))]
     splits = {split for file in files for split in _SPLIT.findall(str(file.relative_to(folder)))}
     if (folder / "_delta_log").exists() or any(folder.glob("metadata/*.metadata.json")):

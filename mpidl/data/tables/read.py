@@ -18,7 +18,7 @@ from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
-from mpidl.data.sources.questions import suggest_option
+from mpidl.data.sources.questions import combine_errors, suggest_option
 from mpidl.data.sources.source import Roles, Source, gather_ranks, together
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
@@ -271,9 +271,16 @@ def _keys(table: Table, layout: TableLayout, kept: Mapping[str, list[Any]]) -> S
 def _arrays(file: StoredTable, choice: ColumnRoles, where: str) -> list[str]:
     """Return the needed list columns, after checking that all needed columns have usable types."""
     kinds = {name: file.schema.field(name).type for name in file.names if choice.needs(name)}
+    errors = []
     for name, kind in kinds.items():
-        if not any(is_one(kind) for is_one in _KNOWN):
-            raise unusable_type(kind, name, where)
+        item = kind
+        while has_any_length(item) or arrow.types.is_fixed_size_list(item):
+            item = item.value_type
+        holds_objects = arrow.types.is_nested(item) or (item is not kind and is_text(item))
+        if holds_objects or not any(is_one(kind) for is_one in _KNOWN):
+            errors.append(unusable_type(kind, name, where))
+    if errors:
+        raise combine_errors(errors)
     return [name for name, kind in kinds.items() if is_array(kind)]
 
 

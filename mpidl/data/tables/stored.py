@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import overlaps
+from mpidl.data.sources.questions import suggest_option
 from mpidl.data.tables.arrays import to_arrow, to_numpy, to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds, is_text
 from mpidl.data.tables.source import Piece, TableFile
@@ -122,7 +123,7 @@ def unique_names(names: Sequence[str], where: Path | str) -> tuple[str, ...]:
 def unusable_type(kind: Any, name: str, where: str) -> DataError:
     """Return the error for a column whose Arrow type `kind` cannot be converted to numbers."""
     what = f"the column {name!r} holds {kind}, which is not a number or a list of numbers"
-    remedy = f"ignore it with {write_option('--read', name, 'drop')}"
+    remedy = "ignore it with " + suggest_option(write_option("--read", name, "drop"))
     return DataError(what, file=where, column=name, remedy=remedy)
 
 

@@ -15,10 +15,10 @@ from mpidl.inference.jobs.work import PROBED, attempt, first_success
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
 from mpidl.inference.results.sealed_store import HEADER, SEALS
-from mpidl.inference.results.store import CLASS_NAMES, DONE, PLACES, SUMS
+from mpidl.inference.results.store import BOUNDS, CLASS_NAMES, DONE, PLACES, SUMS
 from mpidl.inference.runner import DEFINE, OutputColumn, output_error
 
-RESERVED = frozenset({SAMPLE, DONE, SUMS, PLACES, SEALS, HEADER, CLASS_NAMES, "", "."})
+RESERVED = frozenset({SAMPLE, BOUNDS, DONE, SUMS, PLACES, SEALS, HEADER, CLASS_NAMES, "", "."})
 
 
 def _is_text(output: Any) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -11,6 +12,7 @@ from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
 from mpidl import checkpoint as ckpt
+from mpidl.inference.loaded import LoadedRun, Replicated
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization import quantized
 from mpidl.modeling.frozen import TensorPlace, find_place, load_by_name, locate_tensors
@@ -73,10 +75,9 @@ class UnloadedPredictor(Predictor):
     """
 
     def __init__(self, saved: ckpt.StoredWeights) -> None:
-        if saved.meta.inputs.get("task") == CUSTOM:
-            construct_empty(lambda: self._build(saved, "numpy"))
-        else:  # building the model includes test passes
-            self._build(saved, "numpy")
+        build = partial(LoadedRun, saved.path, saved.meta, saved.context, "numpy", Replicated())
+        has_test_passes = saved.meta.inputs.get("task") != CUSTOM
+        super().__init__(build() if has_test_passes else construct_empty(build))
         model, deferred = self.model, set[str]()
         layer, flat = find_module_source(model), model.parameters
         if layer is None:  # the module is one of several layers

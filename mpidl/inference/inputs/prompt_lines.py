@@ -7,7 +7,8 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from mpidl.data.formats.records import STRIDE, record_kind
+from mpidl.data.records.files import HEAD_RECORDS
+from mpidl.data.records.record import record_kind
 from mpidl.environment import COMPAT
 from mpidl.files import reading
 from mpidl.log import logger
@@ -50,7 +51,7 @@ def _is_table(lines: list[str]) -> bool:
     """Return whether the first line names a field of prompts, or has the cells of most others."""
     for separator in ",;\t|":
         with suppress(csv.Error):
-            header, *rows = islice(csv.reader(lines, delimiter=separator), STRIDE)
+            header, *rows = islice(csv.reader(lines, delimiter=separator), HEAD_RECORDS)
             matching = sum(len(row) == len(header) > 1 for row in rows)
             if 2 * matching > len(rows) or _FIELDS & {name.strip().lower() for name in header}:
                 return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -180,40 +181,53 @@ class WorkChooser:
     def _open_records(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
         from mpidl.inference.custom.data import plan_evaluation
         from mpidl.inference.inputs.records import (
+            RecordMapping,
             choose_fields,
             choose_numeric_fields,
             open_record_files,
         )
-        from mpidl.inference.jobs.records import RecordBatches, RecordPrediction
+        from mpidl.inference.jobs.records import TOKEN_BYTES, RecordBatches, RecordPrediction
         from mpidl.inference.jobs.steps import StepEvaluationWork
 
         predictor, context, settings = self._predictor, self._context, self._settings
-        files = resources.enter_context(open_record_files(paths, settings.source, context))
-        names, wanted, scored = {}, settings.outputs, settings.metrics
+        files = resources.enter_context(
+            open_record_files(paths, settings.source, context, predictor)
+        )
+        wanted, scored = settings.outputs, settings.metrics
+        mapping = RecordMapping({})
+        limit = sys.maxsize if files.text_names else 0
         columns = choose_numeric_fields(files, predictor.sole_argument, settings.source, context)
         if columns:
-            names = {column: column for column in columns}
+            mapping = RecordMapping({column: column for column in columns})
+            limit = 0
         elif processor := predictor.processor:
             takes = "example" if processor.kind == "causal" else processor.takes
             labeled = scored and processor.kind == "classification"
-            usual = predictor.fields
-            names = choose_fields(files, takes, settings.source, context, usual, labeled=labeled)
-        elif settings.source.keys() & {"features", "text"} or files.has_images:
-            names = choose_fields(files, "fields", settings.source, context, {})
+            mapping = choose_fields(
+                files, takes, settings.source, context, predictor, labeled=labeled
+            )
+            limit = TOKEN_BYTES * processor.max_length
+        elif settings.source.keys() & {"features", "text", "template"} or files.has_images:
+            mapping = choose_fields(files, "fields", settings.source, context, predictor)
+        mapping.scan(files, context, limit=limit)
         with context.fail_together(PREPARING):
             if wanted is None and not predictor.processor:
                 plan = plan_evaluation(predictor, "")
                 return StepEvaluationWork(
-                    predictor, RecordBatches(predictor, files), "records", plan
+                    predictor, RecordBatches(predictor, files, mapping.template), "records", plan
                 )
             is_row = bool(columns)
-            return RecordPrediction(predictor, files, names, wanted, scored=scored, is_row=is_row)
+            return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
 
 
 def _holds_arrays(paths: Sequence[Path], options: Mapping[str, Any]) -> bool:
     """Return whether files are in one of the importers' formats that has no records."""
-    from mpidl.data.formats.records import record_kind
+    from mpidl.data.records.record import record_kind
 
     first = paths[0]
     is_other = bool(first.suffix) and first.is_file() and not record_kind(first)
-    return is_other or first.suffix == ".zarr" or "format" in options
+    return (
+        (is_other and not options.keys() & {"text", "template"})
+        or first.suffix == ".zarr"
+        or "format" in options
+    )

@@ -38,7 +38,9 @@ from mpidl.inference.results.output import (
     write_result,
 )
 from mpidl.inference.results.sealed_store import SealedStore
-from mpidl.inference.results.store import PredictionFile, remove_partial
+from mpidl.inference.results.store import PredictionFile, read_begun_job, remove_partial
+from mpidl.log import logger
+from mpidl.pretrained.preview import TokenCounts
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
 
@@ -57,6 +59,7 @@ class PredictionResult:
         bad: Number of samples that were skipped.
         evaluation: The metrics, if they were requested and the job is complete.
         per_class: Number of samples per predicted class, if each sample has one class.
+        counts: The tokens of all records, if the model has a tokenizer.
     """
 
     samples: int
@@ -66,6 +69,7 @@ class PredictionResult:
     bad: int = 0
     evaluation: Evaluation | None = None
     per_class: list[int] | None = None
+    counts: TokenCounts | None = None
 
     @property
     def complete(self) -> bool:
@@ -100,6 +104,7 @@ class PredictionJob:
         self.context = context
         self._open_work = open_work or WorkChooser(predictor, settings, context)
         self._loop = ChunkLoop(context, skips=settings.errors is not None)
+        self._has_previewed = False
 
     def run(
         self,
@@ -138,6 +143,11 @@ class PredictionJob:
             else:
                 store = self._open_file(work, out, resources, restart=restart)
             layout, resumed = store.layout, work.layout.chunks - len(store.pending)
+            if not self._has_previewed:
+                self._has_previewed = True
+                with context.fail_together("showing the first example"):
+                    if context.is_root and (preview := work.preview()):
+                        logger.notice(preview)
             progress = begin(layout, store.done)
             new = self._loop.run(work, store, stop, progress)
             result = PredictionResult(layout.samples, resumed + new, layout.chunks, new)
@@ -155,6 +165,8 @@ class PredictionJob:
         with context.fail_together(f"checking {out}"):
             check_columns(out, work.layout)
         resources.enter_context(lock_partial(partial_path(file), context))
+        if not restart and (begun := read_begun_job(file, work.layout.samples, context)):
+            work.follow(begun)
         layout = replace(work.layout, seal_for=choose_protection(settings.seal_for, context))
         kind = SealedStore if layout.seal_for else PredictionFile
         store = kind(file, layout, context, restart=restart)
@@ -188,7 +200,10 @@ class PredictionJob:
                 raise DataError(what, file=", ".join(map(str, paths)), remedy=remedy)
             if store.layout.about.get("metrics"):
                 evaluation = work.evaluation(sums, notes)
-        result = replace(result, bad=bad, evaluation=evaluation)
+        counts = sum((note.counts for note in notes), TokenCounts())
+        result = replace(
+            result, bad=bad, evaluation=evaluation, counts=counts if counts.tokens else None
+        )
         if out is None or not isinstance(store, PredictionFile):
             return result
         per_class = context.on_root(
@@ -265,13 +280,12 @@ class PredictionJob:
             if settings.join:
                 self._join(paths, out, file, layout)
             else:
-                is_old = predictor.has_run and predictor.trained_by_0_2
                 export_predictions(
                     file,
                     out,
                     layout.names,
                     class_names=layout.notes.class_names,
-                    ids=settings.ids or ("first" if is_old else ""),
+                    ids=settings.ids or ("first" if predictor.trained_by_0_2 else ""),
                     layout=layout,
                     **written,
                 )

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from mpidl.data.formats.records import FileRecord, RecordFiles
+from mpidl.data.records.files import RecordFiles
+from mpidl.data.records.template import show_content
 from mpidl.environment import COMPAT
 from mpidl.generation.completion import Completion, PromptRequest
 from mpidl.generation.decoder import ROWS, CacheKind
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder
+from mpidl.inference.inputs.records import RecordMapping
+from mpidl.inference.jobs.chunks import ChunkLimits
 from mpidl.inference.jobs.records import Ready, RecordInput, RecordWork
-from mpidl.inference.jobs.work import PROBED, Computed, chunk_of_batches, first_success
+from mpidl.inference.jobs.work import PROBED, Computed, first_success
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.layout import LENGTHS
 from mpidl.log import logger
+from mpidl.pretrained.preview import TokenCounts, describe_example
+from mpidl.pretrained.processor import read_messages
 
 _TEXTS = ("prompt", "text", "finish_reason")
 _BATCHES = 4  # per chunk
+PROMPT_BYTES = 16  # of a prompt that cost about as much as one generated token
 
 
 @dataclass(frozen=True)
@@ -45,22 +50,6 @@ class GenerationSettings:
     cache: CacheKind = "float"
 
 
-class GivenPrompts(RecordFiles):
-    """The prompts of the command line or of `read_prompt_lines`, as records."""
-
-    def __init__(self, prompts: Sequence[str]) -> None:
-        self.key, self.names, self._cursor = "", ["prompt"], None
-        names = [f"prompt {n + 1}" if prompts[1:] else "prompt" for n in range(len(prompts))]
-        pairs = zip(names, prompts, strict=True)
-        self._records = [FileRecord(Path(name), 0, {"prompt": prompt}) for name, prompt in pairs]
-
-    def __len__(self) -> int:
-        return len(self._records)
-
-    def read(self, low: int, high: int) -> list[FileRecord]:
-        return self._records[low:high]
-
-
 class GenerationWork(RecordWork):
     """Generates text. A completion depends only on its prompt and its row, which sets its seed.
 
@@ -79,11 +68,11 @@ class GenerationWork(RecordWork):
         self,
         predictor: Predictor,
         files: RecordFiles,
-        names: Mapping[str, str],
+        mapping: RecordMapping,
         settings: GenerationSettings,
         ranks: int = 0,
     ) -> None:
-        super().__init__(predictor, files, names, settings.repeats)
+        super().__init__(predictor, files, mapping, settings.repeats)
         self._settings, self._generator = settings, predictor.generator(cache=settings.cache)
         samples = len(files) * settings.repeats
         self._sampling(samples - 1)  # checks the last seed
@@ -95,12 +84,16 @@ class GenerationWork(RecordWork):
                 "but its rounding can change the text"
             )
         batch = predictor.options.batch_size or ROWS
-        self._batch, chunk = batch, chunk_of_batches(batch, samples, most=_BATCHES)
+        self._batch = batch
+        limits = ChunkLimits(batch, _BATCHES * batch, keeps_batches=True)
         if isinstance(self._generator.coder, Coder):  # its results do not depend on the batch
-            self._batch = chunk = min(ROWS * _BATCHES, -(-samples // ranks)) if ranks else chunk
-        layout = self._begin_layout(chunk, generation=self._describe_settings())
-        if predictor.has_run and predictor.position.rank == 0 and not COMPAT.value:
-            self._warn_of_changes(predictor.meta.release)
+            self._batch = (
+                min(ROWS * _BATCHES, -(-samples // ranks)) if ranks else limits.max_records
+            )
+            limits = ChunkLimits(self._batch, self._batch, True) if ranks else limits
+        layout = self._begin_layout(limits, generation=self._describe_settings())
+        if predictor.position.rank == 0 and not COMPAT.value:
+            self._warn_of_changes(predictor.loaded.release)
         columns = {name + LENGTHS: ((), "<i8") for name in _TEXTS}
         self.layout = replace(
             layout,
@@ -119,7 +112,10 @@ class GenerationWork(RecordWork):
 
     @property
     def _has_messages(self) -> bool:
-        return "messages" in self._names and "messages" in self._files.names
+        return "messages" in self._names and "messages" in (
+            *self._files.names,
+            *self._mapping.template.texts,
+        )
 
     def _describe_settings(self) -> dict[str, Any]:
         """Return the settings that a resumed job must share with the interrupted one."""
@@ -147,12 +143,42 @@ class GenerationWork(RecordWork):
         return replace(self._settings.sampling, seed=self._settings.sampling.seed + row)
 
     def _prompt(self, item: RecordInput) -> Any:
-        messages = self._fields(item).get("messages")
-        return messages or item.record.text(self._names.get("prompt", "messages"))
+        """Return the text of a record, or its messages without a final reference answer."""
+        fields = self._fields(item)
+        if not fields.get("messages"):
+            name = self._names.get("prompt", "messages")
+            return replace(item.record, fields={name: fields.get("prompt")}).text(name)
+        messages = read_messages(fields["messages"])
+        if self._is_former or not _has_answer(messages):
+            return fields["messages"]
+        while _has_answer(messages):
+            messages.pop()
+        return messages
+
+    def preview(self) -> str:
+        return super().preview() if self._files.head[0].line else ""  # not for --prompt
+
+    def _show(self, item: RecordInput, prepared: PromptRequest) -> Iterator[str]:
+        coder = self._generator.coder
+        if isinstance(coder, Coder):
+            yield f"first example: {show_content(coder.decode(prepared.prompt))}"
+        else:
+            yield describe_example(coder, prepared.prompt, (), show_content)
+        if (messages := self._fields(item).get("messages")) and _has_answer(
+            read_messages(messages)
+        ):
+            if self._is_former:
+                yield "warning: mpidl 0.5.0 began this job, so answers stay in prompts (--restart)"
+            else:
+                yield "a final assistant message is a reference answer, and is not in the prompt"
+
+    def _count(self, prepared: PromptRequest) -> TokenCounts:
+        coder = self._generator.coder
+        if isinstance(coder, Coder) or not self._files.head[0].line:
+            return TokenCounts()
+        return TokenCounts.of(coder, prepared.prompt)
 
     def _prepare(self, item: RecordInput) -> PromptRequest:
-        from mpidl.pretrained.processor import read_messages
-
         settings, prompt = self._settings, self._prompt(item)
         return self._generator.request(
             read_messages(prompt) if self._fields(item).get("messages") else prompt,
@@ -191,6 +217,10 @@ class GenerationWork(RecordWork):
             "seed": np.array([self._sampling(item.row).seed for item in items], np.uint64),
         }
         return Computed([item.row for item in items], self._ids(items) | columns)
+
+
+def _has_answer(messages: list[dict[str, Any]]) -> bool:
+    return len(messages) > 1 and messages[-1]["role"] == "assistant"
 
 
 def _to_json(messages: Any) -> str:

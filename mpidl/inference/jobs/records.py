@@ -9,28 +9,37 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import create_ops
-from mpidl.data.formats.records import FileRecord, RecordFiles, encode_id
+from mpidl.data.records.files import RecordFiles
+from mpidl.data.records.record import FileRecord, encode_id
+from mpidl.data.records.template import RecordTemplate, show_content
 from mpidl.data.sources.image_decoding import ImageReader
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.inference.custom.predictions import OutputForms
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
-from mpidl.inference.inputs.records import IMAGE, LABEL, read_row
-from mpidl.inference.jobs.work import ChunkWork, Computed, Failed, attempt, chunk_of_batches
+from mpidl.inference.inputs.records import IMAGE, LABEL, RecordMapping, read_row
+from mpidl.inference.jobs.chunks import FEW_RECORDS, ChunkLimits, cut_chunks
+from mpidl.inference.jobs.work import ChunkWork, Computed, Failed, attempt
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
+from mpidl.inference.results.store import BegunJob
 from mpidl.nn import CrossEntropy
+from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec
 from mpidl.task.classification import Classification
 
 # A chunk of text records has many batches, so that sorting it by length leaves little padding.
-TEXT_CHUNKS, FEWEST_TEXTS, MOST_TEXTS = 32, 32, 1024
+MOST_TEXTS = 1024
+TEXT_BATCH = 32  # the usual size of a batch whose size depends on its lengths
+SORTED_BATCHES = 4  # in a chunk that has little padding
+TOKEN_BYTES = 4  # of typical text
 MOST_EXAMPLES = 128  # per chunk of a language model, which is much slower than an encoder
 RECORD_BATCHES = 4  # per chunk of other records
 
@@ -50,31 +59,61 @@ class RecordWork(ChunkWork):
     """Reads the fields of records, digests them, and names a bad record by file, line and id.
 
     Args:
-        names: For each input of the model, the field that holds it; empty for all fields.
         repeats: The number of consecutive rows that each record has in the results.
     """
 
-    def __init__(
-        self, predictor: Predictor, files: RecordFiles, names: Mapping[str, str], repeats: int = 1
-    ) -> None:
-        self.predictor, self._files, self._names, self._repeats = predictor, files, names, repeats
-        self._key = files.key if files.key != SAMPLE else KEY
+    at_once = 8
+    joins_chunks = False
+    good_row: int
 
-    def _begin_layout(self, chunk: int, **options: Any) -> PredictionLayout:
+    def __init__(
+        self, predictor: Predictor, files: RecordFiles, mapping: RecordMapping, repeats: int = 1
+    ) -> None:
+        self.predictor = predictor
+        self._files = files
+        self._mapping = mapping
+        self._names = mapping.names
+        self._repeats = repeats
+        self._keys = {KEY if key == SAMPLE else key: key for key in files.keys}  # by column
+        self._is_former = False  # whether mpidl 0.5.0 has begun the job
+
+    def _begin_layout(self, limits: ChunkLimits, **options: Any) -> PredictionLayout:
         """Return a layout that has only the columns that identify a record."""
-        samples = len(self._files) * self._repeats
+        numbers, weights = self._files.weights
+        bounds = cut_chunks(numbers * self._repeats, weights * self._repeats, limits)
+        samples = int(bounds[-1])
+        if self._mapping.template:
+            options["template"] = self._mapping.template.entries
         about, notes = self.describe(samples, "records", fields=dict(self._names), **options)
-        ids = {SAMPLE: ((), "<i8")} | ({self._key: ((), self._files.id_dtype)} if self._key else {})
-        return PredictionLayout(samples, chunk, ids, 0, about, notes, key=self._key or KEY)
+        ids = {column: ((), self._files.id_dtypes[key]) for column, key in self._keys.items()}
+        columns = {SAMPLE: ((), "<i8")} | ids
+        return PredictionLayout(
+            samples, 0, columns, 0, about, notes, keys=(*ids,) or (KEY,), bounds=bounds
+        )
+
+    def follow(self, begun: BegunJob) -> None:
+        layout = self.layout
+        self._is_former = begun.bounds is None
+        added = list(self._keys)[1:] if self._is_former else []
+        self._keys = {column: key for column, key in self._keys.items() if column not in added}
+        columns = {name: column for name, column in layout.columns.items() if name not in added}
+        self.layout = replace(layout, chunk=begun.chunk, bounds=begun.bounds, columns=columns)
+
+    def preview(self) -> str:
+        ((item, prepared),) = self._prepare_rows(range(self.good_row, self.good_row + 1))
+        return "\n  ".join([self._mapping.describe(self._files), *self._show(item, prepared)])
+
+    @abstractmethod
+    def _show(self, item: RecordInput, prepared: Any) -> Iterator[str]:
+        """Yield the lines of the preview that describe the first example."""
+
+    @abstractmethod
+    def _count(self, prepared: Any) -> TokenCounts:
+        """Count the tokens in the result of `_prepare`."""
 
     def _select(self, record: FileRecord) -> dict[str, Any] | MpidlError:
         try:
-            if not self._names:
-                return record.checked()
-            return {
-                name: record.image_bytes(field) if name == IMAGE else record.checked().get(field)
-                for name, field in self._names.items()
-            }
+            return self._mapping.apply(record)
         except DataError as error:
             return error
 
@@ -86,19 +125,27 @@ class RecordWork(ChunkWork):
 
     def digest(self, rows: range, inputs: list[RecordInput]) -> bytes:
         digest = hashlib.sha256()
+        further_keys = list(self._keys.values())[1:]
         for _, record, fields in inputs:
             values = {"": fields.what} if isinstance(fields, MpidlError) else fields
-            for value in (record.id, *values, *values.values()):
+            for value in (
+                record.id,
+                *map(record.fields.get, further_keys),
+                *values,
+                *values.values(),
+            ):
                 data = value if isinstance(value, bytes) else ascii(value).encode()
                 digest.update(len(data).to_bytes(8) + data)
         return digest.digest()
 
     def _ids(self, inputs: Sequence[RecordInput]) -> Columns:
         ids: Columns = {SAMPLE: np.array([item.row // self._repeats for item in inputs], np.int64)}
-        if self._key:
-            dtype = np.dtype(self._files.id_dtype)
-            keys = [item.record.id for item in inputs]
-            ids[self._key] = np.array(keys if dtype.kind == "i" else [*map(encode_id, keys)], dtype)
+        for column, key in self._keys.items():
+            dtype = np.dtype(self._files.id_dtypes[key])
+            values = [item.record.fields.get(key) for item in inputs]
+            ids[column] = np.array(
+                values if dtype.kind == "i" else [*map(encode_id, values)], dtype
+            )
         return ids
 
     def _fields(self, item: RecordInput) -> dict[str, Any]:
@@ -152,8 +199,11 @@ class RecordWork(ChunkWork):
         for batch in self._batches(ready):
             for part, outputs in attempt(batch, self._run):
                 items = [item for item, _ in part]
-                is_bad = isinstance(outputs, MpidlError)
-                yield self._fail(items[0], outputs) if is_bad else self._collect(items, outputs)
+                if isinstance(outputs, MpidlError):
+                    yield self._fail(items[0], outputs)
+                else:
+                    counts = sum((self._count(prepared) for _, prepared in part), TokenCounts())
+                    yield replace(self._collect(items, outputs), counts=counts)
 
 
 class RecordPrediction(RecordWork):
@@ -169,26 +219,81 @@ class RecordPrediction(RecordWork):
         self,
         predictor: Predictor,
         files: RecordFiles,
-        names: Mapping[str, str],
+        mapping: RecordMapping,
         wanted: Sequence[str] | None,
         *,
         scored: bool,
         is_row: bool = False,
     ) -> None:
-        super().__init__(predictor, files, names)
+        super().__init__(predictor, files, mapping)
         self._is_row = is_row
         self._metrics = _choose_metrics(predictor) if scored else None
+        label = mapping.template.source_of(mapping.names.get(LABEL, ""))
+        self._file_classes = files.class_names(label) if scored else {}
+        self._matched: set[Path] = {
+            path
+            for path, names in self._file_classes.items()
+            if match_classes(names, predictor.class_names)
+        }
+        probed = len(files) if files.can_seek else len(files.head)
         self._forms = forms = OutputForms(
-            predictor, lambda rows: self._run(self._prepare_rows(rows)), len(files), wanted or ()
+            predictor, lambda rows: self._run(self._prepare_rows(rows)), probed, wanted or ()
         )
         self.good_row = forms.good_row
-        chunk = chunk_of_batches(forms.batch, len(files), most=RECORD_BATCHES)
-        if (processor := predictor.processor) and processor.takes == "text":
-            most = MOST_EXAMPLES if processor.kind == "causal" else MOST_TEXTS
-            chunk = min(max(len(files) // TEXT_CHUNKS, FEWEST_TEXTS), most)
-        layout = self._begin_layout(chunk, outputs=list(forms.forms), metrics=scored)
+        layout = self._begin_layout(
+            self._choose_limits(), outputs=list(forms.forms), metrics=scored
+        )
         layout = replace(layout, columns={}) if wanted is None else forms.extend(layout)
         self.layout = replace(layout, sums=self._metrics.sums if self._metrics else 0)
+
+    def _choose_limits(self) -> ChunkLimits:
+        predictor = self.predictor
+        batch = predictor.options.batch_size
+        if (processor := predictor.processor) and processor.takes == "text":
+            is_causal = processor.kind == "causal"
+            size = (1 if is_causal else SORTED_BATCHES) * predictor.batch_tokens * TOKEN_BYTES
+            most = MOST_EXAMPLES if is_causal else MOST_TEXTS
+            unit = TEXT_BATCH if len(self._files) < FEW_RECORDS else 1
+            return ChunkLimits(batch or unit, most, bool(batch), size)
+        has_text = set(self._files.text_names) - set(self._files.keys)
+        is_uniform = self._is_row or IMAGE in self._names or not has_text
+        return ChunkLimits(
+            self._forms.batch, RECORD_BATCHES * self._forms.batch, bool(batch) or is_uniform
+        )
+
+    def _fields(self, item: RecordInput) -> dict[str, Any]:
+        fields = super()._fields(item)
+        if self._matched and item.record.file in self._matched and not self._is_former:
+            names = self._file_classes[item.record.file]
+            if type(label := fields.get(LABEL)) is int and 0 <= label < len(names):
+                fields[LABEL] = names[label]
+        return fields
+
+    def _show(self, item: RecordInput, prepared: Any) -> Iterator[str]:
+        inputs = prepared.inputs
+        if (processor := self.predictor.processor) and prepared.length:
+            yield describe_example(
+                processor, inputs["input_ids"], inputs.get("labels", ()), show_content
+            )
+        elif IMAGE not in self._names:
+            yield f"first example: {show_content(str(self._fields(item)))}"
+        if not isinstance(self._metrics, _ClassMetrics):
+            return
+        known = self.predictor.class_names
+        if self._is_former and self._matched:
+            yield "warning: mpidl 0.5.0 began this job, and matched classes by position (--restart)"
+        elif self._file_classes:
+            lines = (describe_classes(n, known, show_content) for n in self._file_classes.values())
+            yield from dict.fromkeys(lines)
+        else:
+            label = str(self._fields(item)[LABEL])
+            names = list(map(str, range(len(known)))) if label.isdecimal() else [label]
+            yield describe_classes(names, known, show_content)
+
+    def _count(self, prepared: Any) -> TokenCounts:
+        if (processor := self.predictor.processor) is None or not prepared.length:
+            return TokenCounts()
+        return TokenCounts.of(processor, prepared.inputs["input_ids"], prepared.inputs.is_truncated)
 
     def _prepare(self, item: RecordInput) -> Any:
         fields = self._fields(item)
@@ -199,7 +304,7 @@ class RecordPrediction(RecordWork):
             return self.predictor.prepare({self.predictor.sole_argument: read_row(fields)})
         if isinstance(self._metrics, _ClassMetrics):
             self._metrics.find_class(fields[LABEL])
-        if IMAGE in self._names and (self.predictor.has_run or not self.predictor.processor):
+        if IMAGE in self._names and self.predictor.loaded.decodes_images:
             decoder = ImageReader(self.predictor.image_options)  # as for the training data
             fields[IMAGE] = decoder.read(item.record.file, io.BytesIO(fields[IMAGE]))
         return self.predictor.prepare(fields)
@@ -241,7 +346,7 @@ class _ClassMetrics:
 
     def find_class(self, label: Any) -> int:
         """Return the index of a class that is given by its name, or else by its index."""
-        for spelling in (str(label), str(label).casefold()):
+        for spelling in (str(label), str(label).strip().casefold()):
             if spelling in self._numbers:
                 return self._numbers[spelling]
         what = f"the class {label!r:.80} is unknown to the model"
@@ -288,8 +393,9 @@ def _choose_metrics(predictor: Predictor) -> _ClassMetrics | _TokenMetrics:
 class RecordBatches:
     """Presents records as the `BatchSource` of a module's `validation_step`."""
 
-    def __init__(self, predictor: Predictor, files: RecordFiles) -> None:
+    def __init__(self, predictor: Predictor, files: RecordFiles, template: RecordTemplate) -> None:
         self._predictor, self._files = predictor, files
+        self._template = template
 
     def __len__(self) -> int:
         return len(self._files)
@@ -300,6 +406,7 @@ class RecordBatches:
     def marked_batch(self, low: int, high: int) -> Any:
         """Return the records [low, high) as a collated batch."""
         items = [
-            self._predictor.prepare(record.checked()) for record in self._files.read(low, high)
+            self._predictor.prepare(record.checked() | self._template.render(record))
+            for record in self._files.read(low, high)
         ]
         return self._predictor.collate(items, range(low, high))

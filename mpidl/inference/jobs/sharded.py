@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives.api import Window
+from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 from mpidl.comm.signals import StopRequest
@@ -97,9 +98,18 @@ def join_neighbors(numbers: range, chunks: NDArray[np.int64]) -> Iterator[range]
 
 
 TAKEN_SECONDS = 0.1  # limit on the work claimed at once; signals are checked between claims
+CLAIMED_SECONDS = 1.0  # the same for chunks that are computed and stored one by one
 SKIP = "add --errors FILE to skip bad records; finished chunks are kept"
 Progress = Callable[[int], None]  # receives the number of samples that all ranks have finished
 Store = PredictionFile | MemoryStore
+
+
+def limit_claim(work: ChunkWork, seconds: float, left: int, ranks: int) -> int:
+    """Return the limit on a rank's next claim, given its time per chunk and the chunks `left`."""
+    if work.joins_chunks:
+        return min(work.at_once, int(TAKEN_SECONDS / max(seconds, 1e-9)))
+    # The last chunks of records are small, so `left` overstates the remaining work.
+    return min(work.at_once, int(CLAIMED_SECONDS / max(seconds, 1e-9)), left // (8 * ranks))
 
 
 def check_inputs_unchanged(
@@ -125,6 +135,7 @@ def check_inputs_unchanged(
     digests = context.on_root(read_digests, f"reading {store.path}", list[tuple[int, bytes]])
     with context.fail_together("comparing the inputs of finished chunks"):
         for chunk, digest in digests[context.rank :: context.size]:
+            phases.note_progress()
             rows = range(*store.layout.rows(chunk))
             if work.digest(rows, work.read(rows)) != digest:
                 raise OtherPrediction(
@@ -145,6 +156,7 @@ class ChunkLoop:
     def __init__(self, context: Context, *, skips: bool = False) -> None:
         self._context, self._skips = context, skips
         self._counter = ChunkCounter(context)
+        self._probe: Any = None  # the inputs of `good_row`
 
     def run(self, work: ChunkWork, store: Store, stop: StopRequest, progress: Progress) -> int:
         """Compute chunks until none are left or a signal arrives. Collective.
@@ -157,6 +169,9 @@ class ChunkLoop:
         counter, layout = self._counter, store.layout
         counter.open(len(store.pending))
         done, most = 0, 1
+        finished = store.done + np.cumsum(layout.lengths(store.pending))
+        self._probe = None
+        phases.enter("read", 0)
 
         def take() -> range:
             return counter.take(most)
@@ -168,6 +183,7 @@ class ChunkLoop:
             try:
                 for numbers, rows, inputs in _claim(take, work, store, pool):
                     begin = time.monotonic()
+                    phases.enter("forward", int(store.pending[numbers.start]) + 1)
                     results = self._compute(work, rows, inputs, stop)
                     if results is None:
                         counter.stop()
@@ -178,14 +194,18 @@ class ChunkLoop:
                     _check_protection(store)
                     store.write(chunks, *assemble_chunk(layout, rows, computed), notes)
                     done += len(chunks)
-                    progress(store.done + layout.count(store.pending[: numbers.stop]))
+                    progress(int(finished[numbers.stop - 1]))
                     seconds = (time.monotonic() - begin) / len(chunks)
-                    most = min(work.at_once, int(TAKEN_SECONDS / max(seconds, 1e-9)))
+                    most = limit_claim(
+                        work, seconds, len(finished) - numbers.stop, self._context.size
+                    )
+                    phases.enter("read")
             except BaseException:
                 counter.stop()  # let the other ranks stop early too
                 raise
             finally:
                 store.close()
+        phases.enter("setup")  # has the longest timeout: rank 0 writes the output alone
         return sum(self._context.allgather_object(done, int))
 
     def _compute(
@@ -205,10 +225,12 @@ class ChunkLoop:
             if left and stop.stop_requested:
                 return None
             self._counter.serve()
+            phases.note_progress()
         if work.good_row is not None and any(isinstance(item, Failed) for item in results):
             # After a device error, for example, every record would seem to be bad.
             probe = range(work.good_row, work.good_row + 1)
-            if isinstance(item := next(work.compute(probe, work.read(probe))), Failed):
+            self._probe = self._probe or work.read(probe)
+            if isinstance(item := next(work.compute(probe, self._probe)), Failed):
                 raise item.error
         return results
 
@@ -224,6 +246,7 @@ def _note(
             note.bad[item.row] = item.record
         elif isinstance(item, Computed) and item.rows[0] in rows:
             note.terms += item.terms
+            note.counts += item.counts
     return note
 
 
@@ -248,7 +271,9 @@ def _claim(
 
     def read_next() -> tuple[range, range, Callable[[], Any]] | None:
         if not waiting:
-            waiting.extend(join_neighbors(take(), store.pending))
+            taken = take()
+            single = (range(number, number + 1) for number in taken)
+            waiting.extend(join_neighbors(taken, store.pending) if work.joins_chunks else single)
         if not waiting:
             return None
         numbers = waiting.popleft()

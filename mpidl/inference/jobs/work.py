@@ -15,6 +15,8 @@ from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError,
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import LENGTHS, Notes, PredictionLayout
+from mpidl.inference.results.store import BegunJob
+from mpidl.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
 
 CHUNKS = 64  # target number of chunks, so that ranks of different speed finish together
@@ -42,6 +44,7 @@ class Computed:
     columns: Mapping[str, Any] = field(default_factory=dict)
     sums: NDArray[np.float64] | None = None
     terms: Sequence[bytes] = ()
+    counts: TokenCounts = field(default_factory=TokenCounts)
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,8 @@ class ChunkWork(ABC):
     Attributes:
         good_row: A sample that is known to succeed, if there is one.
         known_evaluation: Metrics that were computed before the job, if any.
-        at_once: The maximum number of chunks that one call of `read` may cover.
+        at_once: The maximum number of chunks that a rank claims at once.
+        joins_chunks: Whether one call of `read` and `compute` may cover several chunks.
         prefetches: Whether `read` may run in another thread, concurrently with `compute`.
         has_checksums: Whether `layout.about` identifies every byte of the input, as the manifest of
             a stored dataset does. The chunks then need no digest of their own.
@@ -78,6 +82,7 @@ class ChunkWork(ABC):
     good_row: int | None = None
     known_evaluation: Evaluation | None = None
     at_once = 1
+    joins_chunks = True
     prefetches = has_checksums = False
 
     @abstractmethod
@@ -91,6 +96,13 @@ class ChunkWork(ABC):
     @abstractmethod
     def digest(self, rows: range, inputs: Any) -> bytes:
         """Return the digest of one chunk among `inputs`, whether or not it has been computed."""
+
+    def follow(self, begun: BegunJob) -> None:
+        """Adapt `layout` to the interrupted job that this one resumes."""
+
+    def preview(self) -> str:
+        """Describe what the model is given, or return ""."""
+        return ""
 
     def evaluation(self, sums: Any, notes: Sequence[ChunkNote]) -> Evaluation:
         """Return the metrics of all chunks. All ranks call it, if metrics are requested."""
@@ -168,10 +180,11 @@ def assemble_chunk(
 
     A sample without a result gets zeros. Variable-size outputs are concatenated.
     """
-    sums = np.zeros((-(-len(rows) // layout.chunk), layout.sums)) if layout.sums else None
+    length = layout.chunk or len(rows)  # chunks of different lengths are not joined
+    sums = np.zeros((-(-len(rows) // length), layout.sums)) if layout.sums else None
     for part in parts:
         if sums is not None and part.sums is not None:
-            first = (part.rows[0] - rows.start) // layout.chunk
+            first = (part.rows[0] - rows.start) // length
             sums[first : first + len(part.sums)] += part.sums
     if len(parts) == 1 and parts[0].rows == rows and not layout.ragged:  # avoid a copy
         return {name: parts[0].columns[name] for name in layout.columns}, sums

@@ -16,9 +16,11 @@ import msgspec
 
 import mpidl
 from mpidl import sharedfs
+from mpidl.comm import phases
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sync
 from mpidl.migrations.opening import refuse
+from mpidl.pretrained.preview import TokenCounts
 
 JOURNAL_VERSION = 1  # also of the journals of mpidl 0.5.0, which have no header
 _FRAME = struct.Struct("<QI")  # size and CRC-32 of an entry
@@ -48,11 +50,13 @@ class ChunkNote(msgspec.Struct, array_like=True):
         digest: The digest of its inputs.
         bad: The skipped records, by their row in the results.
         terms: The encoded results of a module's `validation_step`.
+        counts: The tokens of its records.
     """
 
     digest: bytes = b""
     bad: dict[int, BadRecord] = {}
     terms: list[bytes] = []
+    counts: TokenCounts = msgspec.field(default_factory=TokenCounts)
 
 
 class JournalEntry(msgspec.Struct, array_like=True):
@@ -98,6 +102,7 @@ def _read_crc(handle: int, offset: int, size: int) -> int:
     crc, stop = 0, offset + size
     while offset < stop and (block := os.pread(handle, min(_BLOCK, stop - offset), offset)):
         crc, offset = zlib.crc32(block, crc), offset + len(block)
+        phases.note_progress()
     return crc
 
 

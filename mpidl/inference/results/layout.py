@@ -34,7 +34,7 @@ class PredictionLayout:
     """The datasets and chunking of a prediction file.
 
     Attributes:
-        chunk: Number of samples per chunk.
+        chunk: Number of samples per chunk; 0 if `bounds` is set.
         columns: Per-sample shape and dtype of each array.
         sums: Number of metric accumulators that are stored for each chunk.
         about: Identifies the model, data and outputs. It must match for a prediction to resume.
@@ -44,7 +44,8 @@ class PredictionLayout:
             axis. That axis's length for each sample is an entry of `columns`.
         texts: The variable-size outputs that are strings, which are stored as UTF-8.
         ragged_bytes: The estimated size of one sample's variable-size outputs.
-        key: The column with the ids of the samples, if they have ids.
+        keys: The columns with the ids of the samples, if they have ids.
+        bounds: For chunks of different lengths, the first sample of each, and finally `samples`.
     """
 
     samples: int
@@ -57,7 +58,8 @@ class PredictionLayout:
     ragged: Mapping[str, tuple[tuple[int, ...], str]] = field(default_factory=dict)
     texts: Sequence[str] = ()
     ragged_bytes: int = 0
-    key: str = KEY
+    keys: tuple[str, ...] = (KEY,)
+    bounds: NDArray[np.int64] | None = None
 
     @property
     def names(self) -> list[str]:
@@ -67,7 +69,7 @@ class PredictionLayout:
     @property
     def chunks(self) -> int:
         """Return the number of chunks."""
-        return -(-self.samples // self.chunk)
+        return -(-self.samples // self.chunk) if self.bounds is None else len(self.bounds) - 1
 
     @property
     def row_bytes(self) -> int:
@@ -79,13 +81,19 @@ class PredictionLayout:
 
     def rows(self, chunk: int) -> tuple[int, int]:
         """Return the sample range [start, stop) of a chunk."""
+        if self.bounds is not None:
+            return int(self.bounds[chunk]), int(self.bounds[chunk + 1])
         return chunk * self.chunk, min((chunk + 1) * self.chunk, self.samples)
 
+    def lengths(self, chunks: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the number of samples in each of `chunks`."""
+        if self.bounds is not None:
+            return self.bounds[chunks + 1] - self.bounds[chunks]
+        return np.minimum(self.chunk, self.samples - chunks * self.chunk)
+
     def count(self, chunks: NDArray[np.int64]) -> int:
-        """Return the total number of samples in `chunks`, which must be in ascending order."""
-        full = len(chunks) * self.chunk
-        ends = len(chunks) and chunks[-1] == self.chunks - 1  # the last may have fewer
-        return full - (self.chunks * self.chunk - self.samples if ends else 0)
+        """Return the total number of samples in `chunks`."""
+        return int(self.lengths(chunks).sum())
 
 
 def split_ragged(values: NDArray[Any], lengths: Any, *, is_text: bool) -> list[Any]:

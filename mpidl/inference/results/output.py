@@ -11,6 +11,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from mpidl.comm import phases
 from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, partial_path, publish, publish_new, writing
@@ -126,12 +127,12 @@ def export_predictions(
     """
     from mpidl.inference.results.tables import ENCODERS  # imports pyarrow
 
-    texts, key = (layout.texts, layout.key) if layout else ((), KEY)
+    texts, keys = (layout.texts, layout.keys) if layout else ((), (KEY,))
 
     def arrange(columns: Columns) -> Columns:
         has_names = path.suffix != NPZ and class_names
         return _arrange(
-            columns, _class_columns(columns, class_names) if has_names else {}, ids, key
+            columns, _class_columns(columns, class_names) if has_names else {}, ids, keys
         )
 
     pieces: Iterable[bytes | memoryview]
@@ -156,6 +157,7 @@ def _read_blocks(file: Any, names: Sequence[str], texts: Sequence[str]) -> Itera
     samples, size = len(file[names[0]]), sum(file[name].nbytes for name in names)
     step = min(BLOCK_ROWS, 1 + BLOCK_BYTES * samples // max(size, 1))
     for low in range(0, samples, step):
+        phases.note_progress()
         block = {}
         for name in (name for name in names if name not in joined):
             values = file[name][low : low + step]
@@ -213,12 +215,12 @@ def _class_columns(columns: Columns, class_names: Sequence[str]) -> Columns:
     }
 
 
-def _arrange(columns: Columns, named: Columns, ids: str, key: str) -> Columns:
+def _arrange(columns: Columns, named: Columns, ids: str, keys: Sequence[str]) -> Columns:
     """Order the columns of a table according to `ids`.
 
     Predictions come first by default, because programs may read columns by position.
     """
-    leading = {name: columns[name] for name in (SAMPLE, key) if name in columns}
+    leading = {name: columns[name] for name in (SAMPLE, *keys) if name in columns}
     predicted = {name: array for name, array in columns.items() if name not in leading}
     classes = {name.replace("label", "class"): array for name, array in named.items()}
     if ids == "none":

@@ -18,13 +18,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import sharedfs
+from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.data.storage import hdf5
@@ -42,6 +43,7 @@ from mpidl.log import logger
 Columns = Mapping[str, NDArray[Any]]
 Masks = Mapping[int, NDArray[np.bool_]]  # the rows to keep, of the chunks that have bad records
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"
+BOUNDS = "chunk_bounds"  # `PredictionLayout.bounds`
 NOTE = "/note"  # no output has this name
 PLACES = "part places"  # for each chunk and variable-size output: where its values are
 SYNC_SECONDS = 5.0  # minimum time between syncs; a chunk counts as done only after a sync
@@ -51,6 +53,32 @@ UNVERIFIED = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")  # releases that stored no che
 
 class OtherPrediction(DataError):
     """Raised if an existing partial file belongs to a different prediction."""
+
+
+class BegunJob(NamedTuple):
+    """The chunks of an interrupted job. It keeps them even if a record has been corrected."""
+
+    chunk: int
+    bounds: NDArray[np.int64] | None
+
+
+def read_begun_job(final: Path, samples: int, context: Context) -> BegunJob | None:
+    """Return the chunks of an interrupted job with this number of samples, or None. Collective."""
+    path = partial_path(final)
+
+    def read() -> tuple[int, list[int]]:
+        damaged = DataError, OSError, KeyError, TypeError, ValueError, RecursionError
+        if sharedfs.exists(path):
+            with suppress(*damaged), hdf5.open_file(path) as file:  # `PredictionFile` reports it
+                if BOUNDS not in file:
+                    return max(int(json.loads(file.attrs[ABOUT])["chunk"]), 0), []
+                bounds = hdf5.trusted_dataset(file, BOUNDS, path)[: samples + 1].astype(np.int64)
+                if [*bounds[:1], *bounds[-1:]] == [0, samples] and (np.diff(bounds) > 0).all():
+                    return 0, bounds.tolist()
+        return 0, []
+
+    chunk, bounds = context.on_root(read, f"reading {path}", tuple[int, list[int]])
+    return BegunJob(chunk, np.array(bounds) if bounds else None) if chunk or bounds else None
 
 
 class PredictionFile:
@@ -134,6 +162,11 @@ class PredictionFile:
         with writing(self.path), hdf5.open_file(self.path) as file:
             self._parts.folder.mkdir(exist_ok=True)
             sync(self.path.parent)
+            if (bounds := self.layout.bounds) is not None and not np.array_equal(
+                file.get(BOUNDS), bounds
+            ):
+                what = "the chunk boundaries of an interrupted prediction are damaged"
+                raise OtherPrediction(what, file=self.path, remedy="start again with --restart")
             return {name: self._offset(file, name) for name in self._shapes()}
 
     def _offset(self, file: Any, name: str) -> int:
@@ -174,8 +207,14 @@ class PredictionFile:
             with hdf5.open_file(temporary, "w") as file:
                 for name, (shape, dtype) in self._shapes().items():
                     allocate(file, name, shape, np.dtype(dtype), zeros=name not in columns)
+                self._write_bounds(file)
                 self._note(file)
             reserve(temporary, temporary.stat().st_size)
+
+    def _write_bounds(self, file: Any) -> None:
+        if (bounds := self.layout.bounds) is not None:
+            allocate(file, BOUNDS, bounds.shape, bounds.dtype, zeros=True)
+            file[BOUNDS][...] = bounds
 
     def _note(self, file: Any) -> None:
         """Write the metadata of the incomplete file."""
@@ -298,10 +337,10 @@ class PredictionFile:
 
     def _put_ragged(self, chunks: NDArray[np.int64], columns: Columns) -> None:
         """Append the variable-size outputs of chunks to this rank's part file."""
-        size = self.layout.chunk
+        last_rows = np.cumsum(self.layout.lengths(chunks))[:-1] - 1
         places = np.empty((len(chunks), len(self.layout.ragged), 3), np.int64)
         for index, (name, (_, dtype)) in enumerate(self.layout.ragged.items()):
-            ends = np.cumsum(columns[name + LENGTHS])[size - 1 : -1 : size]
+            ends = np.cumsum(columns[name + LENGTHS])[last_rows]
             for row, values in enumerate(np.split(columns[name].astype(dtype, copy=False), ends)):
                 data = self._encode(name, int(chunks[row]), values.tobytes())
                 rank, offset, _ = places[row, index] = self._parts.append(data)
@@ -405,6 +444,7 @@ class PredictionFile:
     def _get(self, file: Any, name: str, chunk: int) -> NDArray[Any]:
         """Read one chunk of a dataset."""
         low, high = (chunk, chunk + 1) if name == SUMS else self.layout.rows(chunk)
+        phases.note_progress()
         rows: NDArray[Any] = file[name][low:high]
         return rows[0] if name == SUMS else rows
 
@@ -460,6 +500,7 @@ class PredictionFile:
             shape = (rows, *shape[1:]) if name in layout.columns else shape
             allocate(out, name, shape, np.dtype(dtype), zeros=False)
         out[DONE][...] = 1
+        self._write_bounds(out)
         self._describe(out)
         out.flush()
         for chunk in range(layout.chunks):

@@ -163,7 +163,8 @@ async def encode_prompt(
         else:
             tokens = coder.encode(prompt)
     except MpidlError as error:  # its location and remedy concern the server's files and options
-        raise InvalidRequest(error.what, where=f"model {model!r}", column=parameter) from error
+        kind = TooLong if error.option == "--truncate" else InvalidRequest
+        raise kind(error.what, where=f"model {model!r}", column=parameter) from error
     if not 1 <= len(tokens) <= most:
         kind = TooLong if tokens else InvalidRequest
         raise kind(f"the {parameter} has {len(tokens)} tokens, {limit}", column=parameter)
@@ -235,7 +236,7 @@ def parse_text(body: bytes | bytearray, model: str, version: str) -> TextRequest
     Raises:
         InvalidRequest: The body is malformed, or a parameter is out of range.
     """
-    with parsing_json():
+    with parsing_json(body):
         request = _decode(body)
     given = request.parameters
     max_tokens = choose_max_tokens(given, "max_new_tokens") or DEFAULT_MAX_TOKENS

@@ -335,7 +335,7 @@ def _options(body: bytearray) -> dict[str, Any]:
     """Parse the optional JSON body of a repository request."""
     if not body.strip():
         return {}
-    with parsing_json():
+    with parsing_json(body):
         return msgspec.json.decode(body, type=dict[str, Any])
 
 

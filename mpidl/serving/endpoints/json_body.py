@@ -154,7 +154,7 @@ def parse_infer(
             f"Inference-Header-Content-Length is {header}, but the body has {len(view)} bytes"
         )
     size = len(view) if header is None else header
-    with parsing_json():
+    with parsing_json(view[:size]):
         parsed = _BODY.decode(view[:size])
     check_input_count(len(parsed.inputs), max_inputs)
     check_parameters(parsed.parameters)

@@ -132,7 +132,7 @@ B = TypeVar("B", bound=msgspec.Struct)
 
 def parse_openai(body: bytes | bytearray, kind: type[B]) -> B:
     """Parse a JSON request. Raises InvalidRequest, whose `column` is the parameter at fault."""
-    with parsing_json():
+    with parsing_json(body):
         tree = msgspec.json.decode(body, type=dict[str, Any])
     tree = _keep_supported(tree, kind.__struct_fields__)
     if "stream_options" in tree:

@@ -316,8 +316,7 @@ class Repository:
             stack.enter_context(access.file(file))
 
     def _log_loaded(self, source: ModelSource, name: str, number: str) -> None:
-        for file in source.files:
-            self._audit.add_file("model.loaded", str(file.absolute()), model=name, version=number)
+        self._audit.add_model(source.files, model=name, version=number)
 
     def _schedule(self, version: Version) -> None:
         """Register a model version with the scheduler after its ranks have loaded it."""

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from mpidl.errors import UNDECODABLE, MpidlError
+from mpidl.pretrained.limits import find_nesting_problem
 
 
 class ServingError(MpidlError):
@@ -97,8 +98,10 @@ def invalid_input(name: str, problem: str, remedy: str = "") -> InvalidRequest:
 
 
 @contextmanager
-def parsing_json() -> Iterator[None]:
-    """Convert decoding errors in the block to InvalidRequest."""
+def parsing_json(body: bytes | bytearray | memoryview) -> Iterator[None]:
+    """Check the nesting of a body, and convert decoding errors in the block to InvalidRequest."""
+    if problem := find_nesting_problem(body):
+        raise InvalidRequest(f"failed to parse the request JSON: it {problem}")
     try:
         yield
     except UNDECODABLE as error:

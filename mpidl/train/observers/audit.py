@@ -156,6 +156,6 @@ class AuditObserver(Observer):
             self._add(
                 "train.failed",
                 decision="denied" if isinstance(error, SecurityError) else "failed",
-                details={"error": str(error)[:2000]},
+                details={"error": current_operation().redact_error(error)[:2000]},
             )
         self._journal.close()

@@ -6,7 +6,6 @@ import os
 import shlex
 import shutil
 import sys
-import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,8 +23,8 @@ from mpidl.errors import (
     ShapeError,
     wrap,
 )
-from mpidl.fault.flight import NodeSlot, create_job, prune_jobs
-from mpidl.fault.recorder import Recorder
+from mpidl.fault.flight import prune_jobs
+from mpidl.fault.recorder import Recorder, open_recorder
 from mpidl.log import logger
 from mpidl.optim import RunState
 from mpidl.report.confusion import MOST_CLASSES, Confusion, write_confusion
@@ -142,19 +141,9 @@ class FlightObserver(Observer):
         # Observers are created before their trainer, so this is a job's first write.
         self._lock = RunLock(run)
         self._lock.acquire(context)
-        try:
-            folder = context.on_root(lambda: str(create_job(run)), "the flight recorder", str)
-            wall = context.bcast_object(time.time(), float)  # the ranks have just synchronized
-            with context.fail_together("the flight recorder"):
-                slot = NodeSlot(context.node, context.local_rank, context.local_size)
-                ranks = context.rank, context.size
-                self._recorder = Recorder(
-                    Path(folder), *ranks, wall=wall, nodes=context.nodes, slot=slot
-                )
-        except MpidlError as error:  # training works without a recorder
+        self._recorder = open_recorder(run, context)
+        if self._recorder is None:
             self.close()
-            if context.is_root:
-                logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
 
     def run_started(self, start: RunStart) -> None:
         """Delete the flight recorder files of all but the most recent jobs."""

@@ -224,12 +224,28 @@ class Restorer:
                 "others not at all"
             )
 
-    def check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
-        """Reject a checkpoint that belongs to a different run. All ranks reach the same result."""
-        if set(meta.frozen) != set(self.arrays.model.parameters.whole.frozen):
+    def _check_frozen(self, meta: ckpt.Meta, where: str) -> None:
+        parameters = self.arrays.model.parameters
+        external = set(parameters.external.values if parameters.external else ())
+        if not external.isdisjoint(meta.frozen):
+            what = "the checkpoint stores the parameters of model.frozen with the module's buffers"
+            # Without any external tensor, the checkpoint needs the conservative layout.
+            is_partial = meta.external is not None or external <= set(meta.frozen)
+            raise FrozenWeightsError(
+                what, setting="model.frozen" if is_partial else "", agreed=True
+            )
+        stored = set(meta.external.tensors if meta.external else ())
+        is_changed = "model.frozen" in changed_settings(meta.config, self.config)
+        if set(meta.frozen) != set(parameters.whole.frozen) - stored or (
+            is_changed and {*meta.frozen, *stored} != {*parameters.whole.frozen, *external}
+        ):
             what = "the checkpoint was trained with a different set of frozen parameters"
             remedy = "keep model.frozen, or start a new run with this checkpoint as model.weights"
             raise _mismatch(what, "model.frozen", where, remedy)
+
+    def check(self, meta: ckpt.Meta, datasets: set[str], where: str) -> None:
+        """Reject a checkpoint that belongs to a different run. All ranks reach the same result."""
+        self._check_frozen(meta, where)
         self._check_dataset(meta, where)
         inputs = ckpt.read_input_spec(meta, where).named_as(self.task.spec)
         is_same_model = meta.parameters == self.arrays.layout()

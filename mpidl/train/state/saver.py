@@ -53,7 +53,7 @@ from mpidl.train.state.changes import settings_to_store
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
-from mpidl.usercode.code import is_code
+from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.copies import keep_earlier_copy, write_copies
 from mpidl.usercode.stored_models import StoredModel, find_pretrained_names, store_models
 
@@ -183,6 +183,8 @@ class Saver:
                 with suppress(MpidlError):  # a collate function may need a whole batch
                     read = feed.read_trial_batch
                     self._uses_chat_template = trains_with_template(module, self._pretrained, read)
+                    if self.context.is_root and self.config.model.name in SHIPPED:
+                        logger.notice(module.describe_inputs(read()))
 
     def _set_window(self, data: DataConfig) -> None:
         """Set the sampler's order and windows from `data`, and record them for checkpoints.

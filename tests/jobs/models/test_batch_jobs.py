@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from mpidl.cli.main import main
 from tests.jobs.helpers import finish, require, start
 from tests.paths import ROOT
 from tests.peak_memory import peak_bytes
@@ -51,3 +52,12 @@ def test_memory_does_not_grow_with_ten_times_the_input():
         out = f"--out={count}.parquet"
         peaks.append(peak_bytes(1, "predict", f"{MODULES}:Echo", "in.jsonl", out))
     assert peaks[1] - peaks[0] < 0.2 * Path("in.jsonl").stat().st_size
+
+
+def test_hanging_rank_is_reported_and_diagnosed(monkeypatch, capsys):
+    write_records(400, 0)
+    monkeypatch.setenv("MPIDL_WATCHDOG", "3")
+    job = finish(start(2, "mpidl", "predict", f"{MODULES}:Hanging", "in.jsonl", "--out=out.h5"))
+    assert job.status and "rank 1" in job.err and "predict_step" in job.err, job.err
+    assert main(["why", "out.h5", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["ranks"] == [1]

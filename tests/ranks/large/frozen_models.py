@@ -23,7 +23,7 @@ class Lora(nn.Module):
         self.first = nn.Linear(3, WIDTH)
         self.base = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(3))
         self.base[2].weight = self.base[0].weight
-        self.base.to(getattr(torch, dtype)).requires_grad_(False)
+        self.base.to(getattr(torch, dtype)).requires_grad_(use == "trainable")
         self.down, self.up = nn.Linear(WIDTH, 2, bias=False), nn.Linear(2, WIDTH, bias=False)
         self.last = nn.Linear(WIDTH, 1)
         self.register_buffer("shift", torch.rand(WIDTH), persistent=buffers)

@@ -226,3 +226,31 @@ def test_transformers_model_is_constructed_once(context, shared_path, constructi
     job = make_job(context, shared_path, "LoraStep", "zero3", use="peft")
     job.train(steps=1)
     assert constructions() == 1
+
+
+@pytest.mark.exhaustive("LoraStep-bfloat16-allreduce")
+@pytest.mark.parametrize(
+    ("name", "dtype", "sync"),
+    [
+        ("LoraStep", "bfloat16", "allreduce"),
+        ("Lora", "bfloat16", "zero3"),
+        ("LoraStep", "float32", "zero3"),
+    ],
+)
+def test_model_frozen_equals_freezing_in_the_constructor(context, shared_path, name, dtype, sync):
+    arguments = context, shared_path, name, sync, {"epochs": 1}
+    expected = make_job(*arguments, dtype=dtype).train("constructor")
+    job = make_job(*arguments, dtype=dtype, use="trainable", frozen=["base"])
+    job.train("cut", steps=2)
+    last = job.train("cut", resume=True)
+    assert external_of(job)
+    assert_same(expected, last)
+    torch.testing.assert_close(state_dict(last, context), state_dict(expected, context))
+    # Earlier releases stored these parameters in the flat buffers.
+    train_conservatively(job, "old", steps=2)
+    assert_same(train_conservatively(job, "whole"), job.train("old", resume=True))
+    job.train("moved", steps=2)
+    moved = state_dict(train_conservatively(job, "moved", resume=True), context)
+    torch.testing.assert_close(
+        moved, state_dict(last, context), atol=0.02, rtol=0, check_dtype=False
+    )

@@ -50,7 +50,7 @@ def test_layers_of_model_frozen_are_stored_once(context, shared_path, monkeypatc
     job = make_job(context, shared_path, "Idioms", options, sync=sync, train={"epochs": 1})
     expected = job.train("inline")
     monkeypatch.setattr(frozen, "MIN_BYTES", 1)
-    assert len(list(job.train(steps=2).parent.glob("frozen-*.h5"))) == 1 + bool(sync)
+    assert len(list(job.train(steps=2).parent.glob("frozen-*.h5"))) == 1
     assert_same(expected, job.train(resume=True))
 
 

@@ -35,7 +35,7 @@ def predict(predictor, rows):
 def check_uneven_batches(predictor, expected):
     """Run r batches on rank r, the first of which fails on rank 1."""
     context = predictor.context
-    assert predictor._weights.sharded
+    assert predictor.loaded.placement.weights.sharded
     with context.fail_together("predicting"):
         if context.rank == 1 and predictor.is_custom:
             with raises(MpidlError):

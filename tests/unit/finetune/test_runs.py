@@ -373,3 +373,40 @@ def test_the_tracked_state_does_not_grow_with_the_vocabulary():
         return sum(len(record.data) for record in Attributes(module).initial.values())
 
     assert count_bytes(300) - count_bytes(10) < 100
+
+
+def test_trained_head_keeps_the_meaning_of_its_classes_and_the_run_its_template():
+    names = {0: "Plain", 1: "Bad", 2: "Good"}
+    model, tokenizer = save_tiny(Path("base"), "BertForSequenceClassification", id2label=names)
+    texts = draw_texts(SAMPLES)
+    rows = [{"a": "z", "b": [t], "y": CLASSES[n]} for t, n in zip(texts, LABELS, strict=True)]
+    write_records("in.jsonl", rows)
+    run(r"shard in.jsonl --template {a}\n{b[0]} --out data")
+    run("init data --model base")
+    run("train run.toml --set optim.lr=1e-9 --set train.epochs=1 --set train.output=run")
+    run("predict run in.jsonl --out out.npz")
+    with torch.no_grad():
+        logits = torch.cat(
+            [model(**tokenizer(f"z {t}", return_tensors="pt")).logits for t in texts]
+        )
+    with np.load("out.npz") as file:
+        np.testing.assert_allclose(file["probability"], logits.softmax(1)[:, [1, 2, 0]], atol=1e-4)
+
+
+@pytest.mark.exhaustive("False")
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_plain_text_gets_an_end_token_and_experts_a_router_loss(is_legacy):
+    model, _ = save_tiny(Path("base"), "MixtralForCausalLM", router_aux_loss_coef=0.5)
+    write_records("in.jsonl", [{"text": "a b c"}] * SAMPLES)
+    run("shard in.jsonl --text text --out data")
+    run("init data --model base")
+    line = "train run.toml --set optim.momentum=0" + "".join(
+        f" --set {setting}" for setting in PLAIN
+    )
+    run(f"{line} --set train.max_steps=1" + " --set model.legacy_loss=true" * is_legacy)
+    run(f"{line} --resume")
+    tokens = torch.tensor([[5, 6, 7] if is_legacy else [5, 6, 7, 1]])
+    inputs = {"input_ids": tokens, "labels": tokens, "output_router_logits": not is_legacy}
+    bases.train_plainly(model, inputs, STEPS, LR)
+    trained = mpidl.load("run").module.model
+    torch.testing.assert_close(trained.state_dict(), model.state_dict(), rtol=1e-3, atol=1e-4)

@@ -14,6 +14,8 @@ from mpidl.data.storage import hdf5
 from mpidl.security.policy.access import sign_policy
 from mpidl.security.sealing import keys, reader
 from mpidl.storage.operation import close_journals
+from tests.tiny_models import save_tiny
+from tests.unit.data.records.test_files import FILES
 from tests.unit.security.site import write
 from tests.unit.storage import uses
 from tests.unit.storage.scan import TEXT, VALUE, Scanner
@@ -183,3 +185,31 @@ def test_planted_plaintext_write_is_found(scanner, monkeypatch, deleted):
     if deleted:
         Path("config.json").unlink()
     assert scanner.leaks() == ["config.json"]
+
+
+@pytest.mark.peer
+def test_encrypted_records_with_a_policy_and_an_audit_log(
+    scanner, own_site, monkeypatch, capfd, tmp_path
+):
+    save_tiny(tmp_path / "base", "LlamaForCausalLM")
+    rows = [{"text": f"a q q {TEXT} {number}"} for number in range(8)]
+    names = "plain.jsonl", "plain.csv", "groups.parquet"
+    for name in names:
+        (tmp_path / name).write_bytes(FILES[name](rows))
+        assert main(["seal", str(tmp_path / name), "--for", "ada"]) == 0
+    _enforce(own_site, monkeypatch, POLICY)
+    jsonl, csv, parquet = (tmp_path / name for name in names)
+    for line, status in (
+        (f"predict ../base {parquet} --out a.jsonl", 0),
+        (f"generate ../base --prompts {csv} --max-tokens 1 --out b.jsonl", 0),
+        (f"evaluate ../base --data {jsonl}", 0),
+        (f"shard {jsonl} --text text --out texts", 0),
+        ("init texts --model ../base --out texts.toml", 0),
+        ("train texts.toml --set model.max_length=2", 1),
+    ):
+        assert main(line.split()) == status, line
+    assert "q q" not in capfd.readouterr().err
+    assert main(f"predict ../base {csv} --header-row 2 --out c.jsonl".split()) == 1  # quotes a row
+    assert scanner.leaks() == []
+    log = b"".join(path.read_bytes() for path in Path("audit").rglob("*") if path.is_file())
+    assert log.count(b"base/model.safetensors") == 4

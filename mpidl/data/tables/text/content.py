@@ -25,6 +25,8 @@ from mpidl.data.tables.text.sheet_area import check_area, check_ods, excel_exten
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
+from mpidl.storage import decrypted_path
+from mpidl.storage.reading import content_size, open_plaintext
 
 WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _PARTS = {"[Content_Types].xml", "content.xml"}  # files in Excel and LibreOffice workbooks
@@ -33,9 +35,13 @@ _COMMA = re.compile(r"\D*[\d. ]+,\d+\D*")  # text that may be a number with a de
 
 def is_workbook(path: Path) -> bool:
     """Return whether a file is an Excel or LibreOffice workbook, judging by its content."""
-    head = TextBytes(path).head() if path.is_file() else b""
+    head = TextBytes(path).head(_SIGNATURE) if path.is_file() else b""
     if head.startswith(_ZIP):
-        with suppress(zipfile.BadZipFile, OSError, RuntimeError), zipfile.ZipFile(path) as archive:
+        with (
+            suppress(zipfile.BadZipFile, OSError, RuntimeError),
+            open_plaintext(path) as file,
+            zipfile.ZipFile(file) as archive,
+        ):
             return not _PARTS.isdisjoint(archive.namelist())
     return head.startswith(_OLD_EXCEL)
 
@@ -125,7 +131,8 @@ def _cell(value: Any) -> Any:
     return value.isoformat() if isinstance(value, date | time) else value
 
 
-HEAD = 1 << 18  # bytes that are read to detect the compression, encoding and dialect
+HEAD = 1 << 18  # bytes that are read to detect the dialect
+_SIGNATURE = 200  # bytes that show the compression and the encoding
 _ZIP = b"PK\x03\x04"
 MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 MAGIC[_ZIP] = "zip"
@@ -150,7 +157,7 @@ _DAMAGED = (
 
 @dataclass(frozen=True)
 class TextBytes:
-    """A text file that `open` presents uncompressed and in an ASCII-compatible encoding.
+    """A text file that `open` presents decrypted, uncompressed and ASCII-compatible.
 
     Attributes:
         content: The bytes, if the file is a pipe or a converted workbook.
@@ -173,8 +180,9 @@ class TextBytes:
         """Return the size of the text in bytes, or None if it is unknown before reading."""
         if self.packed or self.wide:
             return None
-        size = self.path.stat().st_size if self.content is None else len(self.content)
-        return size - self.start
+        if self.content is not None:
+            return len(self.content) - self.start
+        return content_size(self.path, self.path.stat().st_size) - self.start
 
     @contextmanager
     def open(self, offset: int = 0) -> Iterator[IO[bytes]]:
@@ -183,29 +191,35 @@ class TextBytes:
         Raises:
             DataError: The file cannot be read, or is damaged.
         """
+        with self.converting_errors(), ExitStack() as stack:
+            file: Any = io.BytesIO(self.content or b"")
+            if self.content is None:
+                file = stack.enter_context(open_plaintext(self.path))
+            if self.packed:
+                file = stack.enter_context(_UNPACK[self.packed](file))
+            skip(file, self.start)
+            if self.wide:
+                source = arrow.PythonFile(file, "r")
+                file = arrow.transcoding_input_stream(source, self.wide, "utf-8")
+            if self.packed or self.wide:
+                skip(file, offset)
+            else:
+                file.seek(self.start + offset)
+            yield file
+
+    @contextmanager
+    def converting_errors(self) -> Iterator[None]:
+        """Convert the errors of reading and decompressing the text to `DataError`."""
         try:
-            with reading(self.path), ExitStack() as stack:
-                file: Any = io.BytesIO(self.content or b"")
-                if self.content is None:
-                    file = stack.enter_context(open(self.path, "rb"))
-                if self.packed:
-                    file = stack.enter_context(_UNPACK[self.packed](file))
-                skip(file, self.start)
-                if self.wide:
-                    source = arrow.PythonFile(file, "r")
-                    file = arrow.transcoding_input_stream(source, self.wide, "utf-8")
-                if self.packed or self.wide:
-                    skip(file, offset)
-                else:
-                    file.seek(self.start + offset)
-                yield file
+            with reading(self.path):
+                yield
         except _DAMAGED as error:
             raise _damaged(self.path, error) from error
 
-    def head(self) -> bytes:
-        """Return the first `HEAD` bytes of the text."""
+    def head(self, size: int) -> bytes:
+        """Return the first `size` bytes of the text."""
         with self.open() as file:
-            return read_up_to(file, HEAD)
+            return read_up_to(file, size)
 
 
 def _damaged(path: Path, error: Exception) -> DataError:
@@ -220,14 +234,15 @@ def open_bytes(path: Path, sheet: str | None = None, expected: Collection[str] =
         DataError: The file is unreadable or damaged.
     """
     if is_workbook(path):
-        return read_sheet(path, sheet, expected)
+        with decrypted_path(path) as plain:
+            return replace(read_sheet(Path(plain), sheet, expected), path=path)
     with reading(path):
         text = TextBytes(path, None if path.is_file() else path.read_bytes())
-    head = text.head()
+    head = text.head(_SIGNATURE)
     packed = next((name for magic, name in MAGIC.items() if head.startswith(magic)), "")
     if packed:
         text = replace(text, packed=packed)
-        head = text.head()
+        head = text.head(_SIGNATURE)
     mark, encoding = next(((m, e) for m, e in MARKS.items() if head.startswith(m)), (b"", ""))
     wide = encoding if encoding != "utf-8" else ""
     return replace(text, wide=wide or _unmarked(head), start=len(mark))

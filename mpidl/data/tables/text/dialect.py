@@ -30,6 +30,12 @@ Row = tuple[int, list[str]]  # the number of a row's last line, and the row's ce
 csv.field_size_limit(max(csv.field_size_limit(), LONGEST))
 
 
+def parse_separator(value: str) -> str:
+    """Return the character for a --separator value."""
+    characters = {name: character for character, name in SEPARATORS.items()}
+    return characters.get(value, value.replace("\\t", "\t"))
+
+
 class QuoteError(csv.Error):
     """An unmatched quote in the row that starts at `line`."""
 
@@ -54,6 +60,7 @@ class Dialect:
         titles: The lines above a fixed-width table, which `spans` do not apply to.
         strict: Whether every line with the prefix is a comment. This holds if the user specifies
             the prefix, or if the first column is numeric and some lines are certainly comments.
+        quoted: Whether quotes enclose cells, instead of being text.
     """
 
     separator: str = ","
@@ -64,6 +71,7 @@ class Dialect:
     aligned: tuple[tuple[int, int], ...] = ()
     titles: frozenset[str] = frozenset()
     strict: bool = False
+    quoted: bool = True
 
     @staticmethod
     @lru_cache(1 << 12)
@@ -118,7 +126,13 @@ class Dialect:
             return
         if self.separator == " ":
             lines = (line.replace("\t", " ").strip() for line in lines)
-        reader = csv.reader(lines, delimiter=self.separator, strict=strict, skipinitialspace=True)
+        reader = csv.reader(
+            lines,
+            delimiter=self.separator,
+            strict=strict,
+            skipinitialspace=True,
+            quoting=csv.QUOTE_MINIMAL if self.quoted else csv.QUOTE_NONE,
+        )
         for cells in reader:
             yield reader.line_num, cells
 
@@ -160,7 +174,9 @@ class _Lines:
         raise StopIteration
 
 
-def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = None) -> Dialect:
+def find_dialect(
+    lines: Sequence[str], told: str = "", comment: str | None = None, quoted: bool = True
+) -> Dialect:
     """Return the dialect that gives most lines the same cell count; ties go to more numeric cells.
 
     Args:
@@ -171,7 +187,9 @@ def find_dialect(lines: Sequence[str], told: str = "", comment: str | None = Non
     ends = [n for n, line in enumerate(lines) if not line.strip() and 2 * n > len(lines) + 4]
     lines = [line for line in lines[: max(ends, default=None)] if line.strip()]  # omit a footer
     usual = max(COMMENTS, key=lambda mark: sum(line.lstrip().startswith(mark) for line in lines))
-    base = Dialect(told or ",", 1, usual if comment is None else comment, strict=bool(comment))
+    base = Dialect(
+        told or ",", 1, usual if comment is None else comment, strict=bool(comment), quoted=quoted
+    )
     rows = [line for line in lines if not base.is_marked(line)]
     rows = rows if base.strict or len(rows) > 1 else lines  # all ids may start with "#"
     rows = rows[: _TITLES + _LETTERS // max(map(len, rows), default=1)]

@@ -28,6 +28,9 @@ _WINDOWS = re.compile(
 )
 _OTHER = re.compile(b"[\xc0-\xfe]{4}")  # a run of accented letters suggests another alphabet
 WINDOWS = "cp1252"
+WINDOWS_NOTE = (
+    "the text is not in UTF-8, and is read as Windows-1252, as Excel writes it (--encoding)"
+)
 _FEW = 20  # minimum number of rows that are examined at each end of the file
 
 
@@ -41,6 +44,7 @@ class TextHints(msgspec.Struct, frozen=True):
         expected: Column names that the table should have.
         lines: The user's choice of the sheet and the lines that hold the table.
         inherited: The attributes of `lines` that come from a trained model, not from the user.
+        quoted: See `Dialect`.
     """
 
     header: bool | None = None
@@ -49,6 +53,7 @@ class TextHints(msgspec.Struct, frozen=True):
     expected: Collection[str] = ()
     lines: LinePlan = LinePlan()
     inherited: Collection[str] = ()
+    quoted: bool = True
 
 
 OPEN = TextHints()
@@ -63,15 +68,23 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
     Raises:
         DataError: The file is unreadable or empty.
     """
-    plan, encoding = said.lines, said.encoding or "utf-8"
+    plan = said.lines
     text = open_bytes(path, plan.sheet, said.expected)
+    raw = _head(text, max(plan.skip_rows or 0, plan.header_row or 0) + SAMPLE)
+    tail_bytes = 2 * ((plan.skip_footer or 0) + _FEW) * max([*map(len, raw), 1000])
+    return detect_rows(text, raw, said, min(tail_bytes, 2 * LONGEST))
+
+
+def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: int) -> TextRows:
+    """Detect the format of a text from its first lines `raw` and its last `tail_bytes` bytes."""
+    path = text.path
+    plan, encoding = said.lines, said.encoding or "utf-8"
     named, size = plan.header_row or 0, text.size
     above = max(plan.skip_rows or 0, named)
     footer = plan.skip_footer or 0
-    raw = _head(text, above + SAMPLE)
     if not any(line.strip() for line in raw):
         raise DataError("is empty", file=path, remedy="check the path")
-    tail, end = read_tail(text, encoding, 2 * (footer + _FEW) * max(*map(len, raw), 1000))
+    tail, end = read_tail(text, encoding, tail_bytes)
     offsets = list(accumulate(map(len, raw), initial=0))
     if above >= len(raw) or footer > len(tail):
         remedy = "check --skip-rows, --header-row and --skip-footer"
@@ -86,13 +99,15 @@ def open_rows(path: Path, said: TextHints) -> TextRows:
 
     separator = "," if text.is_workbook else said.separator or (told[1] if told else "")
     dialect = find_dialect(
-        sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment)
+        sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment), said.quoted
     )
     footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     header = _find_header(sample(footer), dialect, said, path)
     lines = above + header.lines - bool(named)
     if said.encoding is None and is_windows(b"".join(raw[:lines])):
-        return note_windows(open_rows(path, structs.replace(said, encoding=WINDOWS)))
+        return note_windows(
+            detect_rows(text, raw, structs.replace(said, encoding=WINDOWS), tail_bytes)
+        )
     rows = TextRows(text, dialect, header, encoding, offsets[lines], lines, end, size)
     if plan.skip_footer is None:
         footer += count_summaries(rows, tail[: len(tail) - footer])
@@ -152,8 +167,7 @@ def is_windows(data: bytes) -> bool:
 
 def note_windows(rows: TextRows) -> TextRows:
     """Return the rows with a note that they are read as Windows-1252."""
-    note = "the text is not in UTF-8, and is read as Windows-1252, as Excel writes it (--encoding)"
-    return replace(rows, header=replace(rows.header, notes=(*rows.header.notes, note)))
+    return replace(rows, header=replace(rows.header, notes=(*rows.header.notes, WINDOWS_NOTE)))
 
 
 def is_table(path: Path) -> bool:

@@ -14,6 +14,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from mpidl.accelerator.gpus import current_gpu, generator_of
+from mpidl.nn.frozen import matches_any_pattern
 from mpidl.nn.torch.binding import is_trainable
 from mpidl.nn.torch.device import PROCESSORS, Seeding, seed_of
 from mpidl.nn.torch.lightning.classes import is_lightning
@@ -135,7 +136,17 @@ class ModuleFactory:
         choice = self.options.external
         if choice is False or has_lazy_tensors(module):
             return {}
-        frozen = {name: p for name, p in real_parameters(module).items() if not p.requires_grad}
+        selected = {
+            id(tensor)
+            for name, tensor in module.named_parameters(remove_duplicate=False)
+            if matches_any_pattern(name, self.options.frozen)
+        }
+        frozen = {
+            name: tensor
+            for name, tensor in real_parameters(module).items()
+            if not tensor.requires_grad
+            or (id(tensor) in selected and name not in self.options.flat)
+        }
         is_sharded = self.pager is not None and self.pager.is_large(frozen.values())
         has_half = not self.cast and any(tensor.dtype in HALF for tensor in frozen.values())
         return frozen if choice or is_sharded or has_half else {}
@@ -163,6 +174,8 @@ class ModuleFactory:
         before = {name: tensor.dtype for name, tensor in named_tensors(module).items()}
         half = {name: tensor for name, tensor in module.named_parameters() if tensor.dtype in HALF}
         frozen = self._find_frozen(module) if half and not self.cast else {}
+        for tensor in frozen.values():
+            tensor.requires_grad_(False)
         if self.cast == torch.float64:
             module.double()
         elif not frozen.keys().isdisjoint(half):

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import torch
 
+from mpidl import step
+from mpidl.comm import phases
 from mpidl.inference.results import store
 
 
@@ -73,3 +75,16 @@ class Lines:
         if self.values[index] < 0:
             raise ValueError("bad line")
         return {"x": torch.tensor(self.values[index])}
+
+
+class Hanging(torch.nn.Module):
+    """Rank 1 hangs in its first chunk. Rank 0 waits for that, so that it leaves one."""
+
+    def predict_step(self, batch):
+        if phases.current()[0] == "forward":
+            if step.current().rank == 1:
+                Path("hangs").touch()
+                time.sleep(600)
+            while not Path("hangs").exists():
+                time.sleep(0.01)
+        return batch["x"]

@@ -5,9 +5,11 @@ import json
 from pathlib import Path
 
 import numpy as np
+import pyarrow as arrow
 import pytest
 from pyarrow import parquet
 
+from mpidl.cli.main import main
 from mpidl.inference.runner import ModuleRunner
 from tests.tiny_models import LENGTH, draw_texts, save_tiny
 from tests.unit.inference.jobs.test_batch_job import read_jsonl, write_jsonl
@@ -110,3 +112,82 @@ def test_folder_of_images_with_a_damaged_file(command):
     with torch.no_grad():
         logits = model(**processor(images=list(pixels[::2]), return_tensors="pt")).logits
     np.testing.assert_allclose([row["probability"] for row in rows], logits.softmax(1), atol=1e-5)
+
+
+def test_layouts_of_one_question_get_one_reply(command):
+    save_tiny(Path("base"), "LlamaForCausalLM")
+    chat = [{"role": "user", "content": "a b"}, {"role": "assistant", "content": "c c c"}]
+    turns = [{"from": "human", "value": "a b"}, {"from": "gpt", "value": "d"}]
+    line = "generate base --max-tokens 4 --temperature 0 --ignore-eos --prompts in.jsonl"
+    replies = set()
+    for record, options in (
+        ({"prompt": "a b"}, "--prompts in.jsonl"),
+        ({"messages": chat}, ""),
+        ({"conversations": turns}, ""),
+        ({"instruction": "a", "input": "b", "output": "c", "text": "a b c"}, ""),
+        ({"custom_id": "r", "body": {"messages": chat[:1]}}, ""),
+        ({"n": 1, "q": "a b", "a": "c"}, "--text q,a --read n=id"),
+        ({"category": "math", "turns": ["a b", "c"]}, "--template {turns[0]}"),
+    ):
+        write_jsonl("in.jsonl", [record])
+        replies |= {row["text"] for row in command(f"{line} {options}")["texts"]}
+    assert len(replies) == 1
+    assert "--template" in command(line, fails=True)  # the category is not a prompt
+
+
+@pytest.mark.parametrize(("names", "labels"), [("CAB", [1, 2, 0]), ("xyz", [0, 1, 2])])
+def test_classes_of_a_file_are_matched_by_name_or_else_by_position(command, names, labels):
+    save_tiny(Path("base"), "BertForSequenceClassification", id2label=dict(enumerate("abc")))
+    texts = draw_texts(3)
+    write_jsonl("in.jsonl", [{"text": t, "label": n} for t, n in zip(texts, "abc", strict=True)])
+    features = {"label": {"_type": "ClassLabel", "names": list(names)}}
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})}
+    parquet.write_table(
+        arrow.table({"text": texts, "label": labels}, metadata=metadata), "in.parquet"
+    )
+    assert command("evaluate base --data in.parquet") == command("evaluate base --data in.jsonl")
+
+
+def test_job_shows_its_input_counts_losses_and_keeps_all_ids(command, capsys):
+    save_tiny(Path("base"), "BertModel")
+    rows = [{"q_id": 1, "doc_id": "d", "query": "a", "text": t} for t in ("b ?", "a " * 99)]
+    write_jsonl("in.jsonl", rows)
+    assert main(["predict", "base", "in.jsonl", "--truncate", "--out", "out.jsonl", "--json"]) == 0
+    out, err = capsys.readouterr()
+    assert "ignored: query" in err and err.count("b <unk>") == 1
+    assert json.loads(out)["truncated"] == json.loads(out)["unknown_tokens"] == 1
+    assert [(row["q_id"], row["doc_id"]) for row in read_jsonl("out.jsonl")] == [(1, "d")] * 2
+
+
+@pytest.mark.parametrize(
+    ("config", "term"),
+    [
+        (
+            {"model_type": "whisper", "architectures": ["WhisperForConditionalGeneration"]},
+            "predict_step",
+        ),
+        (
+            {"model_type": "llama", "architectures": ["MyForCausalLM"], "auto_map": {"a": "b"}},
+            "remote",
+        ),
+    ],
+)
+def test_predict_and_init_reject_the_same_models(command, config, term):
+    save_tiny(Path("base"), "LlamaForCausalLM")
+    Path("base/config.json").write_text(json.dumps(config))
+    write_jsonl("in.jsonl", [{"text": "a"}])
+    command("shard in.jsonl --text text --out set")
+    assert term in command("predict base in.jsonl --out out.jsonl", fails=True)
+    assert term in command("init set --model base --out new.toml", fails=True)
+
+
+@pytest.mark.parametrize("name", ["Bert", "Roberta", "XLMRoberta", "DistilBert", "MPNet"])
+def test_packed_texts_get_the_embeddings_of_single_texts(command, name):
+    model, tokenizer = save_tiny(Path("base"), f"{name}Model")
+    texts = [*draw_texts(20, 28), "a <unk> <end> b"]  # these are padding tokens of some models
+    write_jsonl("in.jsonl", [{"text": text} for text in texts])
+    command("predict base in.jsonl --out out.npz")
+    with torch.no_grad(), np.load("out.npz") as file:
+        states = (model(torch.tensor([tokenizer.encode(t)])).last_hidden_state for t in texts)
+        expected = torch.cat([state.mean(1) for state in states])
+        np.testing.assert_allclose(file["embedding"], expected, atol=2e-5)

@@ -1,0 +1,65 @@
+"""Runs a batch job under the watchdog and the flight recorder, as training does."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from mpidl.comm import phases
+from mpidl.comm.context import Context
+from mpidl.errors import ConfigError, DataError, SecurityError
+from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
+from mpidl.fault.limits import start_watchdog
+from mpidl.fault.recorder import Recorder, open_recorder
+
+
+class JobMonitor:
+    """Reports a hanging rank, and keeps flight records beside an output until it is complete.
+
+    Attributes:
+        is_complete: Set it when the job has written its output.
+    """
+
+    def __init__(self, out: Path | None, context: Context) -> None:
+        self.is_complete = False
+        self._context = context
+        self._folder = None if out is None else batch_folder(out)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Monitor the job in a `with` block. Collective."""
+        context = self._context
+        folder = self._folder
+        phases.enter("setup", 0)
+        start_watchdog("auto", None, context)
+        has_place = folder and context.on_root(folder.parent.is_dir, "checking --out", bool)
+        recorder = open_recorder(folder, context) if folder and has_place else None
+        if folder is None or recorder is None:
+            yield
+            return
+        try:
+            yield
+        except BaseException as error:
+            recorder.close(error)
+            if isinstance(error, ConfigError | DataError | SecurityError) and error.agreed:
+                self._remove(recorder.path.parent, folder)  # the message tells more
+            raise
+        self._finish(recorder, folder)
+
+    def _finish(self, recorder: Recorder, folder: Path) -> None:
+        recorder.end("finished" if self.is_complete else "stopped")
+        recorder.close()
+        if self.is_complete:
+            self._remove(folder / FOLDER, folder)
+        elif self._context.is_root:
+            prune_jobs(folder)
+
+    def _remove(self, records: Path, folder: Path) -> None:
+        self._context.barrier()
+        if self._context.is_root:
+            shutil.rmtree(records, ignore_errors=True)
+            for empty in (folder / FOLDER, folder):
+                with suppress(OSError):
+                    empty.rmdir()

@@ -1,0 +1,425 @@
+"""The models behind a `Predictor`: a run, or a PyTorch module without one."""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import numpy as np
+
+from mpidl import checkpoint as ckpt
+from mpidl.backend import Ops
+from mpidl.checkpoint.file.format import compute_digest
+from mpidl.checkpoint.settings import compare_model_files
+from mpidl.collectives.backend import announce_gpus, create_ops_together
+from mpidl.comm.context import Context
+from mpidl.config import Config, ModelConfig
+from mpidl.data.admission import DataAccess
+from mpidl.data.schema.plan import OPEN
+from mpidl.errors import ConfigError
+from mpidl.extras import load_extra
+from mpidl.inference.code_choice import check_trained_layout, choose_config, untrained_config
+from mpidl.inference.quantization import quantized
+from mpidl.inference.source import ModelOptions, ModelSource, SourceKind, locate_model
+from mpidl.log import logger
+from mpidl.modeling.build import build_for_data, check_same_parameters
+from mpidl.modeling.chat_template import was_trained_with_template
+from mpidl.modeling.custom.build import build_step_model, step_layer
+from mpidl.modeling.frozen import as_saved
+from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.python_state import load_python_state, python_state_of
+from mpidl.models.custom import is_in_pytorch
+from mpidl.nn import Forward, Model
+from mpidl.optim import RunState
+from mpidl.pretrained.folder import digest_files
+from mpidl.pretrained.processor import Processor
+from mpidl.step import StepContext
+from mpidl.storage import current_operation
+from mpidl.task import InputSpec, Task, regrid
+from mpidl.task.custom import SPEC
+from mpidl.task.spec import CUSTOM
+from mpidl.usercode.code import SHIPPED, is_code
+from mpidl.usercode.stored_models import StoredModels, using_stored
+
+if TYPE_CHECKING:
+    from mpidl.inference.runner import ModuleRunner
+    from mpidl.nn.torch.device import TorchDevice
+    from mpidl.pretrained.model import PretrainedModule
+
+BATCH = 32  # records of a forward pass, if there is no run to take them from
+
+
+class Replicated:
+    """Places all weights of a model on every rank. Subclasses distribute them."""
+
+    def check(self, saved: ckpt.StoredWeights) -> None:
+        """Reject a checkpoint that cannot be placed. Collective."""
+
+    def check_rebuilding(self, action: str) -> None:
+        """Reject an action for which the model would be constructed again."""
+
+    def build_model(self, config: Config, task: Task, ops: Ops) -> Model:
+        """Build the model of a run, without its weights."""
+        if task.spec.task == CUSTOM:
+            return build_step_model(config.model, ops, config.train.precision)
+        return build_for_data(config.model, task, ops)
+
+    def open_module(
+        self, source: ModelSource, options: ModelOptions, config: ModelConfig, ops: Ops
+    ) -> Any:
+        """Load a module that has no run."""
+        from mpidl.inference.loading import open_module
+
+        return open_module(source, options, config, self.device(ops))
+
+    def device(self, ops: Ops) -> TorchDevice:
+        """Return the device on which a module runs."""
+        from mpidl.nn.torch.device import device_of
+
+        return device_of(ops)
+
+    def digest(self, model: Model, meta: ckpt.Meta) -> str:
+        """Return a fingerprint of a run's parameters, layer state and quantization settings."""
+        buffers = (model.parameters.values, model.parameters.state)
+        quantization = msgspec.json.encode(meta.quantized)
+        parts = [compute_digest(np.asarray(model.ops.to_host(array))) for array in buffers]
+        parts += [meta.external.digest] if meta.external else []
+        return "".join([*parts, hashlib.sha256(quantization).hexdigest()])
+
+
+class LoadedModel(ABC):
+    """A model with its settings. `Predictor` describes most attributes.
+
+    Attributes:
+        files: The files that it was loaded from.
+        release: The release that wrote its checkpoint, or "".
+        first_version: The version that the first job of its run has recorded, or "".
+        decodes_images: Whether image files are decoded as `mpidl shard` does.
+    """
+
+    has_run: bool
+    path: Path
+    files: Sequence[Path]
+    title: str
+    config: Config
+    spec: InputSpec
+    task: Task
+    batch_size: int
+    stored_models: StoredModels
+    loss_state: RunState | None = None
+    release = ""
+    first_version = ""
+    decodes_images = True
+
+    def __init__(
+        self,
+        context: Context,
+        backend: str,
+        options: ModelOptions | None,
+        placement: Replicated,
+        *,
+        pytorch: bool,
+    ) -> None:
+        self.options = options or ModelOptions()
+        self.placement = placement
+        self.position = StepContext(split="validation", rank=context.rank, ranks=context.size)
+        self.ops = create_ops_together(backend, context, pytorch=pytorch)
+        self.scoring_ops = self.ops
+        announce_gpus(self.ops, context)
+
+    @property
+    @abstractmethod
+    def network(self) -> Any:
+        """The `Model` or the PyTorch module."""
+
+    @abstractmethod
+    def _create_runner(self) -> ModuleRunner: ...
+
+    @abstractmethod
+    def compute_digest(self) -> str:
+        """Return a fingerprint of the weights."""
+
+    @abstractmethod
+    def step_model(self) -> Model:
+        """Return the model for `validation_step`."""
+
+    def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        """Adapt the model to samples of another grid size, if it has a fixed one."""
+
+    def is_chat(self) -> bool:
+        """Return whether prompts go through the chat template, if there is one."""
+        return True
+
+    @property
+    def sole_argument(self) -> str:
+        """The only input of `forward`, if the columns of a table may form it; else ""."""
+        return ""
+
+    @property
+    def device(self) -> TorchDevice:
+        """The device of a PyTorch module."""
+        return self.placement.device(self.ops)
+
+    @cached_property
+    def runner(self) -> ModuleRunner:
+        """Calls the methods of a PyTorch module."""
+        return self._create_runner()
+
+    @cached_property
+    def pretrained(self) -> PretrainedModule | None:
+        """The module, if it is one of mpidl's own for a Hugging Face model."""
+        if self.spec.task != CUSTOM:
+            return None
+        from mpidl.pretrained.model import PretrainedModule
+
+        module = self.runner.module
+        return module if isinstance(module, PretrainedModule) else None
+
+    @cached_property
+    def processor(self) -> Processor | None:
+        """The processor of `pretrained`."""
+        return None if self.pretrained is None else self._configure(self.pretrained.processor)
+
+    def _configure(self, processor: Processor) -> Processor:
+        return processor.with_settings(truncate=True) if self.options.truncate else processor
+
+    def describe(self) -> dict[str, str]:
+        """Return the name of the model and of the code that runs."""
+        about = {"model": str(self.path)}
+        if (code := self.config.model.found()) is not None:
+            checksum = "" if code.name in SHIPPED else f" (SHA-256 {code.sha256[:16]})"
+            about["code"] = code.name + checksum
+        return about
+
+
+class LoadedRun(LoadedModel):
+    """The model of a checkpoint. The caller loads its weights. Collective.
+
+    Args:
+        code: A module that replaces the code of the run.
+    """
+
+    has_run = True
+
+    def __init__(
+        self,
+        path: Path,
+        meta: ckpt.Meta,
+        context: Context,
+        backend: str,
+        placement: Replicated,
+        options: ModelOptions | None = None,
+        code: str = "",
+    ) -> None:
+        super().__init__(
+            context, backend, options, placement, pytorch=is_in_pytorch(meta.parameters)
+        )
+        activity = f"building the model of {path} for inference"
+        with context.fail_together(activity), using_stored(meta.pretrained):
+            self.config = choose_config(meta, path, code, announce=context.is_root)
+            self.spec = read_trained_spec(meta, path)
+            self.task = self.config.task.create(self.spec)
+            with as_saved(meta), _sparing_memory(bool(meta.pretrained)):
+                self.model = placement.build_model(self.config, self.task, self.ops)
+            if code:
+                check_trained_layout(meta, self.model, path)
+            compare_model_files(self.config, meta, context)
+            self.inputs = self.own_inputs = Inputs(self.task, self.model)
+            self.through: Forward = self.task.through_samples(self.model)
+        self.path = path
+        self.files = (path,)
+        self.meta = meta
+        self.title = self.config.model.name
+        self.stored_models = meta.pretrained
+        self.release = meta.release
+        self.first_version = str(meta.origins[0].environment.get("mpidl")) if meta.origins else ""
+        self.batch_size = max(self.config.train.global_batch // self.config.train.micro_batches, 1)
+        self.position = self._find_position()
+
+    def _find_position(self) -> StepContext:
+        meta, epochs = self.meta, self.config.train.epochs
+        steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
+        epoch = max(meta.epoch - (meta.epoch_step == 0), 0)
+        totals: dict[str, Any] = {"epoch_steps": steps, "total_steps": epochs * steps}
+        return replace(self.position, step=meta.step, epoch=epoch, epochs=epochs, **totals)
+
+    @property
+    def network(self) -> Model:
+        return self.model
+
+    def _create_runner(self) -> ModuleRunner:
+        from mpidl.inference.runner import ModuleRunner
+
+        layer = step_layer(self.model)
+        return ModuleRunner(layer.module, self.device, self.title, layer)
+
+    def _configure(self, processor: Processor) -> Processor:
+        if self.options.tokenizer:
+            what = "a fine-tuned model always uses the tokenizer that it was trained with"
+            raise ConfigError(what, option="--tokenizer", remedy="omit the option")
+        return super()._configure(processor)
+
+    def compute_digest(self) -> str:
+        return self.placement.digest(self.model, self.meta)
+
+    def step_model(self) -> Model:
+        return self.model
+
+    def is_chat(self) -> bool:
+        return was_trained_with_template(self.meta, self.config)
+
+    def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        task = regrid(self.task, shapes)
+        if task is self.task or self.meta.quantized is not None:
+            return
+        self.placement.check_rebuilding("take another grid size than that of the training data")
+        with as_saved(self.meta):
+            model, trained = (
+                build_for_data(self.config.model, task, self.ops),
+                self.model.parameters,
+            )
+        check_same_parameters(self.model, model)
+        model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
+        for name in filter(trained.is_external, trained.state_slots):
+            model.parameters.assign(name, trained.value(name))
+        model.parameters.untouched = False
+        load_python_state(model, python_state_of(self.model))
+        self.task, self.spec, self.model = task, task.spec, model
+        self.inputs = self.own_inputs = Inputs(task, model)
+        self.through = task.through_samples(model)
+
+
+class LoadedModule(LoadedModel):
+    """A PyTorch module or a Hugging Face model, without a run. Collective."""
+
+    has_run = False
+    spec = SPEC
+    batch_size = BATCH
+
+    def __init__(
+        self,
+        name: Path | str,
+        context: Context,
+        backend: str,
+        placement: Replicated,
+        options: ModelOptions | None,
+    ) -> None:
+        with context.fail_together(f"loading {name}"):
+            load_extra("torch", f"the model {name}")
+        super().__init__(context, backend, options, placement, pytorch=True)
+        with context.fail_together(f"loading {name} for inference"), ExitStack() as verified:
+            source = self._source = locate_model(name, self.options)
+            for file in source.files if context.is_root else ():
+                verified.enter_context(_verify_signature(file))
+            self.config = untrained_config(source.code, self.options.model_arg)
+            self.task = self.config.task.create(self.spec)
+            with _sparing_memory(bool(self.options.dtype)):
+                self._module = self._open()
+        self.path = source.path
+        self.files = source.files
+        self.title = self.config.model.name if source.folder is None else source.folder.name
+        self.stored_models = {}
+        self.decodes_images = not isinstance(getattr(self._module, "processor", None), Processor)
+        pooling = self.describe().get("pooling")
+        if context.is_root and pooling and not self.options.pooling:
+            logger.notice(f"embeddings of {name}: {pooling} (see --pooling)")
+        if context.is_root and source.code and not source.weights:
+            logger.notice(f"{name} has the weights that its constructor sets (see --weights)")
+
+    def _open(self) -> Any:
+        return self.placement.open_module(self._source, self.options, self.config.model, self.ops)
+
+    @property
+    def network(self) -> Any:
+        return self._module
+
+    @property
+    def sole_argument(self) -> str:
+        return "" if self.processor else self.runner.sole_argument
+
+    def _create_runner(self) -> ModuleRunner:
+        from mpidl.inference.runner import ModuleRunner
+
+        return ModuleRunner(self._module, self.device, self.title)
+
+    def compute_digest(self) -> str:
+        return digest_files(self.files)
+
+    def step_model(self) -> Model:
+        self.placement.check_rebuilding("run the validation_step of a module without a run")
+        if self.processor is not None:
+            what = "a Hugging Face model without a run cannot be evaluated on a stored dataset"
+            remedy = "give the file of records, or the folder of images"
+            raise ConfigError(what, where=self.title, remedy=remedy)
+        from mpidl.inference.loading import wrap_for_evaluation
+
+        return wrap_for_evaluation(self._module, self._open, self.config.model, self.ops)
+
+    def describe(self) -> dict[str, str]:
+        about = super().describe() | {"model": self.title}
+        if (folder := self._source.folder) is not None:
+            about["code"] = f"{type(self._module.model).__name__} of transformers"
+            about |= {"revision": folder.revision} if folder.revision else {}
+            about |= {"pooling": self._module.head.describe()} if self._module.head else {}
+        return about
+
+
+def open_loaded_model(
+    name: Path | str,
+    context: Context,
+    backend: str,
+    options: ModelOptions | None,
+    placement: Replicated,
+    *,
+    ema: bool = True,
+) -> LoadedModel:
+    """Load any model with its weights; `Predictor` describes the arguments. Collective."""
+
+    def find() -> tuple[SourceKind, Path, str]:
+        source = locate_model(name, options)  # only this rank downloads
+        current_operation().authorize_model(source.path, source.files)
+        return source.kind, source.path, source.code
+
+    kind, file, code = context.on_root(find, f"loading {name}", tuple[SourceKind, Path, str])
+    if kind != "checkpoint":
+        return LoadedModule(name, context, backend, placement, options)
+    with ckpt.open_weights(file, context, _verify_signature, ema=ema) as saved:
+        placement.check(saved)
+        run = LoadedRun(saved.path, saved.meta, context, backend, placement, options, code)
+        run.loss_state = saved.state if is_code(run.config.loss.name) else None
+        quantized.load(saved, run.model)
+    return run
+
+
+def _sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
+    """Return a context in which `from_pretrained` converts weights without keeping both copies."""
+    if not is_pretrained:
+        return nullcontext()
+    from mpidl.nn.torch.mapped import releasing_mapped_pages
+
+    return releasing_mapped_pages()
+
+
+def _verify_signature(file: Path) -> AbstractContextManager[None]:
+    return DataAccess.of_site().file(file)
+
+
+def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
+    """Return the input schema (`InputSpec`) of a checkpoint, with a fix for mpidl 0.3.0.
+
+    In 0.3.0, `mpidl index` stored no reading plan (the options with which files are parsed).
+    Without a plan, readers ignore the `valid_range` attribute, although such models were trained
+    with out-of-range values replaced by the mean. These checkpoints therefore get an empty plan.
+    Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
+    """
+    spec = ckpt.read_input_spec(meta, str(path))
+    if spec.plan is None and spec.missing and "plan" in meta.inputs:
+        return msgspec.structs.replace(spec, plan=OPEN)
+    return spec

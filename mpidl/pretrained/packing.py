@@ -1,0 +1,64 @@
+"""Sequence packing for text encoders: several texts share a row, so that little padding remains.
+
+A small chunk of a batch job has too few texts of similar lengths to fill a padded batch. Each text
+keeps its own positions, and a block-diagonal mask limits attention to the text itself.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+# In these classes of transformers 5, tokens interact only through attention with the given mask.
+_ENCODERS = ("BertModel", "RobertaModel", "XLMRobertaModel", "DistilBertModel", "MPNetModel")
+
+
+def supports_packing(model: Module) -> bool:
+    """Return whether packing leaves a model's hidden states unchanged, except for rounding."""
+    transformers = sys.modules["transformers"]
+    name = type(model).__name__
+    return bool(
+        name in _ENCODERS
+        and type(model) is getattr(transformers, name)
+        and transformers.__version__.startswith("5.")
+        and not getattr(model.config, "is_decoder", False)
+        and model.dtype == torch.float32
+        and model.device.type == "cpu"  # a GPU would wait for the host to arrange the rows
+    )
+
+
+def pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], Tensor]:
+    """Pack a batch that is padded on the right.
+
+    Returns:
+        The model's inputs, and the index of each padded token among the flattened packed tokens.
+    """
+    is_token = inputs["attention_mask"].bool()
+    lengths = is_token.sum(1).tolist()
+    filled = [0] * (sum(lengths) // max(lengths))
+    starts = []
+    for length in lengths:
+        row = filled.index(min(filled))
+        starts.append((row, filled[row]))
+        filled[row] += length
+    width = max(filled)
+    positions = torch.arange(is_token.shape[1]).expand_as(is_token)
+    places = torch.tensor([[row * width + start] for row, start in starts]) + positions * is_token
+    if (padding := model.embeddings.position_embeddings.padding_idx) is not None:  # as in RoBERTa
+        is_counted = inputs["input_ids"] != padding
+        positions = is_counted.cumsum(1) * is_counted + padding
+
+    def pack(values: Tensor) -> Tensor:
+        packed = values.new_zeros(len(filled) * width)
+        packed[places[is_token]] = values[is_token]
+        return packed.view(-1, width)
+
+    packed = {name: pack(values) for name, values in {**inputs, "position_ids": positions}.items()}
+    texts = pack(torch.arange(1, len(lengths) + 1)[:, None].expand_as(is_token))
+    is_hidden = texts[:, None, :, None] != texts[:, None, None, :]
+    packed["attention_mask"] = is_hidden.float() * torch.finfo(torch.float32).min
+    return packed, places
