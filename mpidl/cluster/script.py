@@ -94,7 +94,7 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     pieces = {
         "@LAUNCHER@": launcher,
         "@COMMAND@": COMMANDS[script.kind],
-        "@OPTIONS@": " ".join(options),
+        "@OPTIONS@": "\n    ".join(options),
         "@PYTHON@": PYTHON.format(shlex.quote(script.python)) if script.python else "python=python",
         "@LAUNCH@": command,
         "@NOTES@": script.notes or shlex.quote(script.path),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.comm import launcher
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker
@@ -98,7 +99,7 @@ class NodeLaunchers:
             return shared.rank_command()[-1].encode()
 
         # The host is omitted, since each node may know it under another name.
-        name = repr((endpoint.partition(":")[2], settings.run_id, os.environ.get("SLURM_JOB_ID")))
+        name = repr((endpoint.partition(":")[2], settings.run_id, launcher.job_id()))
         parent = Path(settings.run_dir or RUNS).absolute()
         label = str(settings.per_node or 1)
         answer = meet(parent, name, self.node_rank, self._count, decide, label=label)

@@ -80,7 +80,7 @@ class Mpi:
     def batch(self, output: str, *options: str, **extra: str) -> subprocess.Popen[str]:
         """Start the batch script of a training as SLURM does."""
         script = str(ROOT / "scripts" / "slurm" / "train.sbatch")
-        given = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": "12"} | extra
+        given = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": "12", "MPIRUN": "mpirun"} | extra
         return self.start(
             "bash", script, str(self.run / "run.toml"), *self.settings(output), *options, **given
         )
@@ -103,7 +103,7 @@ def mpi(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     np.savez(run / "all.npz", **arrays)
     found.mpidl("shard", str(run / "all.npz"), "--out", str(run / "data"), "--split", "0.8,0.2")
     (run / "run.toml").write_text(CONFIG.format(folder=run / "data"))
-    note = f'#!/bin/sh\necho scontrol "$@" >>{run}/calls\n'
+    note = f'#!/bin/sh\n[ "$1" != requeue ] || echo scontrol "$@" >>{run}/calls\n'
     (run / "scontrol").write_text(note)
     (run / "scontrol").chmod(0o755)
     return found
@@ -124,7 +124,8 @@ def ranks_of(output: Path) -> list[int]:
             words = (process / "cmdline").read_bytes().split(b"\0")
         except OSError:  # it has ended
             continue
-        if f"train.output={output}".encode() in words and b"python" in words[0]:
+        is_rank = b"python" in words[0] and b"mpidl.cluster.allocation" not in words
+        if f"train.output={output}".encode() in words and is_rank:
             found.append(int(process.name))
     return found
 

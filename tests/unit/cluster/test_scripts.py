@@ -227,6 +227,7 @@ PROBED = """#!/bin/bash
 """
 
 
+@pytest.mark.quick("pbs-76-1-True", "slurm-1-2-False")
 @pytest.mark.parametrize(
     ("name", "status", "alive", "is_requeued"),
     [

@@ -197,7 +197,8 @@ probe() (
 )
 
 options=(--scheduler="$scheduler" --launcher="$launcher" --notes="$notes")
-options+=(--notice=120 --signal='signal_ranks $job || kill -USR1 $job')
+options+=(--notice=120
+    --signal='signal_ranks $job || kill -USR1 $job')
 [ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
 set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json
