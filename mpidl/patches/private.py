@@ -192,3 +192,7 @@ def end_backend(backend: Any, *, abort: bool) -> None:
 def has_compiled() -> bool:
     """Return whether torch.compile has compiled anything with its default backend."""
     return "torch._inductor.compile_fx" in sys.modules
+
+
+# Python
+before_thread_shutdown = _find("threading._register_atexit", "complete a write at exit")

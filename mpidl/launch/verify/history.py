@@ -242,6 +242,6 @@ def judge_restart(
     if current[0].state or current[0].counts:
         return RestartVerdict(None, remark="the state is not from a recorded checkpoint")
     # Other initial weights cannot be told from wrong ones.
-    lost = {name: result for name, result in parts.items() if not result}
+    lost: Matches = {name: result for name, result in parts.items() if not result}
     is_lost = False in lost.values()
     return RestartVerdict(None, lost, f"as in a start from step 0; {remark}" if is_lost else "")

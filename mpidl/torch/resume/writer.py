@@ -21,6 +21,7 @@ from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.loading.training import read_memory_limit
 from mpidl.environment import TRIAL
+from mpidl.patches.private import before_thread_shutdown
 from mpidl.torch.resume.group import GlooCommunicator
 
 SMALL = 1 << 20  # bytes of a checkpoint that is not worth a thread
@@ -51,7 +52,7 @@ def _join_at_exit() -> None:
             if thread.name == THREAD_NAME:
                 thread.join()
 
-    threading._register_atexit(join)  # type: ignore[attr-defined]
+    before_thread_shutdown(join)
 
 
 class CommitWriter:
