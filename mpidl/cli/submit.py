@@ -58,7 +58,7 @@ class SubmitCommand(Command, frozen=True):
         cores_per_rank: Cores per rank (default: the node's cores divided by its ranks).
         gpus_per_node: GPUs per node (default: all).
         time: Time limit of each job, as HH:MM:SS or in minutes.
-        notice: Seconds before the time limit at which the job is told to save (default: 120, more
+        notice: Seconds before the time limit at which the job gets SIGUSR1 (default: 120, more
             for a large model, and at most a quarter of the limit).
         partition: Partition or queue (default: from cluster.toml).
         account: Account to charge.

@@ -49,6 +49,7 @@ def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     expected = results(run("torchrun", "--standalone", *TWO, SCRIPT, "--epochs=7"))
+    Path("last.pt").unlink()
     restart = "--max-restarts=1", "--checkpoints=*.pt", "--restart-args", "--resume {checkpoint}"
     job = run(*LAUNCH, *TWO, *restart, SCRIPT, "--epochs=7", "--fault=kill", "--slow=0.06")
     assert results(job) == expected
