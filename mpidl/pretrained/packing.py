@@ -15,6 +15,7 @@ from torch.nn import Module
 
 # In these classes of transformers 5, tokens interact only through attention with the given mask.
 _ENCODERS = ("BertModel", "RobertaModel", "XLMRobertaModel", "DistilBertModel", "MPNetModel")
+_MAX_ROWS = 24  # that are tried, besides a row for each text
 
 
 def supports_packing(model: Module) -> bool:
@@ -31,6 +32,22 @@ def supports_packing(model: Module) -> bool:
     )
 
 
+def _arrange(lengths: list[int], features: int) -> tuple[int, int, list[tuple[int, int]]]:
+    """Return the cheapest number of rows, their width, and the row and column of each text."""
+    choices = []
+    for rows in (*range(1, min(len(lengths), _MAX_ROWS)), len(lengths)):
+        filled = [0] * rows
+        starts = []
+        for length in lengths:
+            row = filled.index(min(filled))
+            starts.append((row, filled[row]))
+            filled[row] += length
+        width = max(filled)
+        cost = rows * width * (4 * features + width)  # of the dense layers and of attention
+        choices.append((cost, rows, width, starts))
+    return min(choices)[1:]
+
+
 def pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], Tensor]:
     """Pack a batch that is padded on the right.
 
@@ -39,13 +56,7 @@ def pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, T
     """
     is_token = inputs["attention_mask"].bool()
     lengths = is_token.sum(1).tolist()
-    filled = [0] * (sum(lengths) // max(lengths))
-    starts = []
-    for length in lengths:
-        row = filled.index(min(filled))
-        starts.append((row, filled[row]))
-        filled[row] += length
-    width = max(filled)
+    rows, width, starts = _arrange(lengths, model.config.hidden_size)
     positions = torch.arange(is_token.shape[1]).expand_as(is_token)
     places = torch.tensor([[row * width + start] for row, start in starts]) + positions * is_token
     if (padding := model.embeddings.position_embeddings.padding_idx) is not None:  # as in RoBERTa
@@ -53,7 +64,7 @@ def pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, T
         positions = is_counted.cumsum(1) * is_counted + padding
 
     def pack(values: Tensor) -> Tensor:
-        packed = values.new_zeros(len(filled) * width)
+        packed = values.new_zeros(rows * width)
         packed[places[is_token]] = values[is_token]
         return packed.view(-1, width)
 
