@@ -298,10 +298,13 @@ class RecordFlags(OptionGroup, frozen=True):
     def add_arguments(cls, parser: Any) -> None:
         super().add_arguments(parser)
         _add_format_options(parser, _record_options())
+        parser.set_defaults(text="", encoding="")
 
     @classmethod
     def take(cls, given: Mapping[str, Any]) -> Self:
-        formats = {name: given[name] for name in _record_options() if given[name] not in (None, [])}
+        formats = {
+            name: given[name] for name in _record_options() if given[name] not in (None, [], "")
+        }
         return super().take({**given, "formats": formats})
 
     def for_source(self) -> dict[str, Any]:
