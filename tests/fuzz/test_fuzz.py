@@ -31,6 +31,7 @@ INSIDE = {
     "mpidl.check.script.startup": "the plan that the parent process has encoded, with types",
     "mpidl.check.script.records": "what a child process of our own has written, with types",
     "mpidl.data.storage.arrays.array_header": "object headers that HDF5 has parsed before",
+    "mpidl.torch.trainers.damage": "files that safetensors and the codec of states parse",
     "mpidl.extras": "pyproject.toml of the clone that runs",
     "mpidl.data.prepare.isolation": "what a child process of our own has written",
     "mpidl.data.custom.workers": "what a child process of our own has written",

@@ -121,7 +121,7 @@ def _remedy(cause: RestartCause, traits: Collection[str]) -> str:
         owner=names[0].rpartition(".")[0],
         root=roots[0],
         roots=", ".join(roots[:4]),
-        getter=", ".join(_GETTERS.get(name, f"that of {name}") for name in names[:4]),
+        getter=", ".join(_GETTERS.get(name, f"the state of {name}") for name in names[:4]),
     )
 
 

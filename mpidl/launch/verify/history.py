@@ -27,9 +27,9 @@ class OptimizerFingerprint(msgspec.Struct, frozen=True):
     """Digests of one optimizer on one rank. A digest of no values is empty.
 
     Attributes:
-        layout: Of its class, and of its parameters' shapes, dtypes and kind of device. The other
-            digests can be compared only if this one is equal.
-        state: Of its state without the step counts.
+        layout: The digest of its class, and of its parameters' shapes, dtypes and kind of device.
+            The other digests can be compared only if this one is equal.
+        state: The digest of its state without the step counts.
         schedule: The position of its scheduler, if later rates depend on it; else None.
     """
 
@@ -106,7 +106,7 @@ class RestartVerdict(msgspec.Struct, frozen=True):
 
     @property
     def has_loss(self) -> bool:
-        """Whether some state differs from that of the checkpoint."""
+        """Return whether some state differs from that of the checkpoint."""
         return False in self.parts.values()
 
     def describe(self) -> str:

@@ -28,7 +28,7 @@ class RunVerification(msgspec.Struct, frozen=True):
 
     @property
     def lines(self) -> list[str]:
-        """The warnings, and then the latest line."""
+        """Return the warnings, and then the latest line."""
         lines = [f"warning: {text}" for text in self.warnings]
         return lines if self.latest in ("", *self.warnings) else [*lines, self.latest]
 

@@ -100,12 +100,12 @@ class RestartVerifier:
 
     @property
     def optimizers(self) -> list[Optimizer]:
-        """The optimizers that are in use."""
+        """Return the optimizers that are in use."""
         return [each for each, step in self._last_steps.items() if self.step - step <= IDLE_STEPS]
 
     @property
     def is_saving(self) -> bool:
-        """Whether a checkpoint was noted since the last step."""
+        """Return whether a checkpoint was noted since the last step."""
         return self._open is not None
 
     def expect(self, history: FingerprintHistory, step: int, restart: ExpectedRestart) -> None:
@@ -132,7 +132,7 @@ class RestartVerifier:
         """Record the state that is being saved. This waits for the GPU.
 
         Args:
-            checksums: Those of a save by mpidl, which is a checkpoint of its own.
+            checksums: The checksums of a save by mpidl, which is a checkpoint of its own.
             is_final: Do not also record the state that the next step finds.
         """
         if self._has_failed or not self.optimizers:
