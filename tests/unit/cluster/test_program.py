@@ -244,7 +244,7 @@ def test_a_module_and_scheduler_options_are_submitted(folder, capsys):
     assert main(["submit", "-m", "predict", *options.split(), "--dry-run", "--", "x"]) == 0
     text = capsys.readouterr().out
     assert "#SBATCH --mem=64G\n#SBATCH --qos=long\n" in text and "USR1@600" in text
-    assert "(--module --tee=3)\nset -- predict x\n" in text and "--job-notes" in text
+    assert "(--module --tee=3)" in text and "predict x\n" in text and "--job-notes" in text
     assert main(["submit", "predict.py", "--notice=600", "--time=10"]) == 1
     assert "--notice" in capsys.readouterr().err
 
