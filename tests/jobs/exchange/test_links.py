@@ -19,7 +19,7 @@ from tests.hosts import Hosts
 from tests.jobs.helpers import Job, wait_until
 
 pytestmark = pytest.mark.full
-KEEPALIVE = {  # as in mpidl/cluster/train.sh, but sooner
+KEEPALIVE = {  # as in mpidl/cluster/job.sh, but sooner
     "PRTE_MCA_oob_tcp_keepalive_time": "4",
     "PRTE_MCA_oob_tcp_keepalive_intvl": "2",
     "PRTE_MCA_oob_tcp_keepalive_probes": "3",

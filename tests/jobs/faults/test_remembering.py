@@ -56,7 +56,7 @@ def test_a_lost_node_leaves_its_state_with_its_partner(run_folder: Path) -> None
         local = "--set", "checkpoint.local=$TMPDIR"
         words = "mpidl", *command(run_folder, "nodes", "--auto-resume", *local)
         job = hosts.run(2, *words, "--simulate", "kill:1@reduce=18")
-        assert job.status in (14, 137), job.err  # as mpidl/cluster/train.sh expects
+        assert job.status in (14, 137), job.err  # as the supervisor expects
         [kept] = hosts.local_tmp(1).glob("mpidl-state-*")
         [lost] = hosts.local_tmp(2).glob("mpidl-state-*")
         assert len(list(kept.iterdir())) == 4  # two steps of this rank, and of its partner
