@@ -118,7 +118,7 @@ _raw("text", "text", ".txt", lambda: "one text\n\nanother é\n".encode() * 50)
 _raw("JSONL file", "tabular", ".jsonl", lambda: b'{"a": {"b": 1.5}, "v": [1, 2], "y": "u"}\n' * 3)
 
 
-@target("Hugging Face file", "mpidl.data.formats.huggingface")
+@target("Hugging Face file", "mpidl.data.formats.huggingface", "mpidl.data.records.binary")
 def _huggingface(folder: Path) -> Target:
     from tests.unit.data.formats.test_columnar import photos
 

@@ -88,7 +88,7 @@ class RecordTemplate:
     @classmethod
     def parse(cls, entries: Sequence[str]) -> RecordTemplate:
         """Parse the values of --template. A later entry replaces an input of an earlier one."""
-        texts = {}
+        texts: dict[str, str] = {}
         for entry in (part for value in entries for part in PRESETS.get(value, [value])):
             name, _, text = entry.partition("=")
             if name not in INPUTS and re.match(r"[a-z_]+=", entry):

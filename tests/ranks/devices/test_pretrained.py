@@ -88,7 +88,7 @@ def test_a_sharded_language_model_resumes_and_generates(context, shared_path, mo
     sharded = sharded_weights.ShardedPredictor(on_gpu, context, context.size)
     with sharded.context.fail_together("generating"):
         completions = generate(sharded)
-    assert sharded.ops.name == "torch" and sharded._weights.sharded
+    assert sharded.ops.name == "torch" and sharded.loaded.placement.weights.sharded
     assert completions == generate(mpidl.Predictor(on_cpu, context, backend="numpy"))
 
     monkeypatch.setattr(torch.nn.Embedding, "forward", exhaust)

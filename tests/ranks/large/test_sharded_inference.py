@@ -95,7 +95,7 @@ def test_language_model_generates_as_unsharded(context, shared_path, architectur
     context.on_root(lambda: save_tiny(shared_path, architecture, shard="20KB"), "saving the model")
     whole = Predictor(shared_path, context)
     sharded = ShardedPredictor(shared_path, context, context.size)
-    assert sharded._weights.sharded
+    assert sharded.loaded.placement.weights.sharded
 
     def run(predictor, texts):
         generator, greedy = predictor.generator(), Sampling(temperature=0)
