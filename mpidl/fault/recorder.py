@@ -11,6 +11,7 @@ import mmap
 import os
 import re
 import resource
+import shutil
 import signal
 import socket
 import threading
@@ -234,6 +235,7 @@ class Recorder:
 def open_recorder(run: Path, context: Context) -> Recorder | None:
     """Start recording a new job of a run; log a note and return None on failure. Collective."""
     recorder = None
+    folder = ""
     try:
         folder = context.on_root(lambda: str(flight.create_job(run)), "the flight recorder", str)
         wall = context.bcast_object(time.time(), float)  # the ranks have just synchronized
@@ -244,6 +246,8 @@ def open_recorder(run: Path, context: Context) -> Recorder | None:
     except MpidlError as error:  # a job works without a recorder
         if recorder is not None:
             recorder.close(error)
+        if context.is_root and folder:
+            shutil.rmtree(folder, ignore_errors=True)
         if context.is_root:
             logger.notice(f"no flight recorder, so 'mpidl why' will not work: {error.what}")
         return None

@@ -37,6 +37,8 @@ class JobMonitor:
         has_place = folder and context.on_root(folder.parent.is_dir, "checking --out", bool)
         recorder = open_recorder(folder, context) if folder and has_place else None
         if folder is None or recorder is None:
+            if folder and context.is_root:
+                _remove_if_empty(folder)
             yield
             return
         try:
@@ -60,6 +62,10 @@ class JobMonitor:
         self._context.barrier()
         if self._context.is_root:
             shutil.rmtree(records, ignore_errors=True)
-            for empty in (folder / FOLDER, folder):
-                with suppress(OSError):
-                    empty.rmdir()
+            _remove_if_empty(folder)
+
+
+def _remove_if_empty(folder: Path) -> None:
+    for path in (folder / FOLDER, folder):
+        with suppress(OSError):
+            path.rmdir()
