@@ -136,7 +136,7 @@ def largest(comm: MPITypes.Intracomm, value: float) -> float:
 
 
 def _reduce_in_place(comm: MPITypes.Intracomm, array: NDArray[Any], operation: str) -> None:
-    MPI = getattr(comm, "constants", None) or mpi.load()  # a `GlooCommunicator` needs no MPI
+    MPI = getattr(type(comm), "constants", None) or mpi.load()  # `GlooCommunicator` needs no MPI
     with recorded(comm, "allreduce"):
         comm.Allreduce(MPI.IN_PLACE, array, op=getattr(MPI, operation))
 

@@ -44,10 +44,10 @@ class GlooCommunicator:
         constants: Stands for the module `mpi4py.MPI` in calls of `Allreduce`.
     """
 
+    constants = SimpleNamespace(IN_PLACE=None, MIN="MIN", MAX="MAX")
+
     def __init__(self) -> None:
         self._group = c10d.new_group(backend="gloo")
-        operations = c10d.ReduceOp
-        self.constants = SimpleNamespace(IN_PLACE=None, MIN=operations.MIN, MAX=operations.MAX)
 
     def Get_rank(self) -> int:
         """Return the rank of this process."""
@@ -61,10 +61,10 @@ class GlooCommunicator:
         """Wait for all ranks."""
         objects.largest(self, 0)  # type: ignore[arg-type]
 
-    def Allreduce(self, in_place: None, array: NDArray[Any], op: c10d.ReduceOp) -> None:
+    def Allreduce(self, in_place: None, array: NDArray[Any], op: str) -> None:
         """Reduce an array in place."""
         options = c10d.AllreduceOptions()
-        options.reduceOp = op
+        options.reduceOp = getattr(c10d.ReduceOp, op)
         self._group.allreduce([_as_tensor(array)], options).wait()
 
     def Bcast(self, array: NDArray[Any], root: int) -> None:
