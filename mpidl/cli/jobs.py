@@ -60,7 +60,7 @@ class JobsCommand(Command, frozen=True):
 
 
 def _findings(status: Status) -> list[str]:
-    from mpidl.launch.verify.outcome import read_verification
+    from mpidl.observe.verification import read_verification
 
     return read_verification(Path(status.folder)).lines if status.folder else []
 

@@ -43,7 +43,7 @@ class WhyCommand(Command, frozen=True):
         """Print the diagnosis, a table of the ranks, and their last collectives and stacks."""
         from mpidl.fault.diagnosis import diagnose, state
         from mpidl.fault.flight import jobs, look
-        from mpidl.launch.verify.outcome import read_verification
+        from mpidl.observe.verification import read_verification
 
         run_folder = find_run(self.folder)
         job_folders = jobs(run_folder)

@@ -9,7 +9,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -507,3 +507,11 @@ def _abort_job(
     if not prints:  # rank 0 may have caught it
         print_traceback(error)
     _context.abort(1)
+
+
+def together(context: Context | None, activity: str) -> AbstractContextManager[None]:
+    """Return a context manager that raises any rank's error on all ranks. Collective.
+
+    If `context` is None, the context manager does nothing.
+    """
+    return nullcontext() if context is None else context.fail_together(activity)

@@ -10,9 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.manifest import NAME, Manifest, parse_manifest
-from mpidl.data.sources.source import together
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, SecurityError

@@ -21,11 +21,10 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl import sharedfs
 from mpidl.comm import journal, phases
-from mpidl.comm.context import Context
 from mpidl.errors import MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import (
@@ -39,7 +38,9 @@ from mpidl.fault.flight import (
     Stacks,
 )
 from mpidl.log import logger
-from mpidl.storage import current_operation
+
+if TYPE_CHECKING:  # a launched script must be the first to import NumPy
+    from mpidl.comm.context import Context
 
 _enter: Any = None
 try:
@@ -211,11 +212,10 @@ class Recorder:
         if self._over.is_set():
             return
         if error is not None:
-            self.end(
-                "error",
-                f"{type(error).__name__}: {current_operation().redact_error(error)}",
-                self._causes(error),
-            )
+            from mpidl.storage import current_operation
+
+            message = current_operation().redact_error(error)
+            self.end("error", f"{type(error).__name__}: {message}", self._causes(error))
         self._over.set()
         self._thread.join()
         self._add_time(monotonic())

@@ -37,9 +37,9 @@ from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import StepCounter, host_learning_rate, phase_of
-from mpidl.launch.verify.outcome import store_finding
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog
+from mpidl.observe.verification import store_finding
 from mpidl.observe.versions import add_version, read_versioned
 
 RECORD = 1.0  # maximum seconds between two step records; a young job writes them more often

@@ -23,8 +23,8 @@ from mpidl.data.custom.names import is_custom_dataset
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.errors import MpidlError
-from mpidl.launch.verify.outcome import read_verification
 from mpidl.observe.progress import write_rate
+from mpidl.observe.verification import read_verification
 from mpidl.options import full_names
 from mpidl.report import BASE
 from mpidl.report.advice import Advice, advise

@@ -206,9 +206,9 @@ def _fingerprints(folder: Path) -> Target:
     return Target([seed], lambda raw: judge_restart(FingerprintHistory.decode(raw), None, []))
 
 
-@target("verified restarts of a script", "mpidl.launch.verify.outcome")
+@target("verified restarts of a script", "mpidl.observe.verification")
 def _verification(folder: Path) -> Target:
-    from mpidl.launch.verify.outcome import NAME, read_verification
+    from mpidl.observe.verification import NAME, read_verification
 
     read = by_file(folder / NAME, lambda path: read_verification(path.parent).lines)
     return Target([b'{"latest": "a", "warnings": ["b"]}'], read)

@@ -16,10 +16,11 @@ from unittest import mock
 import numpy as np
 
 from mpidl.cli.arguments import ReadingOptions
+from mpidl.comm.context import together
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.series_order import order_steps
-from mpidl.data.sources.source import Source, together
+from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from tests.roundtrip.dialects import Dialect, draw_dialect, write_table
 from tests.roundtrip.truth import Column, Truth, draw_truth

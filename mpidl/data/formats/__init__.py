@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
 from mpidl.data.schema.field import Reference
@@ -25,7 +25,7 @@ from mpidl.data.sources.labels import (
 )
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
-from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
+from mpidl.data.sources.source import Importer, Roles, Source, name_files
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.hdf5_samples import SUFFIXES, Hdf5Samples, SamplePer, is_variable_length
 from mpidl.data.schema.field import Arrays
@@ -33,7 +33,7 @@ from mpidl.data.sources.hdf5_discovery import (
     match_paths,
     remarks,
 )
-from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values, together
+from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset

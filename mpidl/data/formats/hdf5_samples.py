@@ -14,7 +14,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
@@ -36,7 +36,6 @@ from mpidl.data.sources.source import (
     name_files,
     rank_range,
     read_values,
-    together,
 )
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows

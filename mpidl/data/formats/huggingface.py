@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.records.binary import ColumnFeature, read_column_features
 from mpidl.data.records.files import RecordFiles, split_names
 from mpidl.data.records.record import record_kind
@@ -37,14 +37,7 @@ from mpidl.data.schema.plan import OPEN, ColumnPlan, ReadingPlan
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.image_decoding import ImageOptions, ImageReader, Masks
 from mpidl.data.sources.labels import number_words, without_missing
-from mpidl.data.sources.source import (
-    LABEL_NAMES,
-    Roles,
-    Source,
-    gather_ranks,
-    name_files,
-    together,
-)
+from mpidl.data.sources.source import LABEL_NAMES, Roles, Source, gather_ranks, name_files
 from mpidl.data.tables.arrays import to_numpy
 from mpidl.data.tables.arrow_file import ArrowTable
 from mpidl.data.tables.columns.kinds import is_id

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.hashes import sample_leaves
 from mpidl.data.formats import with_named_roles
@@ -18,7 +18,7 @@ from mpidl.data.sources.axes import seems_first
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.labels import real_labels, without_missing
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
-from mpidl.data.sources.source import Roles, Source, gather_ranks, together
+from mpidl.data.sources.source import Roles, Source, gather_ranks
 from mpidl.errors import DataError
 
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, structs
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import DIALECT
 from mpidl.data.schema.plan import ColumnPlan, LinePlan, ReadingPlan
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.sources.image_decoding import ImageOptions
-from mpidl.data.sources.source import Roles, Source, together
+from mpidl.data.sources.source import Roles, Source
 from mpidl.data.storage.hdf5 import SIGNATURE
 from mpidl.data.tables.folders import (
     ARROW_SUFFIXES,

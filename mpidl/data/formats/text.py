@@ -18,12 +18,12 @@ from numpy.typing import NDArray
 
 from mpidl.collectives.shared import has_room, map_together
 from mpidl.comm import mpi, objects
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.formats.tabular import ParquetImporter
 from mpidl.data.schema.field import MAX_CLASSES, Arrays, Reference
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
-from mpidl.data.sources.source import Importer, Roles, Source, together
+from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading

@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.records.binary import ColumnarFormat, ColumnarReader, ImageList, detect_columnar
 from mpidl.data.records.delimited import CsvFormat, detect_csv
 from mpidl.data.records.index import FILE, NUMBER, OFFSET, WEIGHT, RecordScanner, Weigh
@@ -33,7 +33,7 @@ from mpidl.data.records.record import (
 from mpidl.data.records.template import RecordTemplate, missing_field, split_path
 from mpidl.data.schema.plan import OPEN, LinePlan, ReadingPlan
 from mpidl.data.sources.image_decoding import SkippedFiles, find_images
-from mpidl.data.sources.source import gather_ranks, name_files, together
+from mpidl.data.sources.source import gather_ranks, name_files
 from mpidl.data.tables.columns.kinds import is_id
 from mpidl.data.tables.folders import is_table_folder, list_table_files
 from mpidl.data.tables.text.content import open_bytes

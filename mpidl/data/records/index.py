@@ -17,11 +17,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.comm.objects import gather_to_root
 from mpidl.data.records.reader import END, FileReader
 from mpidl.data.records.record import ID_BYTES, FileRecord, encode_id
-from mpidl.data.sources.source import together
 from mpidl.errors import DataError
 
 SEGMENT_BYTES = 1 << 18  # at least

@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import Arrays, FieldMetadata, Shape, to_storable
 from mpidl.data.schema.ragged import Integers, Ragged
-from mpidl.data.sources.source import Source, gather_ranks, rank_range, together
+from mpidl.data.sources.source import Source, gather_ranks, rank_range
 from mpidl.errors import DataError
 from mpidl.usercode.python_state import list_names
 

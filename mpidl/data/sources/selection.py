@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import join_samples
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.source import Source, gather_ranks, rank_range, together
+from mpidl.data.sources.source import Source, gather_ranks, rank_range
 from mpidl.errors import DataError
 
 READ_BYTES = 32 << 20  # bytes per read while reordering

@@ -8,7 +8,6 @@ import zipfile
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, wraps
 from itertools import accumulate
@@ -493,11 +492,3 @@ def rank_range(count: int, context: Context | None) -> range:
 def gather_ranks(context: Context | None, value: Any, kind: type[T]) -> list[T]:
     """All-gather `value`; without a context, the result holds only `value`. Collective."""
     return [value] if context is None else context.allgather_object(value, kind)
-
-
-def together(context: Context | None, activity: str) -> AbstractContextManager[None]:
-    """Return a context manager that raises any rank's error on all ranks. Collective.
-
-    If `context` is None, the context manager does nothing.
-    """
-    return nullcontext() if context is None else context.fail_together(activity)

@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 
 from msgspec import structs
 
-from mpidl.comm.context import Context
-from mpidl.data.sources.source import Importer, Roles, Source, name_files, together
+from mpidl.comm.context import Context, together
+from mpidl.data.sources.source import Importer, Roles, Source, name_files
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 

@@ -13,13 +13,13 @@ import pyarrow as arrow
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
 from mpidl.data.sources.questions import combine_errors, suggest_option
-from mpidl.data.sources.source import Roles, Source, gather_ranks, together
+from mpidl.data.sources.source import Roles, Source, gather_ranks
 from mpidl.data.tables.arrays import matches
 from mpidl.data.tables.columns.choice import ColumnRoles, choose_columns, rename_columns
 from mpidl.data.tables.columns.counters import (

@@ -15,10 +15,10 @@ import pyarrow as arrow
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.field import MAX_CLASSES
 from mpidl.data.schema.plan import ColumnPlan
-from mpidl.data.sources.source import gather_ranks, together
+from mpidl.data.sources.source import gather_ranks
 from mpidl.data.tables.arrays import commas_to_points, matches, one
 from mpidl.data.tables.columns.dates import is_text
 from mpidl.data.tables.columns.encoding import Encoder

@@ -12,7 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.admission import open_signed
 from mpidl.data.formats import open_source
 from mpidl.data.schema.field import Arrays, Field, refuse_other
@@ -23,7 +23,7 @@ from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import PAST, Windows, cut_series
-from mpidl.data.sources.source import Source, together
+from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes

@@ -3,5 +3,6 @@
 * `fingerprints` digests optimizers and their parameters; `history` holds and compares the digests.
 * `verifier` takes them around each checkpoint, and at the first step after a restart.
 * `script` notices the checkpoints of a script's own code. `State` and the callbacks report theirs.
-* `outcome` stores the result for `mpidl jobs`, `why` and `report`.
+
+`mpidl.observe.verification` stores the result for `mpidl jobs`, `why` and `report`.
 """

@@ -38,3 +38,11 @@ def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):
     job = mpidl(2, *terminal.text(command).split()[4:])
     assert job.status == 1
     terminal.assert_shown(failure, job.out)
+
+
+@checks("docs/how-to/check-scripts.md", shown="resumed at step")
+def test_line_of_a_restart_that_lost_its_optimizer(terminal, shown):
+    from mpidl.launch.verify.history import RestartVerdict
+
+    parts = {"weights": True, "optimizer": False, "learning rate": True}
+    terminal.assert_shown(shown, RestartVerdict(step=1200, parts=parts).describe())

@@ -152,7 +152,7 @@ def test_the_ranks_of_a_node_share_one_file(tmp_path: Path) -> None:
         (6, "reason 2"),
     ]
     assert [len(record.signals) for record in records] == [flight.SIGNALS, 0]
-    assert all("_watchdog_reports" in record.stack.calls[1] for record in records)
+    assert all("_watchdog_reports" in record.stack.calls[2] for record in records)
 
 
 def test_per_rank_files_of_earlier_releases_are_read(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 
 from mpidl.launch import observer  # noqa: E402
 from mpidl.launch.verify import script, verifier  # noqa: E402
-from mpidl.launch.verify.outcome import read_verification, store_finding  # noqa: E402
+from mpidl.observe.verification import read_verification, store_finding  # noqa: E402
 from mpidl.patches import replace  # noqa: E402
 
 optim, schedulers = torch.optim, torch.optim.lr_scheduler

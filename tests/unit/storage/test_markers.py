@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+import venv
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ from mpidl.data.storage import hdf5
 from mpidl.security.policy.access import sign_policy
 from mpidl.security.sealing import keys, reader
 from mpidl.storage.operation import close_journals
+from tests.jobs.helpers import finish, start
 from tests.tiny_models import save_tiny
 from tests.unit.data.records.test_files import FILES
 from tests.unit.security.site import write
@@ -133,7 +135,7 @@ def _succeeds(name, use):
 
 
 def test_every_command_and_entry_point_is_listed():
-    assert uses.COMMANDS.keys() | uses.OTHER_COMMANDS == COMMANDS.keys()
+    assert {*uses.COMMANDS, *uses.OTHER_COMMANDS, "query"} == COMMANDS.keys()
     used = {word for name in uses.ENTRY_POINTS | uses.TORCH_ENTRY_POINTS for word in name.split()}
     methods = {f"Run.{name}" for name in vars(mpidl.Run) if not name.startswith("_")}
     assert {*mpidl._PUBLIC, *methods} - used - uses.OTHER_ENTRY_POINTS == set()
@@ -167,6 +169,22 @@ def test_site_that_denies_reading(name, use, scanner, own_site, monkeypatch):
     assert _succeeds(name, use) != use.restricted
     assert scanner.leaks() == []
     assert [path for path in opened if "shard" in path.name or path.name == "fields.h5"] == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", uses.OTHER_COMMANDS)
+def test_other_commands_with_an_audit_log(name, scanner, own_site, monkeypatch):
+    """`query` needs a server, and has such a test in test_query.py."""
+    _enforce(own_site, monkeypatch, POLICY)
+    assert main(["verify", "data/train"]) == 0  # starts the log
+    venv.create("environment", symlinks=True)
+    words = [name, *uses.OTHER_COMMANDS[name].split()]
+    if name in ("tune", "bench", "doctor"):
+        job = finish(start(2, "mpidl", *words))
+        assert job.status == 0, job.out + job.err
+    else:
+        assert main(words) == 0
+    assert main(["audit", "verify"]) == 0
 
 
 def _spy(record, opened):

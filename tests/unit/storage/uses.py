@@ -93,8 +93,16 @@ COMMANDS = {
     "plan": Use("plan run.toml --split --ranks 2", False),
 }
 # These open no samples, weights or predictions
-OTHER_COMMANDS = {"jobs", "audit", "tune", "bench", "doctor", "stage-env", "keys", "policy"}
-OTHER_COMMANDS |= {"query"}  # needs a server: tests/unit/serving/client/test_query.py
+OTHER_COMMANDS = {
+    "jobs": "",
+    "audit": "verify",
+    "tune": "--largest-mib 0.001 --output tuned.json",
+    "bench": "collectives --largest-mib 0.001 --factor 64 --seconds 0.01",
+    "doctor": "",
+    "stage-env": "--environment environment --folder tmp --packs packs",
+    "keys": "show",
+    "policy": "check person:ada train",
+}
 
 QUIET = {"epochs": 1, "verbose": False}
 ADA = {"seal_for": ["ada"]}

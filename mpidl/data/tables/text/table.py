@@ -20,9 +20,8 @@ import msgspec
 import pyarrow as arrow
 from msgspec import structs
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.schema.plan import LinePlan
-from mpidl.data.sources.source import together
 from mpidl.data.tables.source import Piece, TableFile, check_same_columns
 from mpidl.data.tables.text.blocks import (
     BLOCK,

@@ -115,10 +115,10 @@ def test_a_trained_model_needs_no_class_folders(tmp_path: Path) -> None:
         open_source([tmp_path])
     assert "folder/class/image.png" in caught.value.remedy
     (tmp_path / "tables").mkdir()
-    (tmp_path / "tables" / "a.csv").touch()
+    (tmp_path / "tables" / "a.npy").touch()
     with pytest.raises(DataError) as caught:
         open_source([tmp_path / "tables"])
-    assert f"{tmp_path}/tables/*.csv" in caught.value.remedy
+    assert f"{tmp_path}/tables/*.npy" in caught.value.remedy
 
 
 def _save(folder: Path, **images: NDArray[Any]) -> Path:
