@@ -172,7 +172,8 @@ class ReachableState:
         self.torch_generators = [path for path, value, _ in entries if is_a(value, torch.Generator)]
         shapes = {value.shape for value in trained if value.numel() > 1}
         shapes.add(torch.Size([sum(value.numel() for value in trained)]))  # a flat copy
-        omitted, budget = set(map(id, trained)), MAX_ELEMENTS
+        omitted = set(map(id, trained)) | _find_aliases(entries, trained)
+        budget = MAX_ELEMENTS
         chosen: dict[ValueKind, dict[str, Any]] = defaultdict(dict)
         for path, value, role in entries:
             if is_a(value, (loaded("torch.amp", "GradScaler"), torch.cuda.amp.GradScaler)):
@@ -193,6 +194,30 @@ class ReachableState:
             if is_a(owner, torch.nn.Module):
                 names |= {id(value): name for name, value in owner.named_parameters(path)}
         return names
+
+
+def _find_aliases(entries: list[tuple[str, Any, str]], trained: list[Any]) -> set[int]:
+    """Return the ids of tensors that only refer to recorded state, as a `state_dict` does."""
+    owners = list(trained)
+    others = []
+    for _, value, role in entries:
+        if is_a(value, torch.optim.Optimizer):
+            states = [s for s in vars(value).get("state", {}).values() if is_a(s, dict)]
+            owners += [part for state in states for part in state.values()]
+        elif role == "buffer" or is_a(value, torch.nn.Parameter):
+            owners.append(value)
+        else:
+            others.append(value)
+    places = set(map(_memory_of, owners)) - {None}
+    return {id(value) for value in others if _memory_of(value) in places}
+
+
+def _memory_of(value: Any) -> tuple[int, int] | None:
+    """Return the address and size of a plain tensor's elements."""
+    with suppress(RuntimeError):  # a sparse tensor has no address
+        if type(value) in (torch.Tensor, torch.nn.Parameter) and value.data_ptr():
+            return value.data_ptr(), value.numel()
+    return None
 
 
 def _elements(value: Any) -> int:

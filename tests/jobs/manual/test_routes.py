@@ -33,6 +33,16 @@ def test_script(terminal, slurm, commands):
     assert "epoch 0:" not in slurm.wait(slurm.jobs[0])  # it finds the run finished
 
 
+@pytest.mark.exhaustive
+@needs_torch
+@checks("README.md", shown="FAILED")
+def test_script_with_a_bug(terminal, shown):
+    copy_files(terminal)
+    output = terminal.run("mpidl check faulty.py", status=1)
+    terminal.assert_shown(shown, output)
+    assert "EMA" not in output
+
+
 @needs_torch
 @pytest.mark.full
 @checks("README.md", commands="train net.toml")

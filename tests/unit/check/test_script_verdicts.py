@@ -283,3 +283,15 @@ def test_variables_of_the_callers_are_classified():
     assert list(values["weights"]) == ["shadow.0"] and "model.1.running_var" in values["buffer"]
     assert "total" in values["sum"] and "decay.last_epoch" in values["scheduler"]
     assert "freed" not in values["variable"]
+
+
+def test_a_dict_of_state_dicts_is_no_copy_of_the_weights():
+    model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.rand(4, 3)).sum().backward()
+    optimizer.step()
+    saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+    saved["ema"] = model[0].weight.detach().clone()
+    values = (lambda: ReachableState(list(model.parameters())))().values
+    assert list(values["weights"]) == ["saved.ema"]
+    assert "model.1.running_var" in values["buffer"]
