@@ -1,6 +1,6 @@
 """A script with a common bug for `mpidl check` to find: its checkpoint omits the scheduler."""
 
-import os
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -15,7 +15,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=8)
 
 first = 0
-if os.path.exists("last.pt"):
+if Path("last.pt").exists():
     saved = torch.load("last.pt", weights_only=True)
     model.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
@@ -31,5 +31,5 @@ for epoch in range(first, 8):
     if dist.get_rank() == 0:
         saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}
         torch.save(saved, "last.tmp")
-        os.replace("last.tmp", "last.pt")
+        Path("last.tmp").replace("last.pt")
 dist.destroy_process_group()
