@@ -102,7 +102,8 @@ class Takeover(Observer):
 @pytest.mark.full
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode):
+def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode, monkeypatch):
+    monkeypatch.setattr(file, "HEARTBEAT_SECONDS", 600.0)  # else rank 0 may notice it alone
     settings = ["train.epochs=3", f"checkpoint.mode={mode}"]
     takeover = Takeover(run.path)
     config = mpidl.load_config(run.path / "run.toml", settings)
