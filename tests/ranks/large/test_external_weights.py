@@ -254,3 +254,20 @@ def test_model_frozen_equals_freezing_in_the_constructor(context, shared_path, n
     torch.testing.assert_close(
         moved, state_dict(last, context), atol=0.02, rtol=0, check_dtype=False
     )
+
+
+@pytest.mark.ranks(1)
+def test_the_dry_run_of_a_large_module_does_not_copy_model_frozen():
+    from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
+    from mpidl.usercode.construction import constructing
+
+    def make():
+        return torch.nn.ModuleDict({"base": torch.nn.Linear(3, 3), "head": torch.nn.Linear(3, 1)})
+
+    with constructing(trains=True, frozen=["base"]):
+        blueprint = ModuleBlueprint(make, "net", None)
+    blueprint.is_reused = True
+    before = {name: layer.weight.data_ptr() for name, layer in blueprint.module.items()}
+    with blueprint.disposable() as module:
+        assert module.base.weight.data_ptr() == before["base"]
+        assert module.head.weight.data_ptr() != before["head"]

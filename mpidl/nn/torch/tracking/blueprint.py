@@ -120,8 +120,11 @@ class ModuleBlueprint:
                 module = stack.enter_context(self._lend()) if self.is_reused else factory.create(0)
             separate(module, factory.shared)
             is_changed = factory.pager is None and (factory.options.trains or not self.is_reused)
+            # A reused module keeps its original values too, so each change costs memory.
+            frozen = factory.select_frozen(module) if self.is_reused else ()
             for weight in module.parameters() if is_changed else ():
-                if weight.requires_grad and not is_lazy(weight) and weight.layout == torch.strided:
+                is_trained = weight.requires_grad and id(weight) not in frozen
+                if is_trained and not is_lazy(weight) and weight.layout == torch.strided:
                     weight.data = weight.data * (1 + weight.data.sin() / 16)
             yield module
 

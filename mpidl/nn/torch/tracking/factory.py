@@ -131,16 +131,20 @@ class ModuleFactory:
         """Return the parameters of a new module that stay outside the flat buffers, by name."""
         return real_parameters(module) if self.options.shards_all else self._find_frozen(module)
 
+    def select_frozen(self, module: torch.nn.Module) -> set[int]:
+        """Return the ids of the parameters that `model.frozen` names."""
+        return {
+            id(tensor)
+            for name, tensor in module.named_parameters(remove_duplicate=False)
+            if matches_any_pattern(name, self.options.frozen)
+        }
+
     def _find_frozen(self, module: Any) -> dict[str, Any]:
         """Return the frozen parameters if they are to be external, else nothing."""
         choice = self.options.external
         if choice is False or has_lazy_tensors(module):
             return {}
-        selected = {
-            id(tensor)
-            for name, tensor in module.named_parameters(remove_duplicate=False)
-            if matches_any_pattern(name, self.options.frozen)
-        }
+        selected = self.select_frozen(module)
         frozen = {
             name: tensor
             for name, tensor in real_parameters(module).items()
