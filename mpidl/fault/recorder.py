@@ -97,13 +97,7 @@ class Recorder:
         header = (flight.MAGIC, rank, ranks, os.getpid(), wall or time.time(), now, node)
         flight.HEADER.pack_into(self._memory, 0, *header)
         flight.ALIVE.pack_into(self._memory, AT_ALIVE, now)
-        collectives = memoryview(self._memory)[AT_JOURNAL : flight.SIZE]
-        self._journal = journal.CollectiveJournal(collectives)
-        self._count = memoryview(self._memory)[AT_COUNT : AT_COUNT + 8].cast("Q")
-        totals = memoryview(self._memory)[flight.AT_TOTALS : flight.AT_TOTALS + 8 * flight.PLACES]
-        self._totals = totals.cast("d")
-        if _enter is not None:
-            self.note = partial(_enter, memoryview(self._memory), CODES)  # type: ignore[method-assign]
+        collectives = self._create_views()
         self._over = threading.Event()
         self._ended = False
         self.rank = rank
@@ -126,6 +120,17 @@ class Recorder:
             os.fdatasync(self._signals)
         self._thread = threading.Thread(target=self._heartbeat, name="mpidl-recorder", daemon=True)
         self._thread.start()
+
+    def _create_views(self) -> memoryview:
+        """Bind the parts of the record to `_memory`, and return the part for collectives."""
+        collectives = memoryview(self._memory)[AT_JOURNAL : flight.SIZE]
+        self._journal = journal.CollectiveJournal(collectives)
+        self._count = memoryview(self._memory)[AT_COUNT : AT_COUNT + 8].cast("Q")
+        totals = memoryview(self._memory)[flight.AT_TOTALS : flight.AT_TOTALS + 8 * flight.PLACES]
+        self._totals = totals.cast("d")
+        if _enter is not None:
+            self.note = partial(_enter, memoryview(self._memory), CODES)  # type: ignore[method-assign]
+        return collectives
 
     def note(self, phase: str, step: int) -> None:
         """Record the start of a phase."""
@@ -230,6 +235,9 @@ class Recorder:
         if signal.getsignal(signal.SIGTERM) is _terminate:
             signal.signal(signal.SIGTERM, self._handler)
         os.close(self._signals)
+        # Unmap the file, because NFS cannot remove the folder of a file that is in use.
+        self._memory = memoryview(bytearray(self._memory))
+        self._create_views()
 
 
 def open_recorder(run: Path, context: Context) -> Recorder | None:

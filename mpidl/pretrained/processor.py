@@ -165,13 +165,13 @@ class Processor:
         """Whether the tokenizer has a chat template."""
         return bool(self.tokenizer.chat_template)
 
-    @cached_property
+    @property  # a cached value would count as state that a training step changes
     def start_token(self) -> int | None:
         """The token that begins a text, if there is one."""
         ids = self.tokenizer.bos_token_id, self.tokenizer.cls_token_id
         return next((token for token in ids if token is not None), None)
 
-    @cached_property
+    @property
     def unknown_token(self) -> int:
         """The token of text outside the vocabulary; -1 if no token has only that meaning."""
         token = self.tokenizer.unk_token_id
