@@ -171,7 +171,7 @@ class Processor:
         ids = self.tokenizer.bos_token_id, self.tokenizer.cls_token_id
         return next((token for token in ids if token is not None), None)
 
-    @property
+    @cached_property
     def unknown_token(self) -> int:
         """The token of text outside the vocabulary; -1 if no token has only that meaning."""
         token = self.tokenizer.unk_token_id

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -15,7 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.data.loading.drawing import Strata, apportion
 from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
 from mpidl.data.loading.validate import CORRECT_SOURCE
@@ -67,8 +66,7 @@ def sort_by_class(
     Raises:
         DataError: On every rank, if the field is unsuitable or a label is out of range.
     """
-    together = partial(context.fail_together, "reading the labels") if context else nullcontext
-    with together():
+    with together(context, "reading the labels"):
         classes = _count_classes(readers, str(label))
     stops = list(accumulate(map(len, readers)))
     total = stops[-1]
@@ -78,7 +76,7 @@ def sort_by_class(
         return ClassMembers(np.stack(counted), None)
     rank, size = (context.rank, context.size) if context else (0, 1)
     low, high = rank * total // size, (rank + 1) * total // size
-    with together():
+    with together(context, "reading the labels"):
         labels = np.empty(high - low, np.min_scalar_type(classes - 1))
         members = np.empty(high - low, np.min_scalar_type(max(total - 1, 1 << 31)))
         for first, block in read_label_range(readers, str(label), (low, high), classes):
@@ -245,7 +243,7 @@ class Draw:
             readers *= len(sizes)
         elif self.balance != "none":
             members = sort_by_class(readers, self.label, context, apart=self.weights is not None)
-        with context.fail_together("dividing the epochs") if context else nullcontext():
+        with together(context, "dividing the epochs"):
             return self._strata(readers, sizes, members)
 
     def _group_custom(

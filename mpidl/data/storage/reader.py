@@ -6,7 +6,7 @@ import copy
 import hashlib
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, together
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import (
@@ -110,7 +110,7 @@ class Reader:
         if context is not None and context.size > 1:
             source, stored = context.on_root(self._read_for_all, activity, tuple[str, bytes])
             confirm_inputs(context, [self.folder / NAME] if self.copy is None else [])
-        with context.fail_together(activity) if context else nullcontext():
+        with together(context, activity):
             if source != str(self.folder) or self.copy is not None or not self.folder.exists():
                 stored = self._read_manifest()
             self._open(stored, driver, fields)

@@ -18,8 +18,6 @@ import numpy as np
 import pyarrow.csv
 import pyarrow.parquet
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -46,6 +44,7 @@ from mpidl.serving.protocol.tensors import NAMES, TensorSpec
 from mpidl.serving.server import InferResponse
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from tests.raising import raises
+from tests.unit.security.certified import new_ec, write_key
 from tests.unit.security.sealing.conftest import keys as keys
 
 HERE = socket.gethostname()
@@ -384,10 +383,7 @@ def test_the_output_for_an_encrypted_input_is_encrypted(
     with hdf5.open_file(source, "w") as file:
         file["features"] = x
     assert main(["seal", str(source), "--for", "alice"]) == 0
-    key = tmp_path / "signing.pem"
-    key.touch(0o600)
-    pem = Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
-    key.write_bytes(ec.generate_private_key(ec.SECP256R1()).private_bytes(*pem))
+    key = write_key(tmp_path / "signing.pem", new_ec())
     audit = f'[security]\nidentity = "{key}"\naudit.folder = "{tmp_path}/audit"'
     (tmp_path / "security.toml").write_text(audit)
     monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "security.toml"))
