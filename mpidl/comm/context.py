@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import io
 import os
 import socket
 import sys
@@ -490,6 +491,9 @@ def _abort_job(
 
     If all ranks raise the same error, they finalize MPI instead, which keeps the launcher quiet.
     """
+    if _context is not None and isinstance(sys.stderr, io.StringIO):
+        # The hook of torch.distributed buffers stderr until this one returns, which it never does.
+        sys.stderr = sys.__stderr__ or sys.stderr
     agreed = isinstance(error, MpidlError) and error.agreed
     prints = not agreed or _context is None or _context.is_root  # print a shared error once
     if prints:
