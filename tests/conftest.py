@@ -91,6 +91,16 @@ def _forget_encrypted_inputs() -> None:
         sealed.forget_inputs()
 
 
+@pytest.fixture(autouse="MPIDL_TEST_DEVICE" in os.environ)
+def _reject_races() -> Generator[None]:
+    """Fail a test in which a real GPU could have reordered two accesses to the same memory."""
+    from tests.emulated import order
+
+    yield
+    races = order.take_races()
+    assert not races, "\n".join(races)
+
+
 def _cupy_ops() -> Any:
     if os.environ.get("MPIDL_TEST_GPU") != "1":
         from tests.standin import device, fake_cupy

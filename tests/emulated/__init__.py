@@ -5,7 +5,7 @@
 
 MODE is "cuda" or "rocm", both without CuPy, or "cupy": CUDA with the mock CuPy of `tests/standin`.
 EMULATED_DEVICES sets the number of GPUs, and EMULATED_BYTES the memory that a process may allocate.
-Work runs at once, so errors of stream order do not show. The first use compiles device.cpp.
+Work runs at once, and `order` reports what a GPU could reorder. The first use compiles the device.
 """
 
 import atexit
@@ -37,10 +37,12 @@ collectives = Counter()  # calls of NCCL, by name
 
 
 def build():
-    """Compile device.cpp against the installed PyTorch, and return the path of the library."""
+    """Compile the device against the installed PyTorch, and return the path of the library."""
     root = Path(importlib.util.find_spec("torch").origin).parent
-    source, cache = Path(__file__).with_name("device.cpp"), cache_folder("emulated-device")
-    key = hashlib.sha256(source.read_bytes() + (root / "version.py").read_bytes()).hexdigest()
+    folder = Path(__file__).parent
+    cache = cache_folder("emulated-device")
+    inputs = folder / "device.cpp", folder / "order.cpp", folder / "order.h", root / "version.py"
+    key = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
     target = cache / f"{key[:20]}.so"
     if target.exists():
         return target
@@ -48,22 +50,30 @@ def build():
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():
             partial = target.with_suffix(".partial")
-            flags = ["-std=c++20", "-O0", "-w", "-shared", "-fPIC", f"-I{root}/include"]
-            libraries = [f"-L{root}/lib", "-lc10", "-ltorch_cpu"]
-            subprocess.run(["g++", source, *flags, *libraries, "-o", partial], check=True)
+            checker = target.with_suffix(".o")
+            compiler = ["g++", "-std=c++20", "-w", "-fPIC"]
+            subprocess.run([*compiler, "-O1", "-c", inputs[1], "-o", checker], check=True)
+            flags = ["-O0", "-shared", f"-I{root}/include", f"-L{root}/lib", "-lc10", "-ltorch_cpu"]
+            subprocess.run([*compiler, checker, inputs[0], *flags, "-o", partial], check=True)
+            checker.unlink()
             partial.replace(target)
     return target
 
 
-def note_wait(reason):
-    """Count a host synchronization at the innermost line outside PyTorch and the mocks."""
+def calling_lines(count):
+    """Return the innermost lines of the call stack outside PyTorch and the mocks."""
     frame = sys._getframe(1)
-    while frame and any(part in frame.f_code.co_filename for part in _LIBRARY_CODE):
+    lines = []
+    while frame and len(lines) < count:
+        if not any(part in frame.f_code.co_filename for part in _LIBRARY_CODE):
+            lines.append(f"{'/'.join(Path(frame.f_code.co_filename).parts[-3:])}:{frame.f_lineno}")
         frame = frame.f_back
-    place = "PyTorch"
-    if frame:
-        place = f"{'/'.join(Path(frame.f_code.co_filename).parts[-3:])}:{frame.f_lineno}"
-    waits[f"{place} {reason}"] += 1
+    return lines or ["PyTorch"]
+
+
+def note_wait(reason):
+    """Count a host synchronization at the line that has caused it."""
+    waits[f"{calling_lines(1)[0]} {reason}"] += 1
 
 
 _on_wait = ctypes.CFUNCTYPE(None, ctypes.c_char_p)(lambda reason: note_wait(reason.decode()))

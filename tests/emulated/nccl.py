@@ -6,15 +6,17 @@ wait therefore gives stale values, and a missing rank blocks the host only at a 
 """
 
 import ctypes
+import itertools
 import threading
 from collections import defaultdict
 from datetime import timedelta
+from typing import NamedTuple
 
 import torch
 import torch.distributed as c10d
 
 from tests import emulated
-from tests.emulated import lib
+from tests.emulated import lib, order
 
 _DTYPES = {
     *(torch.int8, torch.uint8, torch.bool, torch.int32, torch.int64),
@@ -22,21 +24,24 @@ _DTYPES = {
 }
 _BITWISE = c10d.ReduceOp.BAND, c10d.ReduceOp.BOR, c10d.ReduceOp.BXOR
 _awaited = defaultdict(list)  # by stream: the calls that its next operator waits for
+_streams = itertools.count(16 << 32, 16)  # each communicator has one
+calls = []  # this rank's `Call`s, in the order in which the host has made them
 
 
-def _stream_key(stream=None):
-    if stream is None:
-        return lib.emu_device(), lib.emu_stream(lib.emu_device())
-    return stream.device_index, stream.stream_id
+class Call(NamedTuple):
+    name: str
+    nbytes: int
+    event: int
+    is_concurrent: bool  # it may run at the same time as the previous call, on another communicator
 
 
 def awaited_by(stream):
     """Return the unfinished calls that a stream waits for. None is the current stream."""
-    return [work for work in _awaited[_stream_key(stream)] if not work.is_delivered]
+    return [work for work in _awaited[order.key_of(stream)] if not work.is_delivered]
 
 
 def make_wait(stream, works):
-    _awaited[_stream_key(stream)] = [*awaited_by(stream), *works]
+    _awaited[order.key_of(stream)] = [*awaited_by(stream), *works]
     lib.emu_defer(on_launch)
 
 
@@ -61,7 +66,8 @@ def _host_copy(tensor):
 
 
 class Work:
-    def __init__(self, group, inner, output, result):
+    def __init__(self, group, inner, output, result, event):
+        self._event = event
         self._group, self._inner, self._output, self._result = group, inner, output, result
         self._lock, self.is_delivered = threading.Lock(), False
 
@@ -87,6 +93,7 @@ class Work:
     def wait(self):
         with torch.cuda.device(self._group.device):
             make_wait(None, [self])
+            lib.order_wait(order.key_of(), self._event)
         if emulated.mode == "cupy":  # the mock CuPy reads memory without running an operator
             self.deliver()
 
@@ -98,6 +105,7 @@ class ProcessGroupNCCL:
     def __init__(self, store, rank, size, options):
         self._store, self._rank, self._size, self._timeout = store, rank, size, options._timeout
         self._gloo, self.device, self.is_aborted = None, None, False
+        self._stream = next(_streams)
 
     def _connect(self, device):
         """Create the communicator with the first call, as PyTorch does."""
@@ -126,6 +134,10 @@ class ProcessGroupNCCL:
         emulated.collectives[name.strip("_")] += 1
         with torch.cuda.device(self.device):
             complete(awaited_by(None) if _reads_results(source) else ())
+            lib.order_wait(self._stream, lib.order_record(order.key_of()))
+        is_concurrent = bool(calls) and not lib.order_has_waited(self._stream, calls[-1].event)
+        event = order.note_operation(f"NCCL {name}", self._stream, source, output)
+        calls.append(Call(name, output.nbytes, event, is_concurrent))
         sent, method = _host_copy(source), getattr(self._gloo, name)
         if name == "_reduce_scatter_base":  # Gloo's own copies the result only in `wait`
             result, inner = (
@@ -137,7 +149,7 @@ class ProcessGroupNCCL:
         else:
             result = _host_copy(output)
             inner = method(result, sent, *arguments)
-        return Work(self, inner, output, result)
+        return Work(self, inner, output, result, event)
 
     def allreduce(self, tensors, options):
         return self._start("allreduce", *tensors, *tensors, options)

@@ -1,14 +1,16 @@
 """The primitives that the Python code of `torch.cuda` calls, for the emulated device."""
 
+import sys
 import types
 
 import torch
 from torch import cuda
 
-from tests.emulated import DEVICES, batch_norm, figures, lib, nccl, note_wait
+from tests.emulated import DEVICES, batch_norm, figures, lib, nccl, note_wait, order
 
 CUDA = 1  # c10::DeviceType
 MEMORY = 40 << 30
+POLLS = 3  # a polled event stays pending this often, because a device may be late
 new_stream_id = iter(range(1 << 24, 1 << 30, 16)).__next__
 
 
@@ -20,22 +22,37 @@ class Event:
     """Operators run at once, so an event stands for the NCCL calls that its stream waits for."""
 
     works = ()
+    number = 0  # in the race checker
+    polls = 0
 
     def __init__(self, *args, **options): ...
 
     def record(self, stream=None):
         self.works = nccl.awaited_by(stream)
+        self.number = lib.order_record(order.key_of(stream))
+        self.polls = 0
 
     def wait(self, stream=None):
+        lib.order_wait(order.key_of(stream), self.number)
         if self.works:
             nccl.make_wait(stream, self.works)
 
     def query(self):
-        return all(work.is_completed() for work in self.works)
+        if not all(work.is_completed() for work in self.works):
+            return False
+        caller = sys._getframe(1).f_back
+        if caller and caller.f_code.co_filename.endswith("comm/activity.py"):
+            return True  # the watchdog's polls must not hide a missing wait
+        self.polls += 1
+        if self.polls > POLLS:
+            lib.order_wait(order.HOST, self.number)
+        return lib.order_has_waited(order.HOST, self.number)
 
     def synchronize(self):
-        note_wait("event.synchronize")
+        if not self.polls:  # else the work is complete, and only `POLLS` has caused this call
+            note_wait("event.synchronize")
         nccl.complete(self.works)
+        lib.order_wait(order.HOST, self.number)
 
 
 class Stream(torch.Stream):
@@ -64,11 +81,13 @@ class Stream(torch.Stream):
     def synchronize(self):
         note_wait("stream.synchronize")
         nccl.complete(nccl.awaited_by(self))
+        lib.order_wait(order.HOST, lib.order_record(order.key_of(self)))
 
 
 def _synchronize():
     note_wait("synchronize")
     nccl.on_launch(True)
+    lib.order_synchronize()
 
 
 def _external_stream(pointer, device=None):
@@ -185,6 +204,7 @@ def install(*, is_rocm):
     for index, generator in enumerate(cuda.default_generators):
         lib.emu_generator(index, generator._cdata)
     _complete_storages()
+    order.install()
     nccl.install()
     batch_norm.install()
     torch.distributed.Logger.set_runtime_stats_and_log = lambda self: None  # needs CUDA's timer

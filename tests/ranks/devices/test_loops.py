@@ -283,7 +283,7 @@ def test_horovod(how, monkeypatch):
         ("allgather", {}, [1, 1, 2, 2]),
     ]
     with emulated.counting() as cost:
-        with torch.cuda.stream(torch.cuda.Stream()):
+        with torch.cuda.stream(side := torch.cuda.Stream()):
             results = {}
             for name, arguments, _ in calls[:: -1 if hvd.rank() and how != "blocking" else 1]:
                 collective = getattr(hvd, name + "_async" * (how != "blocking"))
@@ -291,6 +291,7 @@ def test_horovod(how, monkeypatch):
                 results[name] = collective(x, name=name, process_set=pair, **arguments)
             if how == "blocking":
                 results = {name: result.clone() for name, result in results.items()}
+                torch.cuda.default_stream().wait_stream(side)
         while how == "polled" and not all(map(hvd.poll, results.values())):
             time.sleep(0.001)
         if how == "late" and hvd.rank():  # rank 0 gets here only after its calls have completed
