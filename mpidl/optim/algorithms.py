@@ -123,10 +123,13 @@ class SGD(Optimizer):
     def dense_option(cls, options: Section) -> str:
         return next((name for name in ("momentum", "weight_decay") if getattr(options, name)), "")
 
+    def _fused_rule(self) -> str:
+        return "sgd" if type(self) is SGD else ""  # a subclass may have another rule
+
     def _update(self, lr: StepRate) -> None:
         parameters = self.parameters
         buffers = parameters.values, parameters.gradients, self.state["momentum"]
-        for _, views in self.spans(*buffers):
+        for _, views in self._joined_spans(*buffers):
             self.ops.sgd_step(
                 *views,
                 lr=lr,
@@ -181,9 +184,12 @@ class Adam(Optimizer):
         """The decay rates (beta1, beta2)."""
         return self.options.beta1, self.options.beta2
 
+    def _fused_rule(self) -> str:
+        return {Adam: "adam", AdamW: "adamw"}.get(type(self), "")  # a subclass may have another
+
     def _update(self, lr: StepRate) -> None:
         parameters, moments = self.parameters, (self.state["first"], self.state["second"])
-        for count, views in self.spans(parameters.values, parameters.gradients, *moments):
+        for count, views in self._joined_spans(parameters.values, parameters.gradients, *moments):
             self._update_span(views, lr, count)
 
     def _update_span(self, views: Sequence[Array], lr: StepRate, count: int) -> None:
@@ -258,7 +264,7 @@ class LARS(PerTensorOptimizer):
         self._direction[...] = self.parameters.gradients
         self._add_decay(self._direction)
         self.tensors.scale(self._direction, ratios)
-        for _, views in self.spans(values, self._direction, self.state["momentum"]):
+        for _, views in self._joined_spans(values, self._direction, self.state["momentum"]):
             self.ops.sgd_step(
                 *views,
                 lr=lr,
@@ -296,7 +302,9 @@ class LAMB(PerTensorOptimizer):
     def _update(self, lr: StepRate) -> None:
         options, values, direction = self.options, self.parameters.values, self._direction
         moments = self.state["first"], self.state["second"]
-        for count, views in self.spans(values, self.parameters.gradients, *moments, direction):
+        for count, views in self._joined_spans(
+            values, self.parameters.gradients, *moments, direction
+        ):
             self.ops.adam_direction(
                 *views,
                 lr=lr,
@@ -309,7 +317,7 @@ class LAMB(PerTensorOptimizer):
         self._add_decay(direction)
         weights, steps = self.tensors.norms(values), self.tensors.norms(direction)
         self.tensors.scale(direction, self.tensors.ratios(weights, steps) * rate_of(lr))
-        for _, (part, step) in self.spans(values, direction):
+        for _, (part, step) in self._joined_spans(values, direction):
             self.ops.descend(part, step, lr)
 
 

@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import groupby
 from typing import Any, ClassVar, Protocol
 
 import numpy as np
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops, StepRate
-from mpidl.backend.contract.optim import scale_rate
+from mpidl.backend.contract.optim import FusedGroup, scale_rate
 from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.rows import TableRows
@@ -254,10 +253,37 @@ class Optimizer(ABC):
     def step(self, lr: StepRate) -> None:
         """Update the parameters from the gradients with learning rate `lr`."""
         self.count += 1
-        if self.groups:
+        if self.uses_fused_step:
+            self._update_fused(lr)
+        elif self.groups:
             self._update_groups(lr)
         else:
             self._update(lr)
+
+    def _fused_rule(self) -> str:
+        """Return the name of this rule for `Ops.fused_step`, or "" if it has none."""
+        return ""
+
+    @property
+    def uses_fused_step(self) -> bool:
+        """Whether `step` uses `Ops.fused_step`, which scales the gradients in place."""
+        rule = self._fused_rule()
+        return bool(rule) and self.ops.can_fuse(rule, self.parameters.values)
+
+    def _update_fused(self, lr: StepRate) -> None:
+        parameters = self.parameters
+        calls = []
+        for group in self.groups or [ParameterGroup(frozenset(parameters.slots))]:
+            options = replace(self.options, **group.options)
+            skipped = (parameters.slots.keys() - group.names) | self._skipped
+            for count, ranges in self._ranges_by_count(skipped).items():
+                calls.append(FusedGroup(ranges, count, group.lr_factor, options))
+        buffers = (
+            parameters.values,
+            parameters.gradients,
+            *map(self.state.__getitem__, self.buffers),
+        )
+        self.ops.fused_step(self._fused_rule(), buffers, calls, lr)
 
     def _update_groups(self, lr: StepRate) -> None:
         """Run the update once per parameter group, skipping the parameters of other groups."""
@@ -299,18 +325,36 @@ class Optimizer(ABC):
         """
         if not (self.missed or self._skipped or self.parameters.tables):
             return [(self.count, buffers)]
-        slots = [item for item in self.parameters.slots.items() if item[1].start < item[1].stop]
-        spans: list[tuple[int, Sequence[Array]]] = []
-        for missed, items in groupby(slots, lambda item: self._missed_unless_skipped(item[0])):
-            if missed is not None:
-                run = [slot for _, slot in items]
-                views = [array[run[0].start : run[-1].stop] for array in buffers]
-                spans.append((max(self.count - missed, 1), views))
-        return spans
+        counts = {
+            pair: n for n, ranges in self._ranges_by_count(self._skipped).items() for pair in ranges
+        }
+        return [(counts[a, b], [array[a:b] for array in buffers]) for a, b in sorted(counts)]
 
-    def _missed_unless_skipped(self, name: str) -> int | None:
-        is_skipped = name in self._skipped or name in self.parameters.tables.slots
-        return None if is_skipped else self.missed.get(name, 0)
+    def _joined_spans(self, *buffers: Array) -> Iterator[tuple[int, Sequence[Array]]]:
+        """Yield the elements of `spans`. On a GPU, short ranges are joined to save launches."""
+        if self.ops.name != "torch":
+            yield from self.spans(*buffers)
+            return
+        for count, ranges in self._ranges_by_count(self._skipped).items():
+            for views in self.ops.each_range(buffers, ranges):
+                yield count, views
+
+    def _ranges_by_count(self, skipped: Set[str]) -> dict[int, list[tuple[int, int]]]:
+        """Return the contiguous ranges of the other dense parameters, by their step count."""
+        tables = self.parameters.tables
+        if not (self.missed or skipped or tables):
+            return {self.count: [(0, self.parameters.values.size)]}
+        ranges: dict[int, list[tuple[int, int]]] = {}
+        previous = None  # the missed steps of the preceding parameter, unless it is skipped
+        for name, slot in self.parameters.slots.items():
+            if slot.start == slot.stop:
+                continue
+            missed = None if name in skipped or name in tables.slots else self.missed.get(name, 0)
+            if missed is not None:
+                runs = ranges.setdefault(max(self.count - missed, 1), [])
+                runs.append((runs.pop()[0] if missed == previous else slot.start, slot.stop))
+            previous = missed
+        return ranges
 
     def _table_updates(self, lr: StepRate) -> Iterator[TableUpdate]:
         """Yield the tables with sparse gradients that this step updates. `spans` omits them."""

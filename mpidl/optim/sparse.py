@@ -46,7 +46,7 @@ class Adagrad(Optimizer):
         rate = float(lr)  # type: ignore[arg-type]  # only captured steps pass an array
         chunk = HOST_CHUNK if self.ops.xp is np else DEVICE_CHUNK
         buffers = parameters.values, parameters.gradients, self.state["squares"]
-        for count, views in self.spans(*buffers):
+        for count, views in self._joined_spans(*buffers):
             for start in range(0, views[0].size, chunk):
                 values, gradient, squares = (view[start : start + chunk] for view in views)
                 if self.options.weight_decay:

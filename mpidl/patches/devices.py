@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
-from mpidl.patches.lookup import find_name
+from mpidl.patches.lookup import find_name, torch_at_least
 
 
 def call_at_first_use(kind: str, function: Callable[[], None]) -> None:
@@ -19,8 +19,38 @@ def copy_each(targets: Sequence[Any], sources: Sequence[Any]) -> None:
     find_name("torch._foreach_copy_", "copy many tensors at once")(targets, sources)
 
 
+def add_each(targets: Sequence[Any], terms: Sequence[Any]) -> None:
+    """Add to many tensors in place with one kernel."""
+    find_name("torch._foreach_add_", "add many tensors at once")(targets, terms)
+
+
+def multiply_each(targets: Sequence[Any], factors: Sequence[Any]) -> None:
+    """Multiply many tensors in place with one kernel."""
+    find_name("torch._foreach_mul_", "scale many tensors at once")(targets, factors)
+
+
+def norm_each(tensors: Sequence[Any], dtype: Any) -> Any:
+    """Return the L2 norms of many tensors. Since PyTorch 2.4, they are computed in `dtype`."""
+    options = {"dtype": dtype} if torch_at_least("2.4") else {}
+    return find_name("torch._foreach_norm", "measure many tensors at once")(tensors, 2, **options)
+
+
+def fused_optimizer(rule: str) -> Any:
+    """Return the operator of `torch.optim` with `fused=True` for "sgd", "adam" or "adamw"."""
+    return find_name(f"torch._fused_{rule}_", "update many tensors at once")
+
+
 @cache
+def _has_gpu_kernel(operator: str, kind: str) -> bool:
+    has_kernel = find_name("torch._C._dispatch_has_kernel_for_dispatch_key", "find operators")
+    return kind in ("cuda", "xpu") and bool(has_kernel(f"aten::{operator}", kind.upper()))
+
+
+def has_fused_optimizer(rule: str, kind: str) -> bool:
+    """Return whether a device type is a GPU that can run `fused_optimizer(rule)`."""
+    return bool(fused_optimizer(rule)) and _has_gpu_kernel(f"_fused_{rule}_.tensor_lr", kind)
+
+
 def has_fused_batch_norm(kind: str) -> bool:
     """Return whether a device type has the operators that `torch.nn.SyncBatchNorm` uses."""
-    has_kernel = find_name("torch._C._dispatch_has_kernel_for_dispatch_key", "find operators")
-    return kind in ("cuda", "xpu") and bool(has_kernel("aten::batch_norm_stats", kind.upper()))
+    return _has_gpu_kernel("batch_norm_stats", kind)

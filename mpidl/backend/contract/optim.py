@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -56,6 +57,22 @@ class Slots:
     stops: Array
 
 
+@dataclass(frozen=True)
+class FusedGroup:
+    """The parts of the flat buffers that one call of a multi-tensor optimizer updates.
+
+    Attributes:
+        ranges: Ascending ranges [start, stop).
+        count: Their step count, from 1. A control array overrides it.
+        options: The `Options` of the optimizer for these ranges.
+    """
+
+    ranges: Sequence[tuple[int, int]]
+    count: int
+    lr_factor: float
+    options: Any
+
+
 @with_former_names
 class OptimOps(Launcher):
     """Fused optimizer kernels on flat (n,) buffers."""
@@ -64,6 +81,30 @@ class OptimOps(Launcher):
         """Convert (start, stop) index ranges to the `Slots` object that the kernels take."""
         starts, stops = np.array(edges, np.int64).reshape(-1, 2).T
         return Slots(len(edges), *map(self.xp.asarray, map(np.ascontiguousarray, (starts, stops))))
+
+    def can_fuse(self, rule: str, values: Array) -> bool:
+        """Return whether `fused_step` can update `values` with "sgd", "adam" or "adamw"."""
+        return False
+
+    def fused_step(
+        self, rule: str, buffers: Sequence[Array], groups: Sequence[FusedGroup], lr: StepRate
+    ) -> None:
+        """Update many ranges at once. The gradients are scaled in place if `lr` has a factor.
+
+        Args:
+            buffers: The array arguments of `sgd_step` or `adam_step`.
+        """
+        raise NotImplementedError
+
+    def each_range(
+        self, buffers: Sequence[Array], ranges: Sequence[tuple[int, int]]
+    ) -> Iterator[Sequence[Array]]:
+        """Yield the ascending ranges of some buffers, for an elementwise update in place.
+
+        A backend may yield joined copies of several ranges, and write them back when it is resumed.
+        """
+        for start, stop in ranges:
+            yield [buffer[start:stop] for buffer in buffers]
 
     def round_copy(self, x: Array, out: Array) -> None:
         """Round float32 x to 16-bit `out`, to nearest even. GPU only."""

@@ -6,15 +6,17 @@ use only operators that every device has, and none of them makes the host wait f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 
 from mpidl.backend.kernels import codes
+from mpidl.patches.devices import multiply_each, norm_each
 
 Tensor = Any
 CHUNK = 1 << 25  # elements that are updated at once, which bounds the temporary memory
+JOINED = 1 << 22  # elements of the short ranges that share their launches on a GPU
 TORCH: dict[str, Callable[..., None]] = {}
 _LOSSES = {number: name for name, number in codes("LOSS").items()}
 
@@ -26,6 +28,24 @@ def _kernel(function: Callable[..., None]) -> Callable[..., None]:
 
 def _chunks(*buffers: Tensor) -> Iterator[tuple[Tensor, ...]]:
     return zip(*(buffer.view(-1).split(CHUNK) for buffer in buffers), strict=True)
+
+
+def views_of(buffer: Tensor, ranges: Sequence[tuple[int, int]]) -> list[Tensor]:
+    """Return the ranges [start, stop) of a vector. This takes less host time than slicing."""
+    return list(buffer.tensor_split([edge for pair in ranges for edge in pair])[1::2])
+
+
+def join_short(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
+    """Group the indices of ranges. A group has at most `JOINED` elements, or only one range."""
+    groups: list[list[int]] = []
+    room = -1
+    for length, index in sorted((stop - start, i) for i, (start, stop) in enumerate(ranges)):
+        if length > room:
+            groups.append([])
+            room = JOINED
+        groups[-1].append(index)
+        room -= length
+    return groups
 
 
 @_kernel
@@ -169,8 +189,16 @@ def controlled_descent(p: Tensor, u: Tensor, control: Tensor, n: int) -> None:
 @_kernel
 def slot_squares(x: Tensor, starts: Tensor, stops: Tensor, out: Tensor, slots: int) -> None:
     """Sum the squares of each range in float64. `starts` and `stops` are on the host."""
+    ranges = list(zip(starts.tolist(), stops.tolist(), strict=True))
+    if ranges and not x.is_cpu:  # `vector_norm` would make a float64 copy
+        views = views_of(x, ranges)
+        if not all(map(len, views)):  # the kernel of some versions miscounts empty tensors
+            zero = x.new_zeros(1)
+            views = [view if len(view) else zero for view in views]
+        torch.square(torch.stack(norm_each(views, out.dtype)).to(out.dtype), out=out)
+        return
     norms = []
-    for start, stop in zip(starts.tolist(), stops.tolist(), strict=True):
+    for start, stop in ranges:
         parts = [torch.linalg.vector_norm(p, dtype=out.dtype) for (p,) in _chunks(x[start:stop])]
         norms.append(parts[0] if len(parts) == 1 else torch.linalg.vector_norm(torch.stack(parts)))
     if norms:
@@ -180,8 +208,17 @@ def slot_squares(x: Tensor, starts: Tensor, stops: Tensor, out: Tensor, slots: i
 @_kernel
 def slot_scale(x: Tensor, starts: Tensor, stops: Tensor, factors: Tensor, slots: int) -> None:
     """Multiply each range by its factor. `starts` and `stops` are on the host."""
-    for start, stop, factor in zip(starts.tolist(), stops.tolist(), factors, strict=True):
-        x[start:stop].mul_(factor)
+    ranges = list(zip(starts.tolist(), stops.tolist(), strict=True))
+    views = views_of(x, ranges)
+    scalars = factors.to(x.dtype).unbind()
+    for group in join_short(ranges):
+        if x.is_cpu or len(group) == 1:
+            for index in group:
+                views[index].mul_(scalars[index])
+        else:  # the multi-tensor kernel does not broadcast
+            spread = torch.cat([scalars[index].expand_as(views[index]) for index in group])
+            targets = [views[index] for index in group]
+            multiply_each(targets, spread.split([len(view) for view in targets]))
 
 
 @_kernel

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any, cast
 
@@ -15,14 +15,16 @@ from mpidl.accelerator.cupy_view import call_cupy, has_cupy_view
 from mpidl.accelerator.gpus import describe_device, device_memory, device_module
 from mpidl.accelerator.streams import TensorStream
 from mpidl.backend.array import Array
-from mpidl.backend.contract.optim import OptimOps, Slots
+from mpidl.backend.contract.optim import FusedGroup, OptimOps, Slots, StepRate
 from mpidl.backend.cuda.optim import DeviceOptimOps
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.ops import Ops
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
-from mpidl.backend.tensors.kernels import TORCH
+from mpidl.backend.tensors.fused import FusedStep
+from mpidl.backend.tensors.kernels import TORCH, join_short, views_of
 from mpidl.log import logger
+from mpidl.patches.devices import copy_each, has_fused_optimizer
 
 SMALL = 1 << 20  # bytes that `to_device` copies through pinned memory, which PyTorch never frees
 # Inputs whose dtype lacks arithmetic in PyTorch are converted.
@@ -109,6 +111,31 @@ class TorchOps(DeviceOptimOps, Ops):
         """Keep the ranges on the host, which slices the buffers."""
         starts, stops = torch.tensor(edges, dtype=torch.int64, device="cpu").view(-1, 2).T
         return Slots(len(edges), starts, stops)
+
+    def can_fuse(self, rule: str, values: Array) -> bool:
+        # The fused kernels read their scalars in float32, which is too coarse for float64.
+        return values.dtype == np.float32 and has_fused_optimizer(rule, self.device.type)
+
+    def fused_step(
+        self, rule: str, buffers: Sequence[Array], groups: Sequence[FusedGroup], lr: StepRate
+    ) -> None:
+        step = FusedStep(rule, list(map(_tensor, buffers)), _tensor(lr), _tensor(self._gate))
+        for group in groups:
+            step.update(group)
+
+    def each_range(
+        self, buffers: Sequence[Array], ranges: Sequence[tuple[int, int]]
+    ) -> Iterator[Sequence[Array]]:
+        for indices in join_short(ranges):
+            chosen = [ranges[index] for index in sorted(indices)]
+            if self.device.type == "cpu" or len(chosen) == 1:
+                yield from super().each_range(buffers, chosen)
+                continue
+            views = [views_of(_tensor(buffer), chosen) for buffer in buffers]
+            copies = [torch.cat(parts) for parts in views]
+            yield [cast(Array, TensorArray(copy)) for copy in copies]
+            for parts, copy in zip(views, copies, strict=True):
+                copy_each(parts, copy.split([stop - start for start, stop in chosen]))
 
     # --- copies ---
     def _send(self, host: Any) -> Any:

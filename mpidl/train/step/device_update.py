@@ -43,7 +43,7 @@ class DeviceOptimizerStep:
         self._failures = failures
         self._clip_norm = clip_norm
         self.is_updating = False
-        self._is_fused = False  # the optimizer's kernel has scaled the gradients of the last step
+        self._has_raw_gradients = False  # the last update has scaled them only within its kernel
         self._failure: Exception | None = None  # the error that halted the device
         self.unread = 0  # enqueued steps whose scalars have not been read
         self._uploaded = (-1, 0.0, 0)  # the device's update count, loss scale and good steps
@@ -128,14 +128,15 @@ class DeviceOptimizerStep:
             beta2=beta2,
             interval=interval,
         )
-        self._is_fused = self.step.dynamic.is_regular and self.step.dynamic.optimized is None
-        if not self._is_fused:
+        if not self.step.dynamic.is_regular or self.step.dynamic.optimized is not None:
+            self._has_raw_gradients = False
             self._update_from_host()
             return
         if optimizer.per_tensor:  # per-tensor norms must see the unscaled, clipped gradients
             factor = self._control[_FACTOR : _FACTOR + 1]
             ops.xp.multiply(gradients, factor, out=gradients)
             factor[...] = 1
+        self._has_raw_gradients = not optimizer.uses_fused_step
         optimizer.step(self._control)
 
     def _update_from_host(self) -> None:
@@ -161,7 +162,8 @@ class DeviceOptimizerStep:
     def read_gradient_factor(self) -> float:
         """Return the factor for clipping, loss scaling and ignored targets. Waits for the GPU."""
         control = self.step.model.ops.to_host(self._control)
-        return float(control[_FACTOR]) if control[_CONTROL["apply"]] and self._is_fused else 1.0
+        is_pending = control[_CONTROL["apply"]] and self._has_raw_gradients
+        return float(control[_FACTOR]) if is_pending else 1.0
 
     def read_later(self, *extra: Array) -> Callable[[], Any]:
         """Enqueue one copy of `outcome` and the `extra` vectors to the host, for `wait`."""
