@@ -83,6 +83,8 @@ class DeviceCollectives:
             self.communicator.reduce(array, op, root)
         elif array.size % self.size == 0:
             self.communicator.reduce_scatter(array, op)
+        elif self.communicator.pads:
+            self.communicator.reduce_scatter_padded(array, op, self._blocks(array))
         else:
             with self.communicator.together():
                 for owner, (start, stop) in enumerate(self._blocks(array)):
@@ -116,6 +118,9 @@ class DeviceCollectives:
     def _all_gather(self, array: Any) -> None:
         if array.size % self.size == 0:
             self.communicator.all_gather(array)
+            return
+        if self.communicator.pads:
+            self.communicator.all_gather_padded(array, self._blocks(array))
             return
         with self.communicator.together():
             for owner, (start, stop) in enumerate(self._blocks(array)):
@@ -265,10 +270,12 @@ def _connect_tensors(group: Any, device: Any) -> Any:
     """Return a `TensorCommunicator`, or the reason why the ranks cannot connect. Collective.
 
     The ranks may interleave the calls of two groups differently, so these need two communicators.
+    The groups of a training step share one, which keeps their calls from running concurrently.
     """
     from mpidl.comm.device.process_group import open_process_group
 
-    key = group.key if group.is_concurrent else (group.name, tuple(group.world))
+    name = None if group.is_in_step else group.name
+    key = group.key if group.is_concurrent else (name, tuple(group.world))
     create = partial(open_process_group, group.comm, device)
     return nccl.shared_communicator(group.comm, (key, device.type), device, create)
 

@@ -199,6 +199,10 @@ class Strategy(ABC):
     overlaps: bool = False
     # Gradients are sent before the backward pass has ended, by the host or on a stream
     sends_early: bool = False
+    # Size of the buckets in which gradients are sent, or 0 if there are none
+    gradient_bucket_bytes: int = 0
+    # All communication happens within a step; see `Group.is_in_step`
+    _is_in_step: ClassVar[bool] = False
     # Gradients outside the flat buffer may be summed by a plain all-reduce
     allows_extra_gradients: bool = False
     # The compression error is added to later gradients
@@ -230,6 +234,7 @@ class Strategy(ABC):
         self.group = Group(context.comm, name=type(self).__name__)
         self.group.mixed |= self.run.mixed
         self.group.is_concurrent = self.run.concurrent
+        self.group.is_in_step = self._is_in_step
         if not on_host and not self.group.mixed and self.group.size > 1:
             chosen = getattr(self.options, "algorithm", "auto")
             named = "" if chosen in ("auto", "nccl") else f'sync.algorithm = "{chosen}"'

@@ -71,12 +71,14 @@ class SharedCommunicator(ABC):
     Attributes:
         gpu: This rank's GPU.
         types: Numbers of the dtypes that the library can reduce.
+        pads: Whether blocks of unequal length are padded, instead of being sent one by one.
         lost: Whether the communicator was aborted or freed.
         users: Number of groups that share it.
     """
 
     gpu: Any
     types: Container[int]
+    pads = False
     lost = False
     users = 0
 

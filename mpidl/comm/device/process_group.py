@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from typing import Any
@@ -86,6 +86,7 @@ class TensorCommunicator(nccl.SharedCommunicator):
 
     def __init__(self, size: int, rank: int, device: Any) -> None:
         self.rank, self.size, self.gpu = rank, size, device
+        self.pads = device.type != "cpu"
         self.store = RelayStore()  # PyTorch does not keep the Python object alive
         self._group: Any = None
         self._in_use = threading.Lock()  # held by a thread that has a reference to the group
@@ -152,6 +153,26 @@ class TensorCommunicator(nccl.SharedCommunicator):
         whole = _bytes(array)
         block = whole.view(self.size, -1)[self.rank]
         self._run(lambda group: private.all_gather_base(group)(whole, block))
+
+    def reduce_scatter_padded(
+        self, array: TensorArray, op: str, blocks: Sequence[tuple[int, int]]
+    ) -> None:
+        """Reduce-scatter the ranges `blocks` in one call. The last must be the longest."""
+        width = blocks[-1][1] - blocks[-1][0]
+        # A short block is padded with the elements that follow it, whose sums are ignored.
+        padded = torch.stack([array.tensor[start : start + width] for start, _ in blocks])
+        self.reduce_scatter(TensorArray(padded.view(-1)), op)
+        start, stop = blocks[self.rank]
+        array.tensor[start:stop] = padded[self.rank, : stop - start]
+
+    def all_gather_padded(self, array: TensorArray, blocks: Sequence[tuple[int, int]]) -> None:
+        """All-gather the ranges `blocks` in one call. The last must be the longest."""
+        padded = array.tensor.new_empty((self.size, blocks[-1][1] - blocks[-1][0]))
+        start, stop = blocks[self.rank]
+        padded[self.rank, : stop - start] = array.tensor[start:stop]
+        self.all_gather(TensorArray(padded.view(-1)))
+        rows = [row[: high - low] for row, (low, high) in zip(padded, blocks, strict=True)]
+        torch.cat(rows, out=array.tensor)
 
     def exchange(
         self, sent: Iterable[tuple[Any, int]], received: Iterable[tuple[Any, int]]

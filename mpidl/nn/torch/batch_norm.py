@@ -54,6 +54,7 @@ class NormReduction:
         lockstep: Whether all ranks are known to run the same passes right now, each on its part of
             a batch. If True, batch norm is also synchronized in copies of the module and in
             evaluation mode.
+        gpu_calls: The number of synchronized calls on GPUs so far, in the whole process.
     """
 
     reduce: Reduce | None = None
@@ -61,6 +62,7 @@ class NormReduction:
     absent = False
     weight = 1.0
     lockstep = False
+    gpu_calls = 0
 
 
 class _Call(NamedTuple):
@@ -97,6 +99,7 @@ def global_batch_norm(
         ValueError: On every rank, if the global batch has exactly one value per channel.
     """
     assert reduction.reduce is not None
+    NormReduction.gpu_calls += not x.is_cpu
     state = reduction.reduce, reduction.absent, reduction.weight
     call = _Call(*state, running_mean, running_var, momentum, eps)
     # With 16-bit running statistics, the fused operators would round the counts.

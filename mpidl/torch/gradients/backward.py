@@ -151,7 +151,9 @@ class _BackwardPasses:
         while self._hooks:
             self._hooks.pop().remove()
         # Autograd's order may differ between ranks, and the order of collectives must not.
-        for exchange in sorted(self.waiting, key=lambda exchange: exchange.number):
+        for place, exchange in enumerate(sorted(self.waiting, key=lambda each: each.number)):
+            if place:
+                exchange.wait_for_backward()
             exchange.finish()
 
 

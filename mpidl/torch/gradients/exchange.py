@@ -22,6 +22,7 @@ from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.nn import FlatParameters
+from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.torch.batches.weights import batch_weights
@@ -84,6 +85,7 @@ class GradientExchange(ABC):
         self._is_weighted = average and self._spans_world and not self.averages_locally
         self._buffer: GradientBuffer | None = None
         self._member: int | None = None
+        self._norm_calls = NormReduction.gpu_calls
         self._sends_early = False
         self._exchanges = 0
         self._were_identical: Callable[[], bool] | None = None  # see `_check_if_due`
@@ -188,10 +190,21 @@ class GradientExchange(ABC):
         """Prepare the buffer when the first gradient of a new step arrives."""
         self.began = True
         buffer = self._buffer
+        if self._norm_calls != NormReduction.gpu_calls:
+            self.wait_for_backward()
         if buffer is not None and buffer.overlaps:
             self.tracked.scan()
             self._sends_early = not self._is_outdated()
             buffer.reclaim()
+
+    def wait_for_backward(self) -> None:
+        """Stop sending GPU buckets during backward passes, because these have other collectives.
+
+        NCCL requires one order of calls on all ranks, but a rank that skips a layer completes its
+        buckets at other points of the pass.
+        """
+        if self._buffer is not None and self._buffer.gpu is not None:
+            self._buffer.overlaps = False
 
     def _send_early(self, tensor: Any) -> None:
         assert self._buffer is not None

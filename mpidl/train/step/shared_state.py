@@ -50,6 +50,7 @@ class SharedState:
         self._has_local_statistics = any(layer.state_differs for layer in model.walk())
         self.python = PythonReplicas(model, context, self.group)
         if self.group is not None and model.needs_collective:
+            self.group.is_in_step = True
             model.runtime.reduce = _StatisticsSum(self.group)
 
     @property

@@ -63,6 +63,7 @@ class AllReduce(SynchronousStrategy):
 
     admits_unequal_shares = True
     updates_in_step = True
+    _is_in_step = True
 
     class Options(Section, frozen=True):
         """Options of allreduce.
@@ -150,7 +151,11 @@ class AllReduce(SynchronousStrategy):
             *(chosen.overlap, self.group, context, on_host), packed=self.compressor is not None
         )
         self.overlaps = self.overlap in ("thread", "layers") and context.size > 1
-        self.sends_early = self.overlap != "off" and context.size > 1
+        # NCCL requires one order of calls on all ranks. The buckets of a module may be complete at
+        # different points between the collectives of its batch norms, so they wait for the last.
+        has_gpu_module = parameters.ops.name == "torch" and bool(parameters.ops.memory)
+        self._waits = has_gpu_module and self.run.needs_collective and not self.run.mixed
+        self.sends_early = self.overlap != "off" and context.size > 1 and not self._waits
         self.allows_extra_gradients = not chosen.masked
         # a compressor has a per-rank residual, which it updates before communicating
         self.replicated = self.compressor is None
@@ -198,7 +203,8 @@ class AllReduce(SynchronousStrategy):
 
     def _cut(self, nbytes: int) -> None:
         """Cut the gradients into buckets of about `nbytes`, and put them in the agreed order."""
-        self._bucket_bytes, order = nbytes, self._order
+        self.gradient_bucket_bytes = nbytes
+        order = self._order
         if self.overlap == "off":
             length = len(self.parameters.message) if self._single else self.parameters.length
             buckets = [Bucket(0, length, "all gradients")]
@@ -224,11 +230,11 @@ class AllReduce(SynchronousStrategy):
             order = self._order
             order.agreed[:] = order.local
             all_reduce(order.agreed, comm=self.group, op="max", name="order of gradients")
-            self._cut(self._bucket_bytes)
+            self._cut(self.gradient_bucket_bytes)
 
     # --- a step ---
     def on_gradients_ready(self, start: int, stop: int) -> None:
-        if self.overlap != "off":
+        if self.overlap != "off" and not self._waits:
             self.dispatcher.ready(start, stop)
 
     def _send(self, bucket: Bucket) -> None:

@@ -49,6 +49,7 @@ class Zero(SynchronousStrategy):
 
     admits_unequal_shares = True
     updates_in_step = True
+    _is_in_step = True
 
     class Options(Section, frozen=True):
         """Options of zero.
@@ -99,7 +100,7 @@ class Zero(SynchronousStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        nbytes = bucket_bytes(self.options.bucket_mib)
+        self.gradient_bucket_bytes = nbytes = bucket_bytes(self.options.bucket_mib)
         modules = parameters.bindings
         self.sends_early = self.options.stage == 2 and not self.run.needs_collective
         split = modules if self.sends_early else ()
