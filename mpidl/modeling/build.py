@@ -81,6 +81,7 @@ def connect_shards(
     from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks
 
     group = Group(context.comm, name="sharded module")
+    group.is_in_step = True
     gather = partial(all_gather, comm=group, name="parameters of the module")
     block = partial(block_range, context.rank, context.size)
     ranks = ShardingRanks(context.size, block, gather, context.raise_on_all)
@@ -200,7 +201,7 @@ def model_of_layers(
     with _building(config):
         casts = any(inner.autocasts for layer in layers for inner in layer.walk())
         for layer in layers:
-            getattr(layer, "try_on_device", lambda ops: None)(ops)
+            getattr(layer, "try_on_device", lambda *_: None)(ops, precision)
         dtype = _parameter_dtype(layers, shape)
         compute_dtype = dtype if casts else getattr(ml_dtypes, precision, precision)
         model = Model(
@@ -410,6 +411,22 @@ def note_small_batch_norm(
             f"batch norm takes its statistics over micro-batches of {size} samples on each "
             "rank, so that the number of ranks changes the result; train.micro_batches = "
             "1 takes the whole batch, or choose group norm"
+        )
+
+
+def note_synchronized_batch_norm(config: ModelConfig, model: Model, ranks: int) -> None:
+    """Log what synchronized batch norm costs on several GPUs, and how to turn it off."""
+    kinds = {
+        each.kind for each in model.walk() if each.has_batch_statistics and each.needs_collective
+    }
+    if kinds and ranks > 1 and model.ops.memory:
+        delay = ", and delays the gradients until the backward pass ends" if TORCH in kinds else ""
+        has_setting = TORCH in kinds or not is_code(config.name)
+        has_setting = has_setting and hasattr(config.options, "synchronized")
+        setting = "model.synchronized = false" if has_setting else "BatchNorm(synchronized=False)"
+        logger.info(
+            f"synchronized batch norm costs 2 collectives per layer and micro-batch{delay}; "
+            f"{setting} uses the statistics of each GPU, as PyTorch's DDP does"
         )
 
 

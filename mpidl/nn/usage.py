@@ -29,11 +29,13 @@ class Tracking:
             requires a training step that also all-reduces any later contributions to that gradient.
         changes: Record how the layer changes its parameters, and undo changes made in evaluation.
         unfreezing: The step trains parameters that were frozen when the model was built.
+        bucket_bytes: Size of the buckets in which the step sends gradients, or 0.
     """
 
     early: bool = False
     changes: bool = False
     unfreezing: bool = False
+    bucket_bytes: int = 0
 
 
 @dataclass

@@ -7,6 +7,7 @@ so neither adds a Python call. A name that this PyTorch lacks raises an error wh
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any
 
@@ -96,6 +97,8 @@ def parametrization_name(step: Any) -> str:
 TorchDispatchMode = _find("torch.utils._python_dispatch.TorchDispatchMode", "observe operators")
 no_torch_function = _find("torch._C.DisableTorchFunction", "inspect sharded tensors")
 no_subclass_function = _find("torch._C.DisableTorchFunctionSubclass", "inspect sharded tensors")
+no_dispatch = _find("torch._C._DisableTorchDispatch", "copy sharded tensors")
+cast_operator = _find("torch.ops.aten._to_copy.default", "recognize the casts of autocast")
 tree_leaves = _find("torch.utils._pytree.tree_leaves", "find tensors in nested values")
 tree_map = _find("torch.utils._pytree.tree_map", "replace tensors in nested values")
 reduction_code = _find("torch.nn._reduction.get_enum", "read the reduction of a loss")
@@ -126,6 +129,13 @@ is_plain_backward = _find("torch.autograd._is_checkpoint_valid", "tell `backward
 def saved_argument(node: Any, name: str) -> Any:
     """Return the argument `name` that an autograd node has saved, or None if it has none."""
     return getattr(node, f"_saved_{name}", None)
+
+
+def hook_saved_argument(node: Any, name: str, pack: Any, unpack: Any) -> None:
+    """Set the hooks of a tensor argument that an autograd node has saved, unless it has hooks."""
+    if (saved := getattr(node, f"_raw_saved_{name}", None)) is not None:
+        with suppress(RuntimeError):  # also if the node does not need the tensor
+            saved.register_hooks(pack, unpack)
 
 
 def repeatable_backward() -> Any:

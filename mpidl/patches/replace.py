@@ -80,6 +80,12 @@ VERIFY_BATCH_SIZE = AttributePatch(
 DYNAMO_RULES = AttributePatch(
     "torch._dynamo.trace_rules.torch_name_rule_map", "synchronize batch norm in compiled code"
 )
+_SPLIT = "send gradients during a compiled backward pass"
+ACTIVE_DDP = AttributePatch("torch.nn.parallel.DistributedDataParallel._active_ddp_module", _SPLIT)
+GRAPH_SPLITTER = AttributePatch("torch._dynamo.backends.distributed.DDPOptimizer", _SPLIT)
+FLATTEN_RNN = AttributePatch(
+    "torch.nn.RNNBase.flatten_parameters", "keep recurrent weights in the flat buffer"
+)
 _FILES = "record the files that a model reads while it is imported or constructed"
 OPEN = AttributePatch("builtins.open", _FILES)
 IO_OPEN = AttributePatch("io.open", _FILES)

@@ -30,6 +30,7 @@ from mpidl.modeling.build import (
     check_same_model,
     create_model_ops,
     note_small_batch_norm,
+    note_synchronized_batch_norm,
     shard_modules,
 )
 from mpidl.modeling.custom_loss import (
@@ -135,16 +136,18 @@ def assemble(
     Raises:
         MpidlError: An input is missing, or settings and data do not match; on all ranks.
     """
-    with _constructing_for_run(config):
+    with _constructing_for_run(config, context.size):
         return _assemble_all(config, context, observers, saved_micro_batches)
 
 
-def _constructing_for_run(config: Config) -> AbstractContextManager[None]:
+def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[None]:
     """Return a context in which a PyTorch module is constructed for training."""
     is_flat = construction_options().conservative or config.parallel.divides_model
     train, external = config.train, False if is_flat else None
     is_sharded = config.sync.strategy == "zero" and getattr(config.sync.options, "stage", 0) == 2
     choices = {"external": external, "shards_gradients": is_sharded, "frozen": config.model.frozen}
+    parts = max(ranks, train.micro_batches if train.sets_micro_batches else 1)
+    choices["samples"] = -(-train.global_batch // parts)
     return constructing(seed=train.seed, precision=train.precision, trains=True, **choices)
 
 
@@ -215,6 +218,7 @@ def assemble_on(
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
+    note_synchronized_batch_norm(config.model, model, replicas.size)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
     options = StepOptions(
         micro_batches=feed.local_micro_batches,

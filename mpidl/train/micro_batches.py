@@ -12,6 +12,7 @@ from mpidl.config import Config
 from mpidl.modeling.python_state import modules_of
 from mpidl.nn import Model
 from mpidl.train.feed.data_sets import DataSets
+from mpidl.usercode.construction import construction_options
 from mpidl.usercode.python_state import list_names
 
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
@@ -83,7 +84,8 @@ def _find_advancing(config: Config, data: DataSets, layer: Any) -> list[str]:
     from mpidl.train.step.custom.evaluation import describe_run
 
     steps = -(-len(data.train) // config.train.global_batch)
-    source = BatchSource(config, data.train).first(2 * TRIAL_SAMPLES)
+    samples = min(TRIAL_SAMPLES, construction_options().samples)
+    source = BatchSource(config, data.train).first(2 * samples)
     position = describe_run(config, steps, data.context)
     take = partial(source.take, seed=config.train.seed + 1)  # draws that training does not use
     return list(layer.find_advancing(take, len(source), position))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -16,6 +17,7 @@ class ConstructionOptions:
     Attributes:
         seed: Seed of the first instance.
         precision: The precision in which the module will run.
+        samples: The size of the largest micro-batch, which limits the test passes.
         trains: The initial values of the parameters will be needed.
         external: Whether frozen parameters stay outside the flat buffers. If None, they do if any
             has 16 bits, or if ZeRO stage 3 can shard them.
@@ -33,6 +35,7 @@ class ConstructionOptions:
 
     seed: int = 0
     precision: str = "float32"
+    samples: int = sys.maxsize
     trains: bool = False
     external: bool | None = False
     frozen: Sequence[str] = ()

@@ -12,7 +12,14 @@ import torch
 from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import device_module, explain_missing_gpu, generator_of
 from mpidl.backend import Array, Ops
+from mpidl.patches.replace import FLATTEN_RNN
 from mpidl.usercode.generators import Seeding as Seeding
+
+PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
+
+
+def _keep_weights(layer: torch.nn.RNNBase) -> None:
+    """Do nothing, in place of `flatten_parameters`."""
 
 
 class TorchDevice:
@@ -32,6 +39,26 @@ class TorchDevice:
     def working(self) -> AbstractContextManager[None]:
         """Return a context in which PyTorch uses the same stream as mpidl's backend."""
         return nullcontext()
+
+    def autocast(self, precision: str, *, is_sharded: bool = False) -> AbstractContextManager[None]:
+        """Return the context of a forward pass for a value of `train.precision`.
+
+        Args:
+            is_sharded: The weights are gathered on demand, so a GPU must not cache their casts.
+        """
+        if precision not in PRECISIONS:
+            return nullcontext()
+        caches = False if is_sharded and self.kind != "cpu" else None
+        context: AbstractContextManager[None]
+        context = torch.autocast(self.kind, PRECISIONS[precision], cache_enabled=caches)
+        return context
+
+    def keeping_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which recurrent layers do not move their weights into a new block.
+
+        cuDNN then makes such a block itself, for one call and without changing the parameters.
+        """
+        return nullcontext() if self.kind == "cpu" else FLATTEN_RNN.replaced(_keep_weights)
 
     def tensor(self, array: Array) -> Any:
         """Return a tensor that shares the memory of an array."""

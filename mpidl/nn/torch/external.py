@@ -19,6 +19,7 @@ from mpidl.errors import ConfigError, FrozenWeightsError
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.memory import release_mapped_pages
 from mpidl.nn.torch.sharded import pager
+from mpidl.nn.torch.sharded.casts import WeightCasts
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol, ShardRequest
 from mpidl.nn.torch.tensors import flat_bytes, flat_view, from_numpy, host_bytes
 from mpidl.nn.torch.tracking.attributes import summarize_tensor
@@ -203,6 +204,7 @@ class WeightPager(pager.Pager):
     def __init__(self, requests: ShardingProtocol, external: ExternalWeights | None) -> None:
         super().__init__(requests)
         self.names: list[str] = []
+        self._casts = WeightCasts()
         for name in external.sharded if external else ():
             assert external is not None
             self.add(external.values[name].untyped_storage(), external.values[name].nbytes)
@@ -211,6 +213,7 @@ class WeightPager(pager.Pager):
         self.trim(0)
 
     def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        self._casts.drop_saved()
         for storage in pager.written_storages(operation, args, kwargs):
             if storage in self._numbers:
                 raise change_error(self.names[self._numbers[storage]])
@@ -219,7 +222,13 @@ class WeightPager(pager.Pager):
         if operation.is_view:
             views = result if isinstance(result, list | tuple) else [result]
             self.views.update({id(view): view for view in views if self.has_page(view)})
+        else:
+            self._casts.note(self, operation, args, kwargs, result)
         return result
+
+    def keep(self, outputs: Any) -> Any:
+        self._casts.drop_saved()
+        return super().keep(outputs)
 
     def _fill(self, number: int, storage: Any) -> None:
         self.requests.ask(ShardRequest.EXTERNAL, number)

@@ -34,7 +34,7 @@ from mpidl.nn.torch.batch_norm import (
 from mpidl.nn.torch.binding import ParameterBinding, is_trainable
 from mpidl.nn.torch.binding.gradients import Ready
 from mpidl.nn.torch.compiler import compile_module
-from mpidl.nn.torch.device import Seeding, device_of, follow_threads
+from mpidl.nn.torch.device import PRECISIONS, Seeding, device_of, follow_threads
 from mpidl.nn.torch.external import ExternalWeights
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.memory import trim_heap
@@ -49,7 +49,6 @@ from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
 from mpidl.usercode.python_state import Export, PythonState, list_names
 
-PRECISIONS = {"float16": torch.float16, "bfloat16": torch.bfloat16}
 PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
 
 _NOTHING = nullcontext()
@@ -172,9 +171,10 @@ class TorchModule(Layer, PythonState):
         is_wide = any(parameter.dtype in WIDE for parameter in self.module.parameters())
         return np.dtype(np.float64 if is_wide else np.float32)
 
-    def try_on_device(self, ops: Ops) -> None:
-        """Make the test passes use the device of a backend, which some operators may require."""
+    def try_on_device(self, ops: Ops, precision: str = "") -> None:
+        """Give the test passes the device and the precision of a step, which kernels may need."""
         self._blueprint.device = device_of(ops)
+        self._blueprint.precision = precision
 
     def _try(self, shape: Shape) -> ModuleTrial:
         is_first = not self._blueprint.trials
@@ -300,7 +300,7 @@ class TorchModule(Layer, PythonState):
         names = {path: f"{self.name}.{path}" for path in flat_tensors(module)}
         slots, is_external = self.parameters.state_slots, self.parameters.is_external
         state = {p: name for p, name in names.items() if name in slots and not is_external(name)}
-        with self._device.working():
+        with self._device.working(), self._device.keeping_weights():
             if (pager := self._blueprint.factory.pager) is not None:
                 pager.release(module, self._device.kind)
             if self._device.kind != "cpu":
@@ -484,13 +484,13 @@ class TorchModule(Layer, PythonState):
         self._binding.begin_pass(train=train, absent=this.absent)
         self._prepare(train)
         self._is_dirty = True
-        precision = PRECISIONS.get(self.runtime.precision)
-        cast = torch.autocast(self._device.kind, precision) if precision else nullcontext()
+        is_sharded = self._blueprint.factory.pager is not None
         try:
             with (
                 self._user_code(this, this.seeding, part),
                 torch.set_grad_enabled(train or self._trial.needs_autograd),
-                cast,
+                self._device.autocast(self.runtime.precision, is_sharded=is_sharded),
+                self._binding.compiling() if train else _NOTHING,
                 self._binding.fetching_rows() if train else _NOTHING,
             ):
                 this.result = self._binding.keep(call())
@@ -558,8 +558,9 @@ class TorchModule(Layer, PythonState):
     def _user_code(self, this: ModulePass, seeding: Seeding, part: str) -> Iterator[None]:
         """Run user code with seeded generators, and add the failing submodule to its errors."""
         self._reduction.absent, self._reduction.lockstep = this.absent, True
+        norms = synchronized_pass(self._reduction) if self._is_registered else _NOTHING
         try:
-            with seeding, synchronized_pass(self._reduction) if self._is_registered else _NOTHING:
+            with seeding, norms, self._device.keeping_weights():
                 yield
         except (Exception, SystemExit) as error:
             # Steps may read files, so an OSError is theirs too.

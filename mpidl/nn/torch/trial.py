@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.overrides import TorchFunctionMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError, DryRunError
@@ -19,6 +20,7 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
+from mpidl.nn.torch.sharded.casts import pack_saved, unpack_saved
 from mpidl.nn.torch.step.terms import move_batch
 from mpidl.nn.torch.tensors import SPATIAL, Arguments
 from mpidl.nn.torch.tracking import failures
@@ -26,8 +28,34 @@ from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
 from mpidl.patches.private import buffer_table
 
-SAMPLES = 2
+SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
 SETTING = "model.name"
+
+
+@dataclass(frozen=True)
+class PassSettings:
+    """What the test passes have in common with the passes of a step.
+
+    Attributes:
+        precision: A value of `train.precision`.
+        is_sharded: Whether the weights are gathered on demand.
+    """
+
+    device: TorchDevice = PROCESSORS
+    precision: str = "float32"
+    samples: int = SAMPLES
+    is_sharded: bool = False
+
+
+class _OtherRanks(TorchFunctionMode):  # type: ignore[misc]
+    """Gives a batch norm over one value a second value, as the other ranks do in a step."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.nn.functional.batch_norm and args[0].numel() == args[0].shape[1]:
+            pair = torch.cat([args[0], torch.zeros_like(args[0])])
+            return func(pair, *args[1:], **kwargs)[:1]
+        return func(*args, **kwargs)
 
 
 @dataclass(frozen=True)
@@ -42,22 +70,26 @@ class TrialInput:
     shape: Shape
     arguments: Arguments
     dtype: str
-    device: TorchDevice = PROCESSORS
+    settings: PassSettings = PassSettings()
 
     @property
     def takes_ids(self) -> bool:
         """Whether the batch consists of integers."""
         return self.dtype == "int64"
 
-    def call(self, module: Any, number: int = 0, samples: int = SAMPLES) -> Any:
+    def call(self, module: Any, number: int = 0, samples: int = 0) -> Any:
         """Run the module on a random batch, generated with the seed `number`."""
+        settings = self.settings
+        samples = samples or settings.samples
         draw, arguments = np.random.default_rng(number).random, self.arguments
         shapes = arguments.fields or {"": self.shape}
         # By truncation integers are 0, the only index that is always valid; booleans are True.
         arrays: dict[str, Any] = {n: draw((samples, *s), np.float32) for n, s in shapes.items()}
         batch = FieldBatch(arrays) if arguments.fields else arrays[""].astype(self.dtype)
         inputs = arguments.tensors(batch, getattr(torch, self.dtype))
-        return arguments.call(module, move_batch(inputs, self.device))
+        cast = settings.device.autocast(settings.precision, is_sharded=settings.is_sharded)
+        with cast, _OtherRanks() if samples == 1 else nullcontext():
+            return arguments.call(module, move_batch(inputs, settings.device))
 
     def first_pass(self, module: Any) -> None:
         """Create the lazy parameters of a module."""
@@ -65,8 +97,9 @@ class TrialInput:
 
     def __str__(self) -> str:
         sizes = self.arguments.fields or {"": self.shape}
+        samples = self.settings.samples
         shapes = {
-            name: (SAMPLES, size[-1], *size[:-1]) if len(size) + 1 >= SPATIAL else (SAMPLES, *size)
+            name: (samples, size[-1], *size[:-1]) if len(size) + 1 >= SPATIAL else (samples, *size)
             for name, size in sizes.items()
         }
         return ", ".join(f"{name} of shape {shape}".strip() for name, shape in shapes.items())
@@ -104,22 +137,22 @@ class ModuleTrial:
 
 
 def try_module(
-    module: Any, shape: Shape, arguments: Arguments, where: str, device: TorchDevice = PROCESSORS
+    module: Any, shape: Shape, arguments: Arguments, where: str, settings: PassSettings
 ) -> ModuleTrial:
     """Run a module in training and evaluation mode on random samples.
 
     Args:
-        module: An instance on `device` that is discarded afterwards.
+        module: An instance on the device that is discarded afterwards.
         arguments: The calling convention; the trial determines the dtypes.
 
     Raises:
         ConfigError: The module fails, or does not return a tensor whose first axis is the batch.
     """
     attempts: list[tuple[TrialInput, Exception]] = []
-    for candidate in _candidates(module, shape, arguments):
+    for candidate in _candidates(module, shape, arguments, settings):
         try:
-            with device.seeded(0, exact=True), torch.enable_grad():
-                return _Trial(module, replace(candidate, device=device), where).run()
+            with settings.device.seeded(0, exact=True), torch.enable_grad():
+                return _Trial(module, candidate, where).run()
         except Exception as error:
             if not failures.is_user_error(error):
                 raise
@@ -141,13 +174,15 @@ def _failure(what: str, error: Exception, module: Any, where: str, remedy: str) 
     return kind(f"{what}: {details}", where=where, setting=SETTING, remedy=remedy)
 
 
-def _candidates(module: Any, shape: Shape, arguments: Arguments) -> Iterator[TrialInput]:
+def _candidates(
+    module: Any, shape: Shape, arguments: Arguments, settings: PassSettings
+) -> Iterator[TrialInput]:
     wide = {parameter.dtype in WIDE for parameter in module.parameters()} or {False}
     dtypes = ["float64" if is_wide else "float32" for is_wide in sorted(wide)]
     if len(shape) == 1 and not arguments.fields:
         dtypes.append("int64")
     for dtype, choice in product(dtypes, arguments.choices()):
-        yield TrialInput(shape, choice, dtype)
+        yield TrialInput(shape, choice, dtype, settings)
 
 
 class _Trial:
@@ -156,13 +191,15 @@ class _Trial:
     def __init__(self, module: Any, candidate: TrialInput, where: str) -> None:
         self._module = module
         self._input = candidate
+        self._device = candidate.settings.device
+        self._samples = candidate.settings.samples
         self._where = where
         self._needs_autograd = False
 
     def run(self) -> ModuleTrial:
         module = self._module
         if has_lazy_tensors(module):
-            materialize(module, self._input.first_pass, self._input.device.kind)
+            materialize(module, self._input.first_pass, self._device.kind)
         module.train()
         module.zero_grad()
         probe, sizes = EffectProbe(module), _sizes(module)
@@ -188,7 +225,7 @@ class _Trial:
             has_batch_statistics=norms.count > 0,
             needs_autograd=self._needs_autograd,
             draws_in_backward=random.getstate() != before,
-            kept=math.ceil(y.numel() / SAMPLES),
+            kept=math.ceil(y.numel() / self._samples),
             flops=0.0,
             effects=effects,
             evaluation_error=evaluation_error,
@@ -197,7 +234,7 @@ class _Trial:
 
     def _pass(self, number: int, train: bool) -> Any:
         self._module.train(train)
-        with self._input.device.seeded(0), torch.set_grad_enabled(train or self._needs_autograd):
+        with self._device.seeded(0), torch.set_grad_enabled(train or self._needs_autograd):
             return self._input.call(self._module, number)
 
     def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
@@ -207,7 +244,7 @@ class _Trial:
             with suppress(Exception):
                 output = self._pass(number, train)
                 if isinstance(output, torch.Tensor):
-                    return output
+                    return output.detach()  # frees the activations before the next pass
             return fallback
 
         return run
@@ -242,20 +279,20 @@ class _Trial:
         def pack(tensor: Any) -> Any:
             if not isinstance(tensor, torch.nn.Parameter):
                 sizes[tensor.data_ptr()] = tensor.numel()
-            return tensor.detach()
+            return pack_saved(tensor)
 
         counter = FlopCounterMode(display=False)
         counter.mod_tracker = _NoTracker()
-        hooks = torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor)
+        hooks = torch.autograd.graph.saved_tensors_hooks(pack, unpack_saved)
         try:
             with counter, hooks:
-                y = self._pass(0, True)
+                y = self._pass(0, True).detach()
         except Exception:
             return trial
         trial = replace(
             trial,
-            kept=math.ceil(sum(sizes.values()) / SAMPLES),
-            flops=counter.get_total_flops() / SAMPLES,
+            kept=math.ceil(sum(sizes.values()) / self._samples),
+            flops=counter.get_total_flops() / self._samples,
         )
         if trial.effects.advancing or are_close(first, y):
             return trial
@@ -266,10 +303,10 @@ class _Trial:
         return ConfigError(what, where=self._where, setting=SETTING, remedy=remedy)
 
     def _check_output(self, y: Any) -> None:
-        if not isinstance(y, torch.Tensor) or y.dim() < 1 or len(y) != SAMPLES:
+        if not isinstance(y, torch.Tensor) or y.dim() < 1 or len(y) != self._samples:
             raise self._rejected(
-                f"the output must have one row per sample, but for {SAMPLES} samples the module "
-                f"returns {_describe(y)}",
+                f"the output must have one row per sample, but for {self._samples} samples the "
+                f"module returns {_describe(y)}",
                 "return one tensor whose first axis is the batch"
                 + (", such as the 'logits' of the current result" if hasattr(y, "logits") else ""),
             )

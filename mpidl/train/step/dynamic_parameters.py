@@ -280,6 +280,7 @@ class DynamicParameters:
             early=extra and self._strategy.sends_early,
             changes=not self._strategy.uses_windows,  # other ranks may write at any time
             unfreezing=extra and not self._optimizer.reads_sums,
+            bucket_bytes=self._strategy.gradient_bucket_bytes,
         )
         for binding in self._bindings.values():
             binding.track(tracking)

@@ -15,8 +15,10 @@ from mpidl.errors import ConfigError
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.torch.binding.tables import read_gradient_rows
 from mpidl.nn.torch.device import TorchDevice
+from mpidl.patches.devices import copy_each
 
 Ready = Callable[[int, int], None]
+BATCH_BYTES = 8 << 20  # of gradients that a GPU copies with one kernel, unless buckets are small
 
 
 def as_real(tensor: Any) -> Any:
@@ -71,6 +73,7 @@ class Gradients:
     Attributes:
         early: Report each gradient as ready when autograd has computed it, so that it can be sent.
             If False, all are reported when the backward pass ends.
+        batch_bytes: On a GPU, gradients are copied and reported once so many bytes are waiting.
         unused: Indices of the parameters that have had no gradient in this step.
         extra: Gradients of this step that are not in the flat buffer, by name. A parameter that is
             used in several reentrant activation checkpoints gets several gradient contributions,
@@ -100,6 +103,9 @@ class Gradients:
         self._ready: Ready | None = None
         self._in_backward = False
         self._stray: set[int] = set()  # got a gradient outside of our backward pass
+        self._batch: dict[int, torch.Tensor] = {}  # gradients that are not yet copied
+        self._batched_bytes = 0
+        self.batch_bytes = BATCH_BYTES
         self.early = False
         self.unused: frozenset[int] = self._all
         self.extra: dict[str, Any] = {}
@@ -169,6 +175,7 @@ class Gradients:
         Args:
             counts: False for a pass over placeholder samples, which uses no parameter.
         """
+        self._store_batch()
         if counts:
             self.unused = self.unused & self._waiting
         else:
@@ -184,6 +191,8 @@ class Gradients:
     def _clear(self) -> None:
         self._in_backward = False
         self._stray.clear()
+        self._batch.clear()
+        self._batched_bytes = 0
         for tensor in self._tensors:
             tensor.grad = None
 
@@ -234,18 +243,41 @@ class Gradients:
             self.add_extra(self._names[index], gradient)
             tensor.grad = None
             return
-        view = self._view(index)
-        if view.shape != gradient.shape:
-            raise shape_error(self._names[index], view.shape, tensor.shape)
-        if gradient.is_sparse:
-            view.zero_().add_(gradient.to(view.dtype))
-        else:
-            view.copy_(gradient)
-        if self.early and self._ready is not None:
-            tensor.grad = None  # autograd must not write to memory that is being sent
-            self._report([index])
-        elif view.dtype == gradient.dtype:
-            tensor.grad = view  # frees the copy; further parts are accumulated in place
+        self._batch[index] = gradient
+        if not (gradient.is_cpu or gradient.is_sparse):
+            self._batched_bytes += gradient.nbytes
+            if self._batched_bytes < self.batch_bytes:
+                return
+        self._store_batch()
+
+    def _store_batch(self) -> None:
+        """Copy the waiting gradients to the flat buffer, and report them if they may be sent."""
+        batch = self._batch
+        self._batch = {}
+        self._batched_bytes = 0
+        is_sent = self.early and self._ready is not None
+        targets = []
+        sources = []
+        for index, gradient in batch.items():
+            view = self._view(index)
+            tensor = self._tensors[index]
+            if view.shape != gradient.shape:
+                raise shape_error(self._names[index], view.shape, tensor.shape)
+            if gradient.is_sparse:
+                view.zero_().add_(gradient.to(view.dtype))
+            elif len(batch) == 1 or view.dtype != gradient.dtype or gradient.is_complex():
+                view.copy_(gradient)
+            else:
+                targets.append(view)
+                sources.append(gradient)
+            if is_sent:
+                tensor.grad = None  # autograd must not write to memory that is being sent
+            elif view.dtype == gradient.dtype:
+                tensor.grad = view  # frees the copy; further parts are accumulated in place
+        if targets:
+            copy_each(targets, sources)
+        if is_sent and batch:
+            self._report(batch.keys())
 
     def _report(self, indices: Collection[int]) -> None:
         """Report parameters as ready, with zeros for those that have no gradient.

@@ -12,10 +12,11 @@ import torch
 from mpidl.errors import ConfigError, FrozenWeightsError
 from mpidl.nn.parameters import FlatParameters, Storage
 from mpidl.nn.torch.binding.changes import ChangeTracker, FrozenWatch, Structure, intercepting_data
-from mpidl.nn.torch.binding.gradients import Gradients, Ready, as_real, shape_error
+from mpidl.nn.torch.binding.gradients import BATCH_BYTES, Gradients, Ready, as_real, shape_error
 from mpidl.nn.torch.binding.tables import EMBEDDINGS, RowFetcher
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.usage import ParameterChange, ParameterUsage, Tracking
+from mpidl.patches.compiler import splitting_graphs
 from mpidl.patches.private import parameter_table
 
 
@@ -111,6 +112,12 @@ class ParameterBinding:
             return nullcontext()
         named = zip(self.names, self._tensors, strict=False)
         return RowFetcher({name: t for name, t in named if name in tables.slots}, tables.fetch)
+
+    def compiling(self) -> AbstractContextManager[None]:
+        """Return a context for a forward pass, in which a GPU's graphs are split at the buckets."""
+        nbytes = self._tracking.bucket_bytes if self._tracking.early else 0
+        splits = nbytes and self.is_compiled and self._device.kind != "cpu"
+        return splitting_graphs(nbytes) if splits else nullcontext()
 
     def before_collective(self) -> None:
         """Prepare for a collective, such as a batch norm all-reduce, during a pass."""
@@ -279,6 +286,7 @@ class ParameterBinding:
     def track(self, tracking: Tracking) -> None:
         self._tracking, self._is_tracked = tracking, True
         self._gradients.early = tracking.early
+        self._gradients.batch_bytes = min(tracking.bucket_bytes // 2 or BATCH_BYTES, BATCH_BYTES)
         self._gradients.reset()
         layers = [layer for layer in self._module.modules() if isinstance(layer, EMBEDDINGS)]
         tables = {id(parameter_table(layer).get("weight")) for layer in layers if layer.max_norm}

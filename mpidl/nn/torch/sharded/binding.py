@@ -18,6 +18,7 @@ from mpidl.nn.torch.external import WeightPager, change_error
 from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import ShardingProtocol
 from mpidl.nn.usage import Tracking
+from mpidl.patches.devices import add_each
 
 OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
 
@@ -85,6 +86,7 @@ class _BucketGradients(Gradients):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._open: dict[int, set[str]] = {}  # the parameters that each bucket still waits for
+        self._terms: dict[str, torch.Tensor] = {}  # a GPU adds these gradients with one kernel
 
     def finish(self, *, counts: bool) -> None:
         if counts:
@@ -110,12 +112,23 @@ class _BucketGradients(Gradients):
             if len(self._open) == OPEN_BUCKETS:
                 self._send(next(iter(self._open)))
             self._open[number] = set(self.pages.members[number])
-        self._device.tensor(self._parameters.gradient(name)).add_(as_real(gradient))
+        if name in self._terms:
+            self._add_terms()
+        self._terms[name] = as_real(gradient)
+        if gradient.is_cpu:
+            self._add_terms()
         self._open[number].discard(name)
         if not self._open[number]:
             self._send(number)
 
+    def _add_terms(self) -> None:
+        if self._terms:
+            targets = [self._device.tensor(self._parameters.gradient(n)) for n in self._terms]
+            add_each(targets, list(self._terms.values()))
+            self._terms.clear()
+
     def _send(self, number: int) -> None:
+        self._add_terms()
         del self._open[number]
         assert self._ready is not None
         self._ready(self.pages.buckets[number].start, self.pages.buckets[number].stop)

@@ -24,9 +24,10 @@ from torch.overrides import TorchFunctionMode
 
 from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory, release_mapped_pages
 from mpidl.nn.torch.sharded import pager
+from mpidl.nn.torch.sharded.casts import WeightCasts
 from mpidl.nn.torch.sharded.requests import SHARDING, ShardingProtocol, ShardRequest
 from mpidl.nn.torch.snapshot.walk import Walk
-from mpidl.patches.private import no_torch_function
+from mpidl.patches.private import no_dispatch, no_torch_function
 
 SYNCHRONOUS_LOAD = "HF_DEACTIVATE_ASYNC_LOAD"
 
@@ -34,7 +35,7 @@ SYNCHRONOUS_LOAD = "HF_DEACTIVATE_ASYNC_LOAD"
 class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
     """Loads evicted tensors for functions that bypass PyTorch's dispatcher, such as `tolist`."""
 
-    def __init__(self, pages: ConstructionPager) -> None:
+    def __init__(self, pages: pager.Pager) -> None:
         super().__init__()
         self._pages = pages
 
@@ -44,6 +45,43 @@ class _DirectAccess(TorchFunctionMode):  # type: ignore[misc]
             storages = pager.storages_in((*args, *kwargs.values()))
             (self._pages.pin if name in pager.EXPORTS else self._pages.use)(storages)
         return func(*args, **kwargs)
+
+
+class _DevicePager(pager.Pager):
+    """Holds GPU copies of the pages of a `ConstructionPager` while operations use them."""
+
+    def __init__(self, host: pager.Pager, device: str) -> None:
+        super().__init__(host.requests)
+        self._host = host
+        self._device = device
+        self._sources: list[torch.Tensor] = []
+        self._casts = WeightCasts()
+
+    def mirror(self, source: torch.Tensor) -> torch.Tensor:
+        """Return a GPU tensor that has the values of a host tensor whenever it is used."""
+        tensor = torch.empty(source.shape, dtype=source.dtype, device=self._device)
+        self._sources.append(source)
+        self.add(tensor.untyped_storage().resize_(0), tensor.nbytes)
+        return tensor
+
+    def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        self._casts.drop_saved()
+        self.pin(pager.written_storages(operation, args, kwargs))
+        self.use(pager.storages_in((*args, *kwargs.values())))
+        result = operation(*args, **kwargs)
+        if not operation.is_view:
+            self._casts.note(self, operation, args, kwargs, result)
+        return result
+
+    def _fill(self, number: int, storage: Any) -> None:
+        source = self._sources[number]
+        self._host.use(pager.storages_in([source]))
+        with no_torch_function(), no_dispatch():
+            target = source.new_empty(0, device=storage.device)
+            target.set_(storage, 0, source.shape).copy_(source)
+
+    def _free(self, number: int, storage: Any) -> None:
+        storage.resize_(0)
 
 
 class ConstructionPager(pager.Pager):
@@ -93,6 +131,23 @@ class ConstructionPager(pager.Pager):
                 yield
             self.changes_parameters |= before != pager.storages_in(trainable)
 
+    @contextmanager
+    def on_device(self, module: torch.nn.Module, device: str) -> Iterator[None]:
+        """Put a module's parameters on a GPU for a while; large ones on demand. Collective."""
+        pages = _DevicePager(self, device)
+        with self.reading("trying the module"), ExitStack() as undo:
+            tensors = list(filter(pager.is_plain_parameter, module.parameters()))
+            is_large = self.is_large(tensors)
+            for tensor in tensors:
+                with no_torch_function(), no_dispatch():  # which would gather the tensor
+                    source = tensor.data
+                    copy = pages.mirror(source) if is_large and self.has_page(tensor) else None
+                # Other ranks may request this rank's shard of `source` until the block ends.
+                undo.callback(setattr, tensor, "data", source)
+                tensor.data = source.to(device) if copy is None else copy
+            with pages.active("trying the module"), _DirectAccess(pages):
+                yield
+
     def adopt(self, module: Any) -> None:
         """Shard the parameters that were created unseen, for example by `from_pretrained`.
 
@@ -134,13 +189,6 @@ class ConstructionPager(pager.Pager):
                 values[name] = tensor.detach()
                 tensor.data = tensor.new_zeros((), device=device).expand(tensor.shape)
         return values
-
-    def pin(self, storages: list[Any]) -> None:
-        """Keep these storages in memory permanently, so that they are never evicted."""
-        self.use(storages)
-        for storage in storages:
-            if storage in self._numbers:
-                del self._storages[self._numbers.pop(storage)]
 
     def run(self, operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         inputs = pager.storages_in((*args, *kwargs.values()))

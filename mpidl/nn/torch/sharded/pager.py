@@ -196,6 +196,13 @@ class Pager(ABC):
             if (storage := self._storages.get(number)) is not None:
                 self._free(number, storage)
 
+    def pin(self, storages: list[Any]) -> None:
+        """Keep these storages in memory permanently, so that they are never evicted."""
+        self.use(storages)
+        for storage in storages:
+            if storage in self._numbers:
+                del self._storages[self._numbers.pop(storage)]
+
     def has_page(self, tensor: Any) -> bool:
         """Return whether a tensor's storage is registered with this pager and can be evicted."""
         return any(storage in self._numbers for storage in storages_in([tensor]))

@@ -186,7 +186,10 @@ class StepModule(TorchModule):
         def run(number: int, train: bool) -> Any:
             indices: Any = np.array_split(np.arange(max(samples, 2)) % samples, 2)[number]
             place = replace(context, samples=indices, split="train" if train else "validation")
-            with suppress(Exception), self._blueprint.autocast(module, PROCESSORS):
+            with (
+                suppress(Exception),
+                PROCESSORS.autocast(self._blueprint.factory.options.precision),
+            ):
                 batch = take(indices)
                 with PROCESSORS.seeded(0, exact=True), torch.enable_grad(), step.activate(place):
                     result = call_step(module.train(train), TRAINING, batch)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,13 +14,13 @@ from torch.nn.parameter import is_lazy
 
 from mpidl.errors import ConfigError
 from mpidl.nn.specs import Shape
-from mpidl.nn.torch.device import PROCESSORS, TorchDevice
+from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded.construction import discarding_gradients
 from mpidl.nn.torch.snapshot.walk import Path, display_name, is_buffer, is_mutable
 from mpidl.nn.torch.state import stored_shape
 from mpidl.nn.torch.tensors import Arguments
-from mpidl.nn.torch.tracking.attributes import Attributes, differing
+from mpidl.nn.torch.tracking.attributes import Attributes, Records, differing
 from mpidl.nn.torch.tracking.effects import overlapping_tensors, unstable_paths
 from mpidl.nn.torch.tracking.factory import (
     HALF,
@@ -34,8 +35,16 @@ from mpidl.nn.torch.tracking.factory import (
     shared_paths,
 )
 from mpidl.nn.torch.tracking.undo import ModuleUndo
-from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, try_module
+from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, PassSettings, TrialInput, try_module
 from mpidl.usercode.python_state import list_names
+
+
+def _create_lazy(tried: TrialInput, module: torch.nn.Module) -> None:
+    """Create lazy parameters on the CPU; if possible, with a pass that no run setting affects."""
+    try:
+        replace(tried, settings=PassSettings()).first_pass(module)
+    except Exception:
+        replace(tried, settings=replace(tried.settings, device=PROCESSORS)).first_pass(module)
 
 
 class ModuleBlueprint:
@@ -52,6 +61,7 @@ class ModuleBlueprint:
         is_reused: Whether the test passes run on `module` itself.
         sizes: The shapes that the layer has declared for the module's tensors, by name.
         device: The device of the test passes.
+        precision: The precision of the test passes, if the module is known to run in PyTorch.
         trials: The results of the test passes, by the shape of a sample.
         unstable: Entries that differ between two constructions with the same seed.
         ignores_samples: Whether training passes change the module's state, but only in ways that do
@@ -71,6 +81,8 @@ class ModuleBlueprint:
         self.is_reused = not self.factory.options.conservative and is_large_and_new(self.module)
         self.sizes: dict[str, Shape] = {}
         self.device = PROCESSORS
+        self.precision = ""
+        self._samples = min(SAMPLES, self.factory.options.samples)
         self.trials: dict[Shape, ModuleTrial] = {}
         self.unstable: frozenset[Path] = frozenset()
         self.ignores_samples = False
@@ -145,7 +157,7 @@ class ModuleBlueprint:
             module.zero_grad()
             for tensor, value in zip(parameters, values, strict=True):
                 tensor.data = value
-            if self.device.kind != "cpu" and pager is None:
+            if self.device.kind != "cpu":
                 move_module(module, "cpu")
             is_restored = undo.restore()
             for buffer, value in buffers:
@@ -153,43 +165,33 @@ class ModuleBlueprint:
         if not is_restored or (pager is not None and pager.changes_parameters):
             self.module = self.factory.create(self.seed)
 
-    def autocast(self, module: Any, device: TorchDevice) -> AbstractContextManager[None]:
-        """Return the autocast context of a test pass, which only 16-bit parameters need."""
-        dtype = getattr(torch, self.factory.options.precision)
-        has_half = any(tensor.dtype in HALF for tensor in module.parameters())
-        return torch.autocast(device.kind, dtype) if has_half and dtype in HALF else nullcontext()
-
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
         try:
-            with self.disposable(module) as module, self._trying(module) as device:
-                return try_module(module, shape, self.arguments, self.title, device)
+            with self.disposable(module) as module, self._trying(module) as settings:
+                return try_module(module, shape, self.arguments, self.title, settings)
         except ConfigError:
-            if self.factory.pager is not None and self.device.kind != "cpu":
-                with suppress(MemoryError, torch.cuda.OutOfMemoryError):
-                    return self._try_unsharded(shape)
-            raise
-
-    def _try_unsharded(self, shape: Shape) -> ModuleTrial:
-        """Try a whole instance on the GPU, because some operators exist only there."""
+            if self._samples == SAMPLES:
+                raise
+        # Some layouts give a rank more samples than its even share, and may never give it one.
+        self._samples = SAMPLES
         if self.is_reused:  # the failed passes were not undone
             self.module = self.factory.create(self.seed)
-        module = self.factory.create_whole(0)
-        separate(module, self.factory.shared)
-        with self.device.working(), self.autocast(module, self.device):
-            move_module(module, self.device.kind)
-            return try_module(module, shape, self.arguments, self.title, self.device)
+        return self._try(shape)
 
     @contextmanager
-    def _trying(self, module: Any) -> Iterator[TorchDevice]:
-        """Yield the device of the test passes of a disposable instance, after moving it there.
-
-        With ZeRO stage 3 that is the CPU, which holds the shards of the parameters.
-        """
-        device = self.device if self.factory.pager is None else PROCESSORS
-        with self.factory.trying(module), device.working(), self.autocast(module, device):
+    def _trying(self, module: Any) -> Iterator[PassSettings]:
+        """Move a disposable instance to the device, and yield the settings of its test passes."""
+        device = self.device
+        pager = self.factory.pager
+        has_half = any(tensor.dtype in HALF for tensor in module.parameters())
+        precision = self.precision or (self.factory.options.precision if has_half else "float32")
+        with device.working(), device.keeping_weights(), ExitStack() as stack:
             if device.kind != "cpu":
+                if pager is not None:
+                    stack.enter_context(pager.on_device(module, device.kind))
                 move_module(module, device.kind)
-            yield device
+            with self.factory.trying(module):
+                yield PassSettings(device, precision, self._samples, pager is not None)
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
         factory = self.factory
@@ -201,7 +203,7 @@ class ModuleBlueprint:
             self.is_reused = False  # the failed passes were not undone
             trial = self._try_in_float32(shape, error)
         self.arguments = trial.input.arguments
-        factory.first_pass = replace(trial.input, device=PROCESSORS).first_pass
+        factory.first_pass = partial(_create_lazy, trial.input)
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(self.seed)
         if trial.effects.advancing and not trial.input.takes_ids:  # made-up ids are all equal
@@ -215,21 +217,36 @@ class ModuleBlueprint:
         Two instances are trained on batches of different values and sizes, and their states are
         compared.
         """
-        records = []
-        for index in range(2):
-            instance = self._lend() if self.is_reused else nullcontext(self.factory.create(0))
-            with instance as module, suppress(Exception):
-                separate(module, self.factory.shared)
-                with self._trying(module) as device:
-                    candidate = replace(trial.input, device=device)
-                    with device.seeded(index, exact=True), torch.enable_grad():
-                        for number in range(2):
-                            candidate.call(module.train(), 2 * index + number, SAMPLES + index)
-                    trainable = {id(p) for p in module.parameters() if p.requires_grad}
-                    records.append(Attributes(module, trainable, None, module.parameters()).initial)
-        if len(records) < 2:
-            return False
-        return not {*map(display_name, differing(*records))} & {*trial.effects.advancing}
+        for smaller in (1, SAMPLES) if self.factory.options.samples <= SAMPLES else (SAMPLES,):
+            # Two sizes are needed even if a micro-batch has one sample.
+            is_tight = smaller == self.factory.options.samples == 1
+            first = self._record_passes(trial, 0, smaller, saves=True)
+            second = self._record_passes(trial, 1, smaller + 1, saves=not is_tight)
+            if first is not None and second is not None:
+                changed = map(display_name, differing(first, second))
+                return set(trial.effects.advancing).isdisjoint(changed)
+        return False
+
+    def _record_passes(
+        self, trial: ModuleTrial, seed: int, samples: int, *, saves: bool
+    ) -> Records | None:
+        """Return the state of a new instance after two training passes, or None if they fail.
+
+        Args:
+            saves: Whether autograd keeps the activations.
+        """
+        records = None
+        dropping = torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: None)
+        instance = self._lend() if self.is_reused else nullcontext(self.factory.create(0))
+        with instance as module, suppress(Exception):
+            separate(module, self.factory.shared)
+            with self._trying(module), nullcontext() if saves else dropping:
+                with self.device.seeded(seed, exact=True), torch.enable_grad():
+                    for number in range(2):
+                        trial.input.call(module.train(), 2 * seed + number, samples)
+                trainable = {id(p) for p in module.parameters() if p.requires_grad}
+                records = Attributes(module, trainable, None, module.parameters()).initial
+        return records
 
     def _try_in_float32(self, shape: Shape, error: ConfigError) -> ModuleTrial:
         """Repeat the test passes in float32, after they failed with the module's own dtypes.
