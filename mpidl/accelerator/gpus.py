@@ -21,7 +21,8 @@ def accelerator_kind() -> str:
 
 def device_module(device: Any) -> Any:
     """Return PyTorch's module for a device or device type, such as `torch.cuda`."""
-    return getattr(import_module("torch"), getattr(device, "type", device))
+    torch = sys.modules.get("torch") or import_module("torch")  # the first is much faster
+    return getattr(torch, getattr(device, "type", device))
 
 
 def visible_gpus() -> int:

@@ -5,7 +5,9 @@ On the device "cpu", work is complete when it is enqueued, and these classes do 
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from mpidl.accelerator.gpus import device_module
@@ -42,20 +44,28 @@ class TensorStream:
     def __init__(self, device: Any, *, new: bool = False) -> None:
         self.device = device
         self.stream: Any = None
-        self._entered: list[AbstractContextManager[None]] = []
+        self._exits: list[Callable[[], None]] = []
         if device.type != "cpu":
             self._module = module = device_module(device)
-            self.stream = module.Stream(device) if new else module.current_stream(device)
+            self.stream = module.Stream(device) if new else module.current_stream(device.index)
 
     def __enter__(self) -> None:
         """Make this stream and its device current."""
-        context = nullcontext() if self.stream is None else self._module.stream(self.stream)
-        context.__enter__()
-        self._entered.append(context)
+        if self.stream is not None:
+            module = self._module
+            index = self.stream.device_index
+            if module.current_device() == index:  # PyTorch's context takes as long as an NCCL call
+                self._exits.append(partial(module.set_stream, module.current_stream(index)))
+                module.set_stream(self.stream)
+            else:
+                stack = ExitStack()
+                stack.enter_context(module.stream(self.stream))
+                self._exits.append(stack.close)
 
     def __exit__(self, *error: Any) -> None:
         """Restore the previous stream and device."""
-        self._entered.pop().__exit__(*error)
+        if self.stream is not None:
+            self._exits.pop()()
 
     def use(self) -> None:
         """Make this stream and its device current in the calling thread."""

@@ -234,7 +234,7 @@ def run_by_nccl(
         run_by_nccl(call._replace(buffer=moved), group, op, root=root, exact=exact, compare=compare)
         buffer[...] = moved
         return
-    stream, losses_before = current_stream(buffer), losses.count()
+    losses_before = losses.count()
 
     def reduce(array: Any, op: str = "sum") -> None:
         collectives.run(call.what, array, op, root=root, exact=exact)
@@ -244,14 +244,14 @@ def run_by_nccl(
             checks.agreement(group, buffer)
         if op == MEAN and not is_half(buffer.dtype):
             checks.mean(buffer, group, call.name, reduce, group.size)
-        elif stream.is_capturing():  # the overflow check would need a host sync
-            reduce(buffer, op)
+        elif buffer.dtype != FLOAT16 or current_stream(buffer).is_capturing():
+            reduce(buffer, op)  # in a capture, the overflow check would need a host sync
         else:
             everywhere = call.what == "all_reduce"
             with checks.overflow(buffer, op, group, call.name, everywhere=everywhere):
                 reduce(buffer, op)
     if losses.survivable():
-        _wait_or_raise(stream.record(), losses_before)
+        _wait_or_raise(current_stream(buffer).record(), losses_before)
 
 
 def _is_pending(event: Any) -> bool:

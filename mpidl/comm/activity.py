@@ -16,6 +16,7 @@ from functools import cache
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpidl.accelerator.streams import TensorStream
 from mpidl.comm import mpi
 from mpidl.comm.journal import BEGUN, ENDED, latest
 from mpidl.comm.protected import is_protected
@@ -70,12 +71,14 @@ class DeviceQueue:
     def add(self, number: int, call: tuple[str, Any, str, str], entry: memoryview | None) -> None:
         """Record a collective that was just enqueued on the current stream of its buffer."""
         what, buffer, op, name = call
-        if current_stream(buffer).is_capturing():  # it happens when the graph is launched
+        stream = current_stream(buffer)
+        if stream.is_capturing():  # it happens when the graph is launched
             return
         while self._waiting and self._waiting[0].event.done:
             self._waiting.popleft().finish()
-        self._enter = device_selector(buffer)
-        event = mark(buffer)
+        is_torch = type(stream) is TensorStream  # each lookup of the stream costs host time
+        self._enter = stream.use if is_torch else device_selector(buffer)
+        event = stream.record() if is_torch else mark(buffer)
         described = ArraySummary(buffer.size, buffer.dtype) if buffer is not None else None
         begun = entry[BEGUN] if entry is not None else 0
         self._waiting.append(Queued(number, (what, described, op, name), event, entry, begun))

@@ -236,6 +236,8 @@ class SideStream:
 
     def mark(self) -> Any:
         """Record and return an event on the side stream."""
+        if type(self._stream) is TensorStream:  # making it current takes long
+            return self._stream.record()
         with self._stream:
             return self.ready()
 

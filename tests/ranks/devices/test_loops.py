@@ -2,6 +2,7 @@
 
 import copy
 import time
+from contextlib import contextmanager
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from torch import nn  # noqa: E402
 
 import mpidl.distributed as dist  # noqa: E402
 import mpidl.torch as hvd  # noqa: E402
+from mpidl import init  # noqa: E402
 from mpidl.distributed import negotiation  # noqa: E402
 from mpidl.errors import NumericsError  # noqa: E402
 from mpidl.nn.torch.batch_norm import local_batch_norm  # noqa: E402
@@ -124,8 +126,22 @@ def test_a_loop_matches_one_process(options):
     torch.testing.assert_close(*states, check_device=False, rtol=tolerance, atol=tolerance)
 
 
+@contextmanager
+def one_order_of_calls():
+    """Check that all ranks make the NCCL calls of a block in one order, and never concurrently."""
+    torch.cuda.synchronize()
+    first = len(emulated.nccl.calls)
+    yield
+    calls = emulated.nccl.calls[first:]
+    local = [f"{call.name} {call.nbytes}" for call in calls]
+    assert local and all(other == local for other in init().allgather_object(local, list[str]))
+    # A new communicator tests itself with one integer, on a stream of its own.
+    assert not [call for call in calls if call.is_concurrent and call.nbytes > 8]
+
+
+@one_order_of_calls()
 def test_ranks_may_use_different_layers_between_batch_norms():
-    """Buckets then leave at different points between the collectives of batch norm."""
+    """Buckets are then complete at different points between the collectives of batch norm."""
     torch.manual_seed(0)
     layers = [
         kind(*sizes)
@@ -149,6 +165,13 @@ def test_ranks_may_use_different_layers_between_batch_norms():
             torch.cat(outputs).sin().mean().backward()
             optimizer.step()
     torch.testing.assert_close(*(model.state_dict() for model in models), check_device=False)
+
+
+@one_order_of_calls()
+def test_ranks_may_run_two_models_in_either_order():
+    models = [hvd.DistributedDataParallel(nn.Linear(8, size).cuda()) for size in (3, 40)]
+    for _ in range(3):
+        sum(each(filled(8, 1)).sum() for each in models[:: -1 if hvd.rank() else 1]).backward()
 
 
 @pytest.mark.parametrize("strategy", ["local_sgd", "gossip"])

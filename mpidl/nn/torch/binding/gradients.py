@@ -96,6 +96,9 @@ class Gradients:
         self._tensors = list(tensors.values())
         self._slots = [parameters.slots[name] for name in self._names]
         self._all = frozenset(range(len(tensors)))
+        layers = groupby(range(len(tensors)), lambda index: self._names[index].rpartition(".")[0])
+        runs = [frozenset(indices) for _, indices in layers]
+        self._siblings = [run for run in runs for _ in run]  # the parameters of the same submodule
         self._views: dict[int, tuple[Array, Any]] = {}
         self._waiting: set[int] = set()  # have no gradient in the current or latest pass
         self._reported: set[int] = set()
@@ -245,8 +248,11 @@ class Gradients:
             return
         self._batch[index] = gradient
         if not (gradient.is_cpu or gradient.is_sparse):
+            had_room = self._batched_bytes < self.batch_bytes
             self._batched_bytes += gradient.nbytes
-            if self._batched_bytes < self.batch_bytes:
+            # A bias that missed the batch of its weight would delay their bucket.
+            is_incomplete = had_room and not self._waiting.isdisjoint(self._siblings[index])
+            if is_incomplete or self._batched_bytes < self.batch_bytes:
                 return
         self._store_batch()
 

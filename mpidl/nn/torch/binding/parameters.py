@@ -287,6 +287,8 @@ class ParameterBinding:
         self._tracking, self._is_tracked = tracking, True
         self._gradients.early = tracking.early
         self._gradients.batch_bytes = min(tracking.bucket_bytes // 2 or BATCH_BYTES, BATCH_BYTES)
+        if self.is_compiled and tracking.early:  # a partial batch would wait for the next graph
+            self._gradients.batch_bytes = 0
         self._gradients.reset()
         layers = [layer for layer in self._module.modules() if isinstance(layer, EMBEDDINGS)]
         tables = {id(parameter_table(layer).get("weight")) for layer in layers if layer.max_norm}

@@ -19,6 +19,7 @@ from mpidl.nn.torch.sharded import pager
 from mpidl.nn.torch.sharded.requests import ShardingProtocol
 from mpidl.nn.usage import Tracking
 from mpidl.patches.devices import add_each
+from mpidl.patches.private import no_dispatch
 
 OPEN_BUCKETS = 2  # of gradients; a third is opened only after the oldest has been reduced
 
@@ -41,6 +42,7 @@ class _BucketPager(WeightPager):
         self._first = len(self.names)  # the page of the first bucket
         self._flat, self._device = parameters, device
         self._shards = cast(Any, parameters.storage)
+        self._budget = pager.RESIDENT_BUCKETS * self._shards.layout.nbytes
         self._windows: list[Any] = []
         self.buckets = self._shards.layout.buckets
         self.members: list[dict[str, Any]] = [{} for _ in self.buckets]
@@ -123,7 +125,8 @@ class _BucketGradients(Gradients):
 
     def _add_terms(self) -> None:
         if self._terms:
-            targets = [self._device.tensor(self._parameters.gradient(n)) for n in self._terms]
+            with no_dispatch():
+                targets = [self._device.tensor(self._parameters.gradient(n)) for n in self._terms]
             add_each(targets, list(self._terms.values()))
             self._terms.clear()
 
@@ -131,7 +134,8 @@ class _BucketGradients(Gradients):
         self._add_terms()
         del self._open[number]
         assert self._ready is not None
-        self._ready(self.pages.buckets[number].start, self.pages.buckets[number].stop)
+        with no_dispatch():  # the pager would slow down each operation, although none reads a page
+            self._ready(self.pages.buckets[number].start, self.pages.buckets[number].stop)
 
 
 class ShardedBinding(ParameterBinding):

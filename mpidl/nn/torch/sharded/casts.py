@@ -62,7 +62,8 @@ class WeightCasts:
         if operation is private.cast_operator:
             weight = args[0]
             is_cast = result.element_size() == 2 and result.dtype != weight.dtype
-            is_alike = result.device == weight.device and "memory_format" not in kwargs
+            keeps_layout = kwargs.get("memory_format") in (None, torch.preserve_format)
+            is_alike = keeps_layout and result.device == weight.device
             if is_cast and is_alike and not weight.is_cpu and pages.has_page(weight):
                 _sources[pager.storages_in([result])[0]] = weight, result.dtype
         elif not _sources:

@@ -40,6 +40,7 @@ class ShardLayout:
         size: int,
         split: Container[str] = (),
     ) -> None:
+        self.nbytes = nbytes
         self._unit = _submodule if parameters.on_demand else partial(_layer, split)
         self.buckets = layer_buckets(parameters, nbytes, self._unit)
         self.owned = [_piece(bucket, rank, size) for bucket in self.buckets]

@@ -24,6 +24,10 @@ from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
 from mpidl.sync.synchronous.zero.on_demand import OnDemandStorage
 from mpidl.sync.synchronous.zero.storage import PartitionedStorage, ShardLayout
 
+# Each bucket of a sharded module costs a GPU several launches, so by default there are few.
+GPU_BUCKETS = 24
+LARGEST_BUCKET = 256 << 20  # bytes
+
 
 class Zero(SynchronousStrategy):
     """Sharded data parallelism (ZeRO: Rajbhandari et al., 2020).
@@ -57,7 +61,8 @@ class Zero(SynchronousStrategy):
         Attributes:
             stage: ZeRO stage: 1 shards the optimizer state, 2 also the gradients, and 3 also the
                 parameters (fully sharded data parallel, FSDP).
-            bucket_mib: Bucket size in MiB. 0 selects 4 MiB.
+            bucket_mib: Bucket size in MiB. 0 selects 4 MiB, or up to 256 MiB for a large PyTorch
+                module with stage 3 on GPUs.
         """
 
         stage: Literal[1, 2, 3] = 2
@@ -100,7 +105,7 @@ class Zero(SynchronousStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        self.gradient_bucket_bytes = nbytes = bucket_bytes(self.options.bucket_mib)
+        self.gradient_bucket_bytes = nbytes = self._choose_bucket_bytes()
         modules = parameters.bindings
         self.sends_early = self.options.stage == 2 and not self.run.needs_collective
         split = modules if self.sends_early else ()
@@ -140,6 +145,15 @@ class Zero(SynchronousStrategy):
         self._done = 0  # micro-batches of the step
         self._side = SideStream(parameters.spare) if queues and context.size > 1 else None
         self._in_flight: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
+
+    def _choose_bucket_bytes(self) -> int:
+        parameters = self.parameters
+        nbytes = bucket_bytes(self.options.bucket_mib)
+        is_on_gpus = parameters.ops.memory and not self.run.mixed
+        if self.options.bucket_mib or not (parameters.on_demand and is_on_gpus):
+            return nbytes
+        part = parameters.length * parameters.dtype.itemsize // GPU_BUCKETS
+        return max(nbytes, min(part, LARGEST_BUCKET))
 
     def _sum_over_shards(self, values: NDArray[np.float64]) -> None:
         all_reduce(values, comm=self.group, name="norms")
