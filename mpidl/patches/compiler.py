@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from mpidl.log import logger
 from mpidl.patches.replace import ACTIVE_DDP, GRAPH_SPLITTER
 
 
@@ -30,8 +31,11 @@ def _flat_splitter() -> type:
         def compile_fn(self, *args: Any, **options: Any) -> Any:
             try:
                 return super().compile_fn(*args, **options)
-            except NotImplementedError:  # older versions cannot split around activation checkpoints
-                return self.backend_compile_fn(*args, **options)
+            except Exception as error:  # as with activation checkpoints in older versions
+                compiled = self.backend_compile_fn(*args, **options)
+                reason = f"{type(error).__name__}: {error}".partition("\n")[0]
+                logger.info(f"a compiled graph cannot be split to send gradients early: {reason}")
+                return compiled
 
     return FlatSplitter
 

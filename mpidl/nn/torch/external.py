@@ -8,6 +8,7 @@ the bytes of each large tensor, and a `WeightPager` gathers a tensor when an ope
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,7 @@ from mpidl.errors import ConfigError, FrozenWeightsError
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.memory import release_mapped_pages
 from mpidl.nn.torch.sharded import pager
-from mpidl.nn.torch.sharded.casts import WeightCasts
+from mpidl.nn.torch.sharded.casts import WeightCasts, forget_casts
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol, ShardRequest
 from mpidl.nn.torch.tensors import flat_bytes, flat_view, from_numpy, host_bytes
 from mpidl.nn.torch.tracking.attributes import summarize_tensor
@@ -226,9 +227,13 @@ class WeightPager(pager.Pager):
             self._casts.note(self, operation, args, kwargs, result)
         return result
 
-    def keep(self, outputs: Any) -> Any:
-        self._casts.drop_saved()
-        return super().keep(outputs)
+    @contextmanager
+    def active(self, activity: str) -> Iterator[None]:
+        if not self._threads:
+            forget_casts()  # the module may have kept one, whose weight has been updated since
+        with super().active(activity):
+            yield
+            self._casts.drop_saved()
 
     def _fill(self, number: int, storage: Any) -> None:
         self.requests.ask(ShardRequest.EXTERNAL, number)

@@ -484,7 +484,7 @@ class TorchModule(Layer, PythonState):
         self._binding.begin_pass(train=train, absent=this.absent)
         self._prepare(train)
         self._is_dirty = True
-        is_sharded = self._blueprint.factory.pager is not None
+        is_sharded = self.parameters.on_demand or bool(self._external and self._external.sharded)
         try:
             with (
                 self._user_code(this, this.seeding, part),

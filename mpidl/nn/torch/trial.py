@@ -19,7 +19,7 @@ from mpidl.errors import ConfigError, DryRunError
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.specs import Shape
 from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
-from mpidl.nn.torch.device import PROCESSORS, TorchDevice
+from mpidl.nn.torch.device import PRECISIONS, PROCESSORS, TorchDevice
 from mpidl.nn.torch.sharded.casts import pack_saved, unpack_saved
 from mpidl.nn.torch.step.terms import move_batch
 from mpidl.nn.torch.tensors import SPATIAL, Arguments
@@ -294,10 +294,13 @@ class _Trial:
             kept=math.ceil(sum(sizes.values()) / self._samples),
             flops=counter.get_total_flops() / self._samples,
         )
-        if trial.effects.advancing or are_close(first, y):
+        # A GPU's sums have no fixed order, which 16-bit results show in their last digits.
+        is_coarse = self._device.kind != "cpu" and self._input.settings.precision in PRECISIONS
+        tolerance = 2e-2 if is_coarse else 1e-5
+        if trial.effects.advancing or are_close(first, y, tolerance):
             return trial
         run = self._pass_or(first)  # the difference may be due to a parameter that forward sets
-        return replace(trial, is_repeatable=are_close(run(0, True), run(0, True)))
+        return replace(trial, is_repeatable=are_close(run(0, True), run(0, True), tolerance))
 
     def _rejected(self, what: str, remedy: str) -> ConfigError:
         return ConfigError(what, where=self._where, setting=SETTING, remedy=remedy)

@@ -37,14 +37,18 @@ class Demanding(nn.Module):
 
 
 class ChangingCasts(Deep):
-    """Modifies one cast of a weight, keeps another, and uses a part of a third."""
+    """Modifies one cast of a weight, keeps another across steps, and uses a part of a third."""
+
+    kept = None
 
     def forward(self, x):
         x = x.flatten(1) @ self[1].weight.T
         x = x @ self[2].weight.bfloat16().mul_(2)
-        kept = self[4].weight.bfloat16()
-        x = torch.utils.checkpoint.checkpoint(self[6], x @ kept, use_reentrant=False)
-        return x @ kept @ self[8].weight[2:9].bfloat16()[1:4].T
+        if self.kept is None:
+            self.kept = self[4].weight.detach().bfloat16()
+        x = self[4](x)
+        x = torch.utils.checkpoint.checkpoint(self[6], x, use_reentrant=False)
+        return x @ self.kept @ self[8].weight[2:9].bfloat16()[1:4].T
 
 
 class Recurrent(nn.Module):

@@ -22,6 +22,11 @@ Packed = Tensor | Callable[[], Tensor]
 _sources: WeakKeyDictionary[torch.UntypedStorage, tuple[Tensor, torch.dtype]] = WeakKeyDictionary()
 
 
+def forget_casts() -> None:
+    """Treat the existing casts as ordinary tensors from now on."""
+    _sources.clear()
+
+
 def pack_saved(tensor: Tensor) -> Packed:
     """Return what to keep of a saved tensor: for a view of a cast, a function that repeats it."""
     for storage in pager.storages_in([tensor]):

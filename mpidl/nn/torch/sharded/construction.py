@@ -147,6 +147,9 @@ class ConstructionPager(pager.Pager):
                 tensor.data = source.to(device) if copy is None else copy
             with pages.active("trying the module"), _DirectAccess(pages):
                 yield
+                # Attributes that view a parameter are read when the test passes are undone.
+                entries = Walk(module, set(map(id, tensors))).entries.values()
+                pages.pin(pager.storages_in(e.value for e in entries if e.kind == "value"))
 
     def adopt(self, module: Any) -> None:
         """Shard the parameters that were created unseen, for example by `from_pretrained`.

@@ -17,6 +17,7 @@ from mpidl.nn.specs import Shape
 from mpidl.nn.torch.device import PROCESSORS
 from mpidl.nn.torch.memory import KEPT, KEPT_IF_SHARDED, keep_memory
 from mpidl.nn.torch.sharded.construction import discarding_gradients
+from mpidl.nn.torch.sharded.pager import is_plain_parameter
 from mpidl.nn.torch.snapshot.walk import Path, display_name, is_buffer, is_mutable
 from mpidl.nn.torch.state import stored_shape
 from mpidl.nn.torch.tensors import Arguments
@@ -191,7 +192,9 @@ class ModuleBlueprint:
                     stack.enter_context(pager.on_device(module, device.kind))
                 move_module(module, device.kind)
             with self.factory.trying(module):
-                yield PassSettings(device, precision, self._samples, pager is not None)
+                plain = filter(is_plain_parameter, module.parameters())
+                is_sharded = pager is not None and pager.is_large(plain)
+                yield PassSettings(device, precision, self._samples, is_sharded)
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
         factory = self.factory

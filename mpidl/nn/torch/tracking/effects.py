@@ -35,12 +35,12 @@ class Effects:
     has_changes: bool = False
 
 
-def are_close(first: Any, second: Any) -> bool:
+def are_close(first: Any, second: Any, tolerance: float = 1e-5) -> bool:
     """Return whether two output tensors are equal up to rounding."""
     if first.shape != second.shape:
         return False
     first, second = first.detach().double().nan_to_num(), second.detach().double().nan_to_num()
-    return not first.numel() or bool((first - second).abs().max() <= 1e-5 * first.abs().max())
+    return not first.numel() or bool((first - second).abs().max() <= tolerance * first.abs().max())
 
 
 class EffectProbe:
