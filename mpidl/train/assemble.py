@@ -30,7 +30,6 @@ from mpidl.modeling.build import (
     check_same_model,
     create_model_ops,
     note_small_batch_norm,
-    note_synchronized_batch_norm,
     shard_modules,
 )
 from mpidl.modeling.custom_loss import (
@@ -218,7 +217,6 @@ def assemble_on(
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
-    note_synchronized_batch_norm(config.model, model, replicas.size)
     shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
     options = StepOptions(
         micro_batches=feed.local_micro_batches,

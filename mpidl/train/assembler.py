@@ -20,6 +20,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
+from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.events import Observers
@@ -49,6 +50,7 @@ class Assembler:
         self._legacy_seeds = config.data.legacy_seeds
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
+        self._has_built = False
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
 
@@ -59,6 +61,9 @@ class Assembler:
         config = replace(config, train=train, data=data)
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, self._saved_micro_batches)
+        if not self._has_built:
+            note_synchronized_batch_norm(config.model, parts.model, parts.strategy.run.ranks)
+        self._has_built = True
         return with_micro_batches(config, parts.feed.micro_batches), parts
 
     def revise_for_new_run(self, parts: Parts) -> bool:

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 
+from mpidl.patches.private import graph_task_id
 from mpidl.sync import StepScalars
 from mpidl.torch.gradients.exchange import GradientExchange
+
+# The exchange that got the first gradient of the latest backward pass, by the id of that pass
+_first_in_pass: WeakValueDictionary[int, GradientExchange] = WeakValueDictionary()
 
 
 class StepExchange(GradientExchange):
@@ -35,6 +40,12 @@ class StepExchange(GradientExchange):
     def on_gradient(self, tensor: Any) -> None:
         """Start sending a gradient if this is the last backward pass of the step."""
         if not self.began:
+            # The buckets of two optimizers in one pass would have no common order.
+            if (first := _first_in_pass.get(graph_task_id(), self)) is not self:
+                first.wait_for_backward()
+                self.wait_for_backward()
+            _first_in_pass.clear()
+            _first_in_pass[graph_task_id()] = first
             self._begin()
             self._arrivals.clear()
         if self._sends_early:

@@ -174,6 +174,17 @@ def test_ranks_may_run_two_models_in_either_order():
         sum(each(filled(8, 1)).sum() for each in models[:: -1 if hvd.rank() else 1]).backward()
 
 
+@one_order_of_calls()
+def test_ranks_may_reach_two_optimizers_in_either_order():
+    models = [nn.Linear(8, size).cuda() for size in (3, 40)]
+    optimizers = [hvd.DistributedOptimizer(torch.optim.SGD(m.parameters(), 0.1)) for m in models]
+    for _ in range(3):
+        sum(each(filled(8, 1)).sum() for each in models[:: -1 if hvd.rank() else 1]).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+
+
 @pytest.mark.parametrize("strategy", ["local_sgd", "gossip"])
 def test_strategies_that_average_parameters_match_the_cpu(strategy):
     torch.manual_seed(0)
