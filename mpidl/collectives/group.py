@@ -121,8 +121,6 @@ class Group(Activity):
         route: Transport of the first device collective, or None before it.
         is_concurrent: Whether another group with the same name and ranks may send at the same time.
             If not, they share one process group of PyTorch.
-        is_in_step: Whether it belongs to a training step, which orders the calls of its groups in
-            the same way on all ranks. These share one process group, whatever their names.
         mixed: Whether only some of the ranks use a GPU.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
         checks_overflow: Whether a float16 reduction that overflows raises an error.
@@ -137,6 +135,7 @@ class Group(Activity):
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"
         self.is_concurrent = False
+        # A training step orders the calls of its groups, so these share one process group.
         self.is_in_step = False
         self._aware: bool | None = None
         self._is_queued = False  # whether device collectives return before they are complete

@@ -266,7 +266,7 @@ class Optimizer(ABC):
 
     @property
     def uses_fused_step(self) -> bool:
-        """Whether `step` uses `Ops.fused_step`, which scales the gradients in place."""
+        """Return whether `step` uses `Ops.fused_step`, which scales the gradients in place."""
         rule = self._fused_rule()
         return bool(rule) and self.ops.can_fuse(rule, self.parameters.values)
 

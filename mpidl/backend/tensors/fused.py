@@ -33,7 +33,7 @@ class FusedStep:
     ) -> None:
         self._rule = rule
         self._buffers = buffers
-        self._lr = lr
+        self._lr: float | Tensor = lr
         self._control = lr if isinstance(lr, Tensor) else None
         self._counts: dict[int, Tensor] = {}
         self._scaling: dict[str, Tensor] = {}
