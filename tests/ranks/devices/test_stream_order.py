@@ -99,6 +99,6 @@ REMOVED = {
 def test_a_wait_that_is_removed_from_mpidl_is_missed(context, shared_path, monkeypatch, name):
     stage, owner = REMOVED[name]
     monkeypatch.setattr(owner, name, run_at_once if name == "run" else lambda *_: None)
-    sections = model("Plain") | {"sync": STAGE_3 | {"stage": stage}}
-    train(context, shared_path, "torch", sections, steps=3)
+    sections = model("Plain") | {"sync": STAGE_3 | {"stage": stage}, "train": {"global_batch": 4}}
+    train(context, shared_path, "torch", sections, steps=5)  # the first steps have other waits
     assert take_races()
